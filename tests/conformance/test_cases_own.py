@@ -100,9 +100,10 @@ def test_the_node_is_told_in_any_of_three_ways(command: tuple[str, ...], tmp_pat
 
 
 @pytest.mark.needs("strace")
-def test_the_disk_of_a_node_on_uvloop_can_be_slow(tmp_path: Path) -> None:
-    """uvloop has an io_uring, but the node does not use that for its files."""
-    play("P-06", (*NODE, "--event-loop", "uvloop"), tmp_path)
+@pytest.mark.parametrize("id", ["P-06", pytest.param("P-32", marks=pytest.mark.slow)])
+def test_the_disk_of_a_node_on_uvloop_can_be_slow(id: str, tmp_path: Path) -> None:
+    """uvloop has an io_uring, but the node does not use that for its files. In P-32, the sync never ends."""
+    play(id, (*NODE, "--event-loop", "uvloop"), tmp_path)
 
 
 def test_every_file_of_vectors_is_played() -> None:

@@ -26,8 +26,8 @@ SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
 _RENAME: Final = re.compile(r'rename(?:at2?)?\([^"]*"([^"]+)"[^"]*"([^"]+)"')
-_INJECTED: Final = re.compile(rb"\((?:DELAYED|INJECTED)\)$", re.MULTILINE)
-"""How strace ends the line of a call into which it has injected a fault."""
+_CALL: Final = re.compile(rb"^\d+ +\w+\(", re.MULTILINE)
+"""How strace begins the line of a call. It writes the rest when the call ends, which may be never."""
 _IO_URING: Final = "anon_inode:[io_uring]"
 _ATTACH_SECONDS: Final = 20.0
 _DETACH_SECONDS: Final = 5.0
@@ -140,7 +140,8 @@ async def _require_injected(log: Path) -> None:
 
 
 def _has_fault(log: Path) -> bool:
-    return _INJECTED.search(log.read_bytes()) is not None
+    """strace shows only the kinds of calls that get the fault, and the first one always gets it."""
+    return _CALL.search(log.read_bytes()) is not None
 
 
 def _open_files(pid: int) -> dict[Path, str]:
