@@ -134,7 +134,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_run(run: argparse.ArgumentParser) -> None:
     _add_selection(run)
-    workers = min(16, 2 * (os.cpu_count() or 2))  # many cases wait
+    workers = min(16, 4 * (os.cpu_count() or 2))  # a case waits for three quarters of its time
     run.add_argument("--workers", type=_count, default=workers, metavar="N", help=f"parallel cases ({workers})")
     run.add_argument("--seed", help="the random seed; each run prints its seed")
     run.add_argument("--repeat", type=_count, default=1, metavar="N", help="run each case N times")
