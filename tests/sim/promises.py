@@ -190,20 +190,20 @@ class Promises:
 
 def _require_whole_log(process: Process, to: ServerId, message: TimeoutNow) -> None:
     """A leader asks only a server that has its whole log on disk to take over, and only when all of that is
-    committed: otherwise the outcomes of its last commands would be uncertain (spec TRANSFER-1)."""
-    there, last, commit = (
-        process.world.watch.remembered[to].trail,
-        process.trail.last,
-        process.status.commit_index,
-    )
+    committed: otherwise the outcomes of its last commands would be uncertain (spec TRANSFER-1).
+
+    The leader cannot know that an old copy has replaced that disk since, so the replaced disk counts, too.
+    """
+    watch, last, commit = process.world.watch, process.trail.last, process.status.commit_index
     if commit < last:
         text = f"{process.server} asks {to} to lead, and has committed {commit} of {last} entries"
         raise Violation("a hand-over waits for the commit", text)
-    link = there.link_at(last)
-    if process.realm is not None and last < there.base:  # later leaders have let it compact its log
-        link = process.realm.settled[last - 1].link
-    if process.led != message.term or link != process.trail.link_at(last):
-        text = f"{process.server} asks {to}, which has {there.last} of {last} entries"
+    trails = [disks[to].trail for disks in (watch.remembered, watch.forgotten) if to in disks]
+    links = [trail.link_at(last) for trail in trails]
+    if process.realm is not None and any(last < trail.base for trail in trails):
+        links.append(process.realm.settled[last - 1].link)  # later leaders have let it compact its log
+    if process.led != message.term or process.trail.link_at(last) not in links:
+        text = f"{process.server} asks {to}, which has {trails[0].last} of {last} entries"
         raise Violation("the next leader has the whole log", text)
 
 

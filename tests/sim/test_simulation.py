@@ -105,3 +105,8 @@ def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
     Otherwise the server asks for votes again and again.
     """
     run_or_fail(range(2549, 2550))
+
+
+def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
+    """TRANSFER-1: the server had acknowledged the whole log, and the leader has not heard of it since."""
+    run_or_fail(range(107447, 107448))
