@@ -22,7 +22,7 @@ from casty.raft.messages import (
     VoteResponse,
 )
 from casty.raft.notices import Campaigning
-from casty.raft.roles import adopt_term, restart_election_timer
+from casty.raft.roles import adopt_term, has_leader_contact, restart_election_timer
 from casty.raft.state import VoteRound
 from casty.raft.types import Term
 
@@ -179,11 +179,7 @@ def _hears_a_leader(state: State) -> bool:
     """Whether this server leads, or has heard from a leader within an election timeout (spec PREVOTE-2)."""
     if state.role is Role.LEADER:
         return True
-    return (
-        state.leader is not None
-        and state.leader_contact is not None
-        and state.now - state.leader_contact < state.options.election_ms
-    )
+    return state.leader is not None and has_leader_contact(state)
 
 
 def _ignores(state: State, sender: ServerId, request: VoteRequest | PreVoteRequest, via: object) -> bool:

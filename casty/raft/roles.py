@@ -66,10 +66,17 @@ def follow(state: State, leader: ServerId) -> None:
         restart_election_timer(state)
 
 
+def has_leader_contact(state: State) -> bool:
+    """Whether a leader has sent a request within the least election timeout."""
+    return state.leader_contact is not None and state.now - state.leader_contact < state.options.election_ms
+
+
 def accept_leader(
     state: State, sender: ServerId, request: AppendEntriesRequest | InstallSnapshotRequest, via: object
 ) -> bool:
     """Follows the sender as leader of the current term, unless the term has another one (spec APPEND-10)."""
+    if state.configurations is None and not has_leader_contact(state):
+        state.leader = None  # it may have led another cluster (spec MEMBERS-14)
     if state.leader not in (None, sender):
         text = f"{sender} claims to lead term {request.term}, whose leader is {state.leader}"
         state.refuse(sender, via, "TWO_LEADERS", "APPEND-10", text)

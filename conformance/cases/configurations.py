@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -437,3 +438,45 @@ async def removed_server_keeps_its_promises(env: CaseEnv) -> None:
     await scripted.restart()
     (await n3.ask(n3.request_vote(4, (9, 3), scripted.members))).expect(vote_granted=False, term=4)
     (await n3.ask(n3.append(5, (2, 1)))).expect(success=True, match_index=2)
+
+
+async def _between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, list[Entry]]:
+    """n1 is fresh, and has heard from n2, which leads term 1. Returns the leader of another cluster in that
+    term, and its log."""
+    scripted = await env.scripted(eager=eager)
+    n2, n3 = scripted.peers
+    n2.cluster_id, n3.cluster_id = env.rng.randbytes(16), scripted.cluster_id
+    await scripted.meet()
+    (await n2.ask(n2.append(1, (5, 1), commit=5))).expect(success=False)
+    return n3, [Entry(1, "members", encode_configuration(scripted.cluster_id, (n3.server,)))]
+
+
+@case("J-90", "MEMBERS-14", harm=Harm.LIVENESS)
+async def fresh_server_forgets_a_silent_leader(env: CaseEnv) -> None:
+    """A fresh server accepts the log of a second cluster when the leader of the first one is silent.
+
+    given: n1 is fresh, with an election timeout of 400 ms. n2 and n3 lead two clusters, both in term 1. n2 has
+        sent one heartbeat
+    when: n3 sends its entry 1 again and again, for two election timeouts, and then once more
+    expect: success for the last request
+    why: otherwise n3 cannot add n1 for as long as it leads
+    """
+    n3, log = await _between_two_clusters(env, eager=True)
+    for _ in range(9):
+        await n3.ask(n3.append(1, (0, 0), log, commit=1))
+        await asyncio.sleep(env.scaled(LEADER_MS / 1000) / 4)
+    (await n3.ask(n3.append(1, (0, 0), log, commit=1))).expect(success=True)
+
+
+@case("J-91", "MEMBERS-14", "APPEND-10", harm=Harm.LIVENESS)
+async def fresh_server_follows_one_leader_at_a_time(env: CaseEnv) -> None:
+    """A fresh server refuses the log of a second cluster while it hears the leader of the first one.
+
+    given: n1 is fresh, with a long election timeout. n2 and n3 lead two clusters, both in term 1. n2 has just
+        sent a heartbeat
+    when: n3 sends its entry 1
+    expect: success false, perhaps with ERROR TWO_LEADERS
+    why: the snapshots of two leaders would interrupt each other, and neither would arrive
+    """
+    n3, log = await _between_two_clusters(env, eager=False)
+    (await n3.ask(n3.append(1, (0, 0), log, commit=1))).expect(success=False)

@@ -248,6 +248,7 @@ export class Raft extends State {
     if (m.term > this.term) this.#adopt(now, m.term);
     if (m.type === 'VOTE_REQUEST') return this.#answerVote(now, peer, m, conn);
     if (m.term < this.term) return this.#following.refuse(m, conn); // TERM-2, APPEND-1, SNAP-1
+    if (this.standing !== 'MEMBER' && now - this.#heardLeader >= this.election) this.leader = null; // MEMBERS-14
     if (this.leader !== null && !same(this.leader, peer)) { // APPEND-10; a leader that stepped down still counts
       this.fault(conn, 'TWO_LEADERS', 'APPEND-10', `${peer.node} leads term ${m.term}, and so does ${this.leader.node}`);
       return this.#following.refuse(m, conn);

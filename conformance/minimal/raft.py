@@ -314,7 +314,8 @@ class Raft:
         """Returns whether the sender leads the current term. If so, restarts the election timer (ELECT-2)."""
         if request.term < self.disk.term:
             return False
-        if self.leader not in (None, link.server):
+        is_binding = self.disk.configurations or monotonic() - self.leader_heard < self.election  # MEMBERS-14
+        if is_binding and self.leader not in (None, link.server):
             link.refuse(Refused("APPEND-10", f"another server leads term {request.term}", "TWO_LEADERS"))
             return False
         self.leader, self.leader_heard = link.server, monotonic()

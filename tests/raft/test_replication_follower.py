@@ -306,6 +306,19 @@ def test_a_term_has_one_leader_even_when_it_fell_silent() -> None:
     assert n1.objects() == [("TWO_LEADERS", "APPEND-10")]
 
 
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None:
+    """MEMBERS-14: that one may have led another cluster, which is gone."""
+    n1 = locked() if is_locked else fresh()
+    n1.hears(N2, append(1, prev=(5, 1)))
+    n1.later(ELECTION - 1)
+    n1.hears(N3, append(1, prev=(7, 1)))
+    assert (n1.objects(), n1.raft.leader) == ([("TWO_LEADERS", "APPEND-10")], N2)
+    n1.later(1)
+    n1.hears(N3, append(1, prev=(7, 1)))
+    assert (n1.objects(), n1.raft.leader) == ([], N3)
+
+
 def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
     """APPEND-10, LEADER-4: a leader without a majority steps down "in the same term", and nobody else can have
     won that one."""

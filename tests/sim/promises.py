@@ -216,6 +216,6 @@ def _is_locked_out(process: Process, memory: Remembered, code: str) -> bool:
 
 def _leads_another_cluster(process: Process, claimant: ServerId, code: str) -> bool:
     """Whether two clusters want to add the same fresh server, and have a leader of the same term."""
-    term, leader = process.status.term, process.status.leader
+    term, leader = process.status.term, process.raft._state.leader  # the status omits a silent leader
     leaders = [realm.leaders[term][0] for realm in process.world.watch.realms.values() if term in realm.leaders]
     return code == "TWO_LEADERS" and claimant in leaders and leader in leaders

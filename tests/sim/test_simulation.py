@@ -110,3 +110,8 @@ def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
 def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
     """TRANSFER-1: the server had acknowledged the whole log, and the leader has not heard of it since."""
     run_or_fail(range(107447, 107448))
+
+
+def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
+    """MEMBERS-14: the first cluster is gone, and both were in term 1."""
+    run_or_fail(range(110063, 110064))
