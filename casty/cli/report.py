@@ -79,7 +79,7 @@ class Report:
 
     @property
     def is_changing(self) -> bool:
-        return any(member.role in ("newcomer", "outgoing") for member in self.listed)
+        return any(member.role in ("newcomer", "incoming", "outgoing") for member in self.listed)
 
     def lag(self, node_id: str) -> int:
         """How many committed entries the node has not applied."""
@@ -106,9 +106,15 @@ class Report:
 
     @property
     def voters(self) -> tuple[int, int, int]:
-        """How many voters work, how many there are, and how many are needed."""
-        voters = [member.node_id for member in self.members.values() if member.role == "voter"]
-        return len(voters) - len(self.troubles.keys() & voters), len(voters), majority(len(voters))
+        """How many voters work, how many there are, and how many are needed.
+
+        A joint change needs a majority of the new and of the old voters (MEMBERS-3), so the weaker list counts.
+        """
+        return min(map(self._voters_with, ("incoming", "outgoing")), key=lambda each: each[0] - each[2])
+
+    def _voters_with(self, role: str) -> tuple[int, int, int]:
+        states = [self.state(member) for member in self.listed if member.role in ("voter", role)]
+        return states.count(State.OK), len(states), majority(len(states))
 
     @property
     def spare(self) -> int:

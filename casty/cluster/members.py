@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from casty.raft.node import Raft
     from casty.raft.types import ServerId
 
-type MemberRole = Literal["voter", "outgoing", "learner", "newcomer"]
+type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
 
 class Member(NamedTuple):
@@ -18,8 +18,9 @@ class Member(NamedTuple):
 
     node_id: str
     role: MemberRole
-    """A `voter` decides about leaders and commits; an `outgoing` one does so until a change is complete. A
-    `learner` has a copy of the log. So has a `newcomer`, which is about to become a voter."""
+    """A `voter` decides about leaders and commits. While a change is joint (paper §6), an `incoming` one
+    counts only among the new voters, and an `outgoing` one only among the old. A `learner` has a copy of the
+    log. So has a `newcomer`, which is about to become a voter."""
     store_id: bytes
     """Identifies its data directory. A node with another one is not this member (spec FORM-1)."""
     address: str | None
@@ -52,10 +53,11 @@ def members_of(raft: Raft, node: Node, connections: Connections) -> tuple[Member
         silent = follower.silent / 1000 if follower is not None else None
         return Member(server.node_id, role, server.store_id, where, server in here, match, lag, silent)
 
-    outgoing = (server for server in configuration.outgoing if server not in configuration.voters)
+    new, old = configuration.voters, configuration.outgoing or configuration.voters
     return (
-        *(member(server, "voter") for server in configuration.voters),
-        *(member(server, "outgoing") for server in outgoing),
+        *(member(server, "voter") for server in new if server in old),
+        *(member(server, "incoming") for server in new if server not in old),
+        *(member(server, "outgoing") for server in old if server not in new),
         *(member(server, "learner") for server in configuration.learners),
         *(member(server, "newcomer") for server in configuration.newcomers),
     )

@@ -129,10 +129,21 @@ def test_the_newest_answer_counts() -> None:
 
 def test_a_member_whose_place_is_being_taken_is_listed_once() -> None:
     """During a change, both servers of a node id are in the configuration (MEMBERS-3)."""
-    members = [*rows("n1", "n2", "n3"), ["n3", "outgoing", "n3-old", None, False]]
+    members = rows("n1", "n2")
+    members += [["n3", "incoming", "n3", None, True], ["n3", "outgoing", "n3-old", None, False]]
     report = Report(cluster("n1", "n2", "n3", members=members))
     assert (report.exit_status, report.troubles) == (1, {})
     assert text(report).startswith("The members are being changed.\n")
+
+
+def test_a_joint_change_needs_the_old_voters_too() -> None:
+    """MEMBERS-3: four of the five new voters work, but only two of the three old ones."""
+    members = rows("n1", "n2", "n3", away="n3") + [[n, "incoming", n, None, True] for n in ("n4", "n5")]
+    report = Report(cluster("n1", "n2", "n4", "n5", members=members, n3=None))
+    assert text(report).splitlines()[:2] == [
+        "The members are being changed.",
+        "The cluster has 2 of 3 voters and needs 2: none may fail.",
+    ]
 
 
 def test_a_cluster_that_has_not_formed_says_what_is_missing() -> None:

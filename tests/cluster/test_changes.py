@@ -55,11 +55,22 @@ async def test_a_cluster_grows_and_shrinks_by_calls_on_any_node() -> None:
         machines = [Recorder(each) for each in (n4, n5)]
         await append(nodes, 1)
         await within(n4.change_members(["n4", "n5"]))
-        assert voters(n4) == ["n1", "n2", "n3", "n4", "n5"]
+        await until(lambda: voters(n4) == ["n1", "n2", "n3", "n4", "n5"])  # the majority need not include it
         await within(client.change_members(remove=["n1", "n2"]))
         await until(lambda: voters(n5) == ["n3", "n4", "n5"])
         await append([nodes[2], n4, n5], 2)
         await until(lambda: all(machine.commands == [1, 2] for machine in machines))
+
+
+async def test_a_new_voter_is_incoming_while_the_change_is_joint() -> None:
+    """MEMBERS-3, MEMBERS-9: otherwise a change that only adds would look complete too early."""
+    async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,), node(n1, node_id="n2"):
+        change, roles = asyncio.ensure_future(n1.change_members(["n2"])), dict[str, None]()
+        while not change.done():
+            await asyncio.sleep(0)  # each step needs an answer of n2, and so several turns of the loop
+            roles |= {member.role: None for member in n1.members if member.node_id == "n2"}
+        await change
+        assert [*roles] == ["newcomer", "incoming", "voter"]
 
 
 async def test_a_leader_waits_for_a_new_node_to_connect() -> None:
@@ -100,7 +111,7 @@ async def test_a_member_that_lost_its_disk_is_added_again(tmp_path: Path) -> Non
             assert not listed.is_connected
             assert listed.store_id != back.node.identity.store_id
             await within(back.change_members([name]))
-            assert has_vote(back)
+            await until(lambda: has_vote(back))
 
 
 async def test_a_learner_has_the_log_and_no_vote_until_it_is_promoted() -> None:
