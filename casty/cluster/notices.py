@@ -102,8 +102,8 @@ def _membership_line(
                 f"{len(members)} ({_names(members)}). That cluster can form; the setting has no effect"
             )
         case WaitingToBeAdded(me, members):
-            about = f"{me} waits to be added to a cluster"
-            text = f"{about} that has formed with {_names(members)}: casty members add {me.node_id}"
+            about = f"{me} is new or has lost its data, and waits to be added"
+            text = f"{about} to the same cluster as {_names(members)}: casty members add {me.node_id}"
             return LogLine(level, text, about)
         case CannotForm(expected, discovered):
             level = logging.ERROR

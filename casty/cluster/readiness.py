@@ -236,8 +236,8 @@ def outlook(
     if formed:
         return (
             "this node has not become a member",
-            f"the cluster has formed with {_names(formed)}; this node waits to be added: casty members add "
-            f"{me.node_id}",
+            f"the cluster has formed, and this node is connected with {_names(formed)}; it is new or has lost "
+            f"its data, and waits to be added: casty members add {me.node_id}",
         )
     if expected_size == JOIN_ONLY:
         return "this node has not become a member", "it only joins a cluster, and is connected with none"
@@ -255,7 +255,10 @@ def _of_the_formed(me: ServerId, here: Collection[ServerId], configuration: Conf
     there = [voter for voter in quorum.voters if voter in here]
     lack = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"
     what = "a member" if me in quorum.voters else "a learner" if me in configuration.servers else "no member"
-    return f"it is {what} of the cluster of {_names(quorum.voters)}; {_connected(there, 'them')}{lack}"
+    place = f"it is {what} of the cluster of {_names(quorum.voters)}"
+    if me not in configuration.servers and any(voter.node_id == me.node_id for voter in quorum.voters):
+        place += f", because it has lost the data of {me.node_id}"
+    return f"{place}; {_connected(there, 'them')}{lack}"
 
 
 def _names(servers: Iterable[ServerId]) -> str:

@@ -71,8 +71,8 @@ LINES: list[tuple[Notice, str]] = [
     ),
     (
         WaitingToBeAdded(N4, THREE),
-        "WARNING n4/04040404 waits to be added to a cluster that has formed with n1/01010101, n2/02020202, "
-        "n3/03030303: casty members add n4",
+        "WARNING n4/04040404 is new or has lost its data, and waits to be added to the same cluster as "
+        "n1/01010101, n2/02020202, n3/03030303: casty members add n4",
     ),
 ]
 

@@ -58,8 +58,8 @@ def test_a_cluster_that_has_formed_without_this_node() -> None:
     """The text does not tell the operator to stop members of that cluster."""
     words = said(N4, *THREE, me=N4, formed=THREE)
     assert words == (
-        "this node has not become a member: the cluster has formed with n1, n2, n3; this node waits to be "
-        "added: casty members add n4"
+        "this node has not become a member: the cluster has formed, and this node is connected with n1, n2, "
+        "n3; it is new or has lost its data, and waits to be added: casty members add n4"
     )
 
 
@@ -74,13 +74,20 @@ def test_a_member_of_a_cluster_that_has_formed() -> None:
 
 def test_a_learner_and_a_removed_server() -> None:
     """They have a log, but do not vote."""
-    other = server(3, store=9)
+    other = N4
     for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "no member")):
         words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
         assert words == (
             f"this node knows no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
             "(n1), and 2 of 3 are needed to elect a leader"
         )
+
+
+def test_a_voter_that_has_lost_its_disk() -> None:
+    """FORM-1: the text names its node id among the voters, so it says why this node is not one of them."""
+    other = server(3, store=9)
+    words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
+    assert "it is no member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
 
 
 # What the core says.
@@ -91,7 +98,7 @@ def test_the_operator_is_not_told_to_stop_members_of_a_formed_cluster() -> None:
     n4 = fresh(3, me=N4, discovered=False)
     n4.discovers(*THREE, N4, formed=THREE)
     assert n4.notices == [WaitingToBeAdded(N4, THREE)]
-    assert n4.warned("has formed with", "n1", "n2", "n3", "casty members add n4")
+    assert n4.warned("the same cluster as", "n1", "n2", "n3", "casty members add n4")
 
 
 def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> None:
@@ -127,7 +134,8 @@ async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCapture
             await outside.wait_ready(0.01)
         text = str(raised.value)
         assert text.startswith(
-            "this node has not become a member within 0.01 s: the cluster has formed with n1, n2"
+            "this node has not become a member within 0.01 s: the cluster has formed, and this node is "
+            "connected with n1, n2"
         )
         told = [r.getMessage() for r in caplog.records if "waits to be added" in r.getMessage()]
         assert len(told) == 1, "though the members come one by one"
