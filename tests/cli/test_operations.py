@@ -79,6 +79,20 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
             assert (done.status, done.out, done.err) == (0, "n2 leads\n", "")
 
 
+async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
+    """MEMBERS-7: each command prints the members as they are afterwards."""
+    async with node(tmp_path, *ALONE) as n1:
+        await n1.ready()
+        seeds = ("--seeds", n1.listen)
+        await casty_until(0, "status", *seeds)
+        async with node(tmp_path, *seeds, "--join-only", node_id="n2") as n2:
+            await n2.ready()
+            for change, role in (("add --learner", "learner"), ("promote", "voter"), ("demote", "learner")):
+                done = await casty("members", *change.split(), "n2", *seeds)
+                assert (done.status, done.err) == (0, ""), done
+                assert f"\nn2    {role} " in done.out
+
+
 async def test_a_command_without_a_cluster_says_why() -> None:
     """Nothing listens there; no address is given; the line is wrong."""
     address = f"127.0.0.1:{free_port()}"
