@@ -101,7 +101,7 @@ def _add_node(node: argparse.ArgumentParser) -> None:
         default=None,  # None, so that the environment and the file can set it
         help="as leader, replace members that come back with an empty directory",
     )
-    node.add_argument("--snapshot-every", help="take a snapshot after so many entries (0: never)")
+    node.add_argument("--snapshot-every", help="take a snapshot after so many entries (100000; 0: never)")
     node.add_argument("--seed", help="seed for random numbers, except those of identities")
     node.add_argument(
         "--skip-entry",

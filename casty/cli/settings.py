@@ -12,6 +12,7 @@ from casty.cli.event_loop import checked_choice
 from casty.cluster.address import parse_address
 from casty.cluster.options import checked_cluster_name, checked_node_id
 from casty.cluster.skips import checked_name
+from casty.cluster.snapshot_schedule import SNAPSHOT_ENTRIES
 from casty.cluster.tls import TLS
 from casty.runtime.platform import absolute
 from casty.wire._protocol import MEMBERS_MAX
@@ -40,7 +41,7 @@ class Settings:
     heartbeat_ms: int = 300
     election_ms: int = 1000
     cluster: str = "casty"
-    snapshot_every: int = 0
+    snapshot_every: int = SNAPSHOT_ENTRIES
     kept_entries: int = 5000
     replace_lost_disks: bool = False
     seed: int | None = None
@@ -67,6 +68,7 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
     expected."""
     given = _Given(_gathered(arguments, environment))
     defaults = Settings()
+    every = given.number("snapshot_every", 0, 1 << 62)
     kept = given.number("kept_entries", 0, 1 << 62)
     settings = Settings(
         node_id=given.text("node_id", checked_node_id),
@@ -80,7 +82,7 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
         heartbeat_ms=given.number("heartbeat_ms", 1, MILLIS_MAX) or defaults.heartbeat_ms,
         election_ms=given.number("election_ms", 1, MILLIS_MAX) or defaults.election_ms,
         cluster=given.text("cluster", checked_cluster_name) or defaults.cluster,
-        snapshot_every=given.number("snapshot_every", 0, 1 << 62) or 0,
+        snapshot_every=defaults.snapshot_every if every is None else every,
         kept_entries=defaults.kept_entries if kept is None else kept,
         replace_lost_disks=given.flag("replace_lost_disks"),
         seed=given.number("seed", -(1 << 63), 1 << 64),

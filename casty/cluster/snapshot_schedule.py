@@ -9,6 +9,9 @@ from casty.raft.types import Index
 if TYPE_CHECKING:
     from random import Random
 
+SNAPSHOT_ENTRIES: Final = 100_000
+"""By default, a snapshot is due after so many entries."""
+
 SNAPSHOT_BYTES: Final = 64 << 20
 """A snapshot is also due after so many bytes of commands, or as many as the last snapshot had."""
 

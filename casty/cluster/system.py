@@ -49,6 +49,7 @@ from casty.cluster.remote_watches import ACTOR as ACTORS_ACTOR
 from casty.cluster.replicas import Replicas, ReplicatedRef
 from casty.cluster.singletons import Singletons
 from casty.cluster.skips import Skips
+from casty.cluster.snapshot_schedule import SNAPSHOT_ENTRIES
 from casty.cluster.tls import TLS
 from casty.errors import CommitUncertainError, SerializationError, SystemStoppedError
 from casty.raft.types import NodeId
@@ -141,7 +142,7 @@ class DistributedActorSystem(
         max_frame_size: int = p.FRAME_BYTES_MAX,
         heartbeat_interval: float = 0.3,
         election_timeout: float = 1.0,
-        snapshot_every: int | None = 100_000,
+        snapshot_every: int | None = SNAPSHOT_ENTRIES,
         kept_entries: int = 5000,
         replace_lost_disks: bool = False,
         scrub_rate: int | None = 1 << 20,

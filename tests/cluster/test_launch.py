@@ -209,6 +209,12 @@ def _started_with(*arguments: str, **environment: str) -> Settings:
     return settings_from(cli.parse(["node", *arguments]), environment)
 
 
+def test_a_node_takes_snapshots_unless_it_is_told_not_to() -> None:
+    """Otherwise its log would grow for ever."""
+    assert _started_with().snapshot_every == 100_000
+    assert _started_with(CF_SNAPSHOT_EVERY="0").snapshot_every == 0
+
+
 def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_path: Path) -> None:
     """LAUNCH-1: in this order of priority; an empty value counts as not given."""
     file = tmp_path / "config.json"
