@@ -4,6 +4,7 @@ import { LIMITS, isNodeId, parseAddress } from './protocol.mjs';
 
 const FIRST_MS = 100;
 const LAST_MS = 10_000;
+const HASTEN_MS = 5000; // between two attempts that a hello brings forward (PEER-19)
 const RUMOURS_AT_ONCE = 16; // what peers merely tell of is dialled by and by: that never delays Raft (PEER-5)
 const CLIENT_TRIES = 12; // in a minute; a client is no member, and only those are dialled for ever (PEER-2)
 
@@ -14,6 +15,7 @@ class Target {
   conn = null;
   failures = 0;
   self = false;
+  hastened = -Infinity;
 
   constructor(address, node, seed) {
     Object.assign(this, { address, node, seed });
@@ -50,6 +52,15 @@ export class Discovery {
     }
     const { address, member } = conn.peer;
     if (address && address !== this.address()) this.#learn(conn.node, { address, said: true, member });
+    if (!conn.dialled) this.#hasten(this.#targets.get(address));
+  }
+
+  /** The node there is back, so the wait for the next attempt ends (PEER-19). */
+  #hasten(target) {
+    if (!target?.timer || performance.now() - target.hastened < HASTEN_MS) return;
+    clearTimeout(target.timer);
+    Object.assign(target, { timer: null, hastened: performance.now() });
+    this.#schedule(target, 0);
   }
 
   down(conn, wasOpen) {

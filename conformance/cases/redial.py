@@ -1,0 +1,46 @@
+"""The case for a node that returns: its hello ends the wait before the next attempt to dial it (PEER-19)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final
+
+from conformance.case import Harm, Level, case
+from conformance.outcome import ExpectationFailed
+
+if TYPE_CHECKING:
+    from conformance.harness.env import CaseEnv
+
+ATTEMPTS: Final = 7
+"""After so many failed attempts, a node waits about 6.4 s (PEER-2)."""
+
+
+@case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60)
+async def hello_ends_the_wait(env: CaseEnv) -> None:
+    """A node that waits to dial another one again dials at once when that one says hello.
+
+    given: n2, the seed of n1, has closed seven connections of one lane without a hello
+    when: n2 dials n1 and says hello
+    expect: n1 dials n2 before it has answered 15 asks of `$sleep` for 0.1 s, one after the other
+    why: otherwise a node that returns waits up to 10 s for the connections of the others
+    """
+    n2 = env.peer("n2")
+    n2.member = False  # n1 may dial a member at once in any case, for a lane that it has not tried yet
+    n2.answers_hello = False
+    scripted = await env.scripted(launch=env.launch(seeds=[await n2.listen()]))
+    client = await scripted.client()
+    failed = Counter[str | None]()
+    while max(failed.values(), default=0) < ATTEMPTS:
+        await client.value("$sleep", 0.05)
+        for connection in [each for each in n2.connections if each.hello is not None]:
+            failed[connection.lane] += 1
+            await n2.disconnect(connection)
+    n2.answers_hello = True
+    for _ in range(3):  # n1 notices the failure
+        await client.value("$sleep", 0.1)
+    own = await n2.dial(scripted.node.address, "n1", "actor")
+    for _ in range(15):  # the node measures the time, so a slow one gets more
+        await client.value("$sleep", 0.1)
+        if n2.connections != [own]:
+            return
+    raise ExpectationFailed("n1 to dial n2 at once after the hello of n2", "no connection for 1.5 s")
