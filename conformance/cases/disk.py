@@ -444,16 +444,25 @@ _SYNC: Final = re.compile(r"f(?:data)?sync\(\d+<([^>]*)>")
 
 @case("R-50", "APPEND-8", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)
 async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
-    """While entries are being synced, a node answers a heartbeat at once with its durable entries.
+    """During a sync, a node answers a heartbeat at once with its durable entries and its durable term.
 
     given: n1, a follower with entry 1, needs a second more for each sync
-    when: n2 sends two entries, and then a heartbeat
-    expect: first an answer to the heartbeat with match_index 1; later an answer with match_index 3
+    when: n2 sends two entries, and then a heartbeat. Later the disk hangs, and n3 does the same in term 2
+    expect: first an answer to the heartbeat with match_index 1; later an answer with match_index 3. n3 gets
+        term 1 and match_index 3 while the disk hangs, and then term 2 and match_index 5
     why: without answers, a slow disk would make the leader step down
     """
-    scripted, n2, _ = await follow_n2(env)
+    scripted, n2, n3 = await follow_n2(env)
     async with slow(scripted.node, DELAY):
         n2.request(n2.append(1, (1, 1), entries(1, 1)))
         beat = n2.request(n2.append(1, (3, 1)))
         (await n2.raft.receive("APPEND_ENTRIES_RES")).expect(seq=beat, success=True, match_index=1)
         await n2.raft.receive("APPEND_ENTRIES_RES", seq=beat, success=True, match_index=3)
+    client = await scripted.client()
+    async with slow(scripted.node, 600):
+        n3.request(n3.append(2, (3, 1), entries(2, 2, first=4)))
+        await n3.raft.ping()
+        await client.value("$sleep", 0.1)  # the write of term 2 begins
+        early = await n3.ask(n3.append(2, (5, 2)))
+        early.expect(term=1, request_term=2, success=True, match_index=3)
+    await n3.raft.receive("APPEND_ENTRIES_RES", seq=early["seq"], term=2, success=True, match_index=5)

@@ -39,8 +39,10 @@ export class Following {
       core.saveEntries(from, added); // APPEND-3
     }
     core.commit = most(core.commit, least(m.leader_commit, end)); // APPEND-5
-    if (!brought && core.durableIndex < end && core.stateWrite <= core.durable) { // APPEND-8
-      this.#appended(conn, m, { success: true, match_index: core.durableIndex }, 0);
+    const isSyncing = core.durableIndex < end || core.durableTerm < core.term;
+    const broughtTerm = core.effects.some(({ record }) => record?.kind === 'state'); // that write is no earlier one
+    if (!brought && !broughtTerm && isSyncing) { // APPEND-8
+      this.#appended(conn, m, { term: core.durableTerm, success: true, match_index: least(core.durableIndex, end) }, 0);
     }
     this.#appended(conn, m, { success: true, match_index: end }); // APPEND-7
   }

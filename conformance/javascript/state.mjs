@@ -13,6 +13,7 @@ export class State {
   written = 0; // number of the last write
   durable = 0; // number of the last durable write
   stateWrite = 0; // the write that made the present term and vote durable (TERM-4)
+  #terms = []; // {seq, term}: the durable term when a write is done
   #tails = []; // {seq, last}: where the durable log ends when a write is done
   #restoring = null; // a received snapshot on its way to the disk
   #compacting = null; // one of this server's own
@@ -23,6 +24,7 @@ export class State {
     this.commit = this.log.base; // COMMIT-3: after a restart from the snapshot's index on
     this.applied = this.log.base;
     this.durableIndex = this.log.last;
+    this.durableTerm = term;
     this.configurations = new Configurations(snapshot, this.log);
   }
 
@@ -65,6 +67,7 @@ export class State {
     const last = this.effects.at(-1);
     if (last?.do === 'write' && last.record.kind === 'state') last.record = record;
     else this.stateWrite = this.#write({ do: 'write', record });
+    this.#terms.push({ seq: this.stateWrite, term: this.term });
   }
 
   /** A FRESH server keeps its store id from its first grant of a pre-vote on (FORM-15). */
@@ -119,6 +122,7 @@ export class State {
   /** All writes up to this number are durable. */
   settle(seq) {
     this.durable = seq;
+    while (this.#terms[0]?.seq <= seq) this.durableTerm = this.#terms.shift().term;
     while (this.#tails[0]?.seq <= seq) this.durableIndex = most(this.durableIndex, this.#tails.shift().last);
     if (this.#restoring && this.#restoring.seq <= seq) {
       const { index, data } = this.#restoring;
