@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING
 from conformance.case import Harm, Layer, case
 from conformance.cases.snapshot import chunk
 from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
-from conformance.harness.node.disk import SmallDisk, files, flip_in
+from conformance.harness.node.disk import SmallDisk, files, flip_in, has_io_uring
 from conformance.harness.node.power_cut import complete, power_cuts, restore, tracing
 from conformance.harness.peer.scripted_cluster import command, entries
-from conformance.outcome import ExpectationFailed, Skip
+from conformance.outcome import ExpectationFailed, Skip, Unsupported
 from conformance.trace.record import Marked
 from conformance.wire.message import Entry
 from conformance.wire.value import pack
@@ -88,13 +88,16 @@ async def promises_survive_a_power_cut(env: CaseEnv) -> None:
     log = env.folder / "calls.txt"
     scripted = await env.scripted(launch=env.launch(data="new/data"), under=tracing(log))
     made: list[tuple[int, Checks]] = [(0, ())]
-    await _make_promises(scripted, lambda *checks: made.append((log.stat().st_size, checks)))
-    pid = scripted.node.process.pid
+    storing = await _make_promises(scripted, log, made)
+    pid, has_ring = scripted.node.process.pid, has_io_uring(scripted.node)
     await scripted.node.kill()
     await complete(log, pid)
     scripted.node.under = ()
     folder = Path(scripted.node.launch.data_dir).parent
-    for cut in power_cuts(log, folder):
+    cuts = power_cuts(log, folder)
+    if has_ring and not any(cut.until in storing for cut in cuts):
+        raise Unsupported("the node uses io_uring, and strace does not show how it stores entries")
+    for cut in cuts:
         shutil.rmtree(folder)
         restore(cut.remains, folder)
         env.trace.append(Marked(env.trace.now(), "n1", "tampered", f"a power cut after {cut.call}"))
@@ -112,10 +115,16 @@ async def promises_survive_a_power_cut(env: CaseEnv) -> None:
 type Checks = tuple[Callable[[], Awaitable[object]], ...]
 
 
-async def _make_promises(scripted: ScriptedCluster, promised: Callable[..., None]) -> None:
+async def _make_promises(scripted: ScriptedCluster, log: Path, made: list[tuple[int, Checks]]) -> range:
     """Makes the node confirm votes, entries and snapshots. After each answer, and before each request that may
-    void an earlier one, `promised` gets the checks of what is confirmed then."""
+    void an earlier one, `made` gets the size of the trace and the checks of what is confirmed then.
+
+    Returns a part of the trace in which the node had only entries to store.
+    """
     n2, n3 = scripted.peers
+
+    def promised(*checks: Callable[[], Awaitable[object]]) -> None:
+        made.append((log.stat().st_size, checks))
 
     async def same_vote() -> None:
         (await n3.ask(n3.request_vote(2, (9, 1), scripted.members))).expect(vote_granted=False)
@@ -130,6 +139,7 @@ async def _make_promises(scripted: ScriptedCluster, promised: Callable[..., None
     scripted.term = 2
     await scripted.replicate(n2, (1, 1), entries(2, 2, 2))
     promised(same_vote, has(4, 2))
+    storing = range(made[-2][0], made[-1][0])
     scripted.term = 3
     promised(has(2, 2))  # the next request may remove entries 3 and 4
     await scripted.replicate(n2, (2, 2), entries(3, first=3))
@@ -146,6 +156,7 @@ async def _make_promises(scripted: ScriptedCluster, promised: Callable[..., None
             promised(has(last, 3))
     (await n2.ask(chunk(scripted, n2, (9, 3)))).expect(installed=True)
     promised(has(9, 3))
+    return storing
 
 
 async def _expect_entry(leader: Peer, index: int, term: int) -> None:

@@ -8,16 +8,16 @@ machine. A reply that does not wait is much faster.
 from __future__ import annotations
 
 import asyncio
-import re
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from conformance._protocol import STALLED_DISK_SECONDS
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.steps import append_with, expect_exit, follow_n2, follow_with, value_of
-from conformance.harness.node.disk import SYNCS, failing, slow
+from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
+from conformance.harness.node.power_cut import synced_paths
 from conformance.harness.peer.scripted_cluster import entries
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, Unsupported
 
 if TYPE_CHECKING:
     from conformance.harness.connection import Received
@@ -412,34 +412,21 @@ async def log_is_synced_again_at_start(env: CaseEnv) -> None:
     why: if it was killed during a sync, the entries may be only in memory, and it would promise them
     """
     scripted, n2, n3 = await follow_n2(env, entries(1, 1))
+    has_ring = has_io_uring(scripted.node)
     await scripted.node.kill()
-    log = env.folder / "strace.txt"
-    scripted.node.under = ("strace", "-f", "-y", "-o", str(log), "-e", f"trace={SYNCS}")
+    log, folder = env.folder / "strace.txt", Path(scripted.node.launch.data_dir)
+    scripted.node.under = ("strace", "-f", "-y", "-o", str(log), "-e", f"trace={SYNCS},mmap")
     await scripted.rejoin(n2, n3)
     (await n2.ask(n2.append(1, (3, 1)))).expect(success=True, match_index=3)
-    synced = _synced(log.read_text(encoding="utf-8", errors="replace"), Path(scripted.node.launch.data_dir))
-    if not any(path.parent in synced for path in synced if not path.is_dir()):
-        names = ", ".join(sorted(map(str, synced))) or "nothing"
-        raise ExpectationFailed(
-            "syncs of the log and of its directory before the first reply", f"syncs of {names}"
-        )
-
-
-def _synced(log: str, data_dir: Path) -> set[Path]:
-    """The files and directories in the data directory whose sync succeeded."""
-    root = data_dir.resolve()
-    begun: dict[str, Path] = {}
-    done: set[Path] = set()
-    for line in log.splitlines():
-        thread, _, call = line.partition(" ")
-        if (found := _SYNC.match(call.strip())) is not None:
-            begun[thread] = Path(found[1])
-        if call.rstrip().endswith("= 0") and thread in begun:
-            done.add(begun.pop(thread))
-    return {path for path in done if path.is_relative_to(root)}
-
-
-_SYNC: Final = re.compile(r"f(?:data)?sync\(\d+<([^>]*)>")
+    synced, since = synced_paths(log, folder), log.stat().st_size
+    if any(path.parent in synced for path in synced if not path.is_dir()):
+        return
+    if has_ring:  # a new entry shows whether the node uses it for its log
+        await scripted.replicate(n2, (3, 1), entries(1, first=4))
+        if not synced_paths(log, folder, since):
+            raise Unsupported("the node uses io_uring, whose syncs strace does not show")
+    names = ", ".join(sorted(map(str, synced))) or "nothing"
+    raise ExpectationFailed("syncs of the log and of its directory before the first reply", f"syncs of {names}")
 
 
 @case("R-50", "APPEND-8", level=Level.STRICT, layer=Layer.DISK, harm=Harm.LIVENESS, tools=STRACE)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from conformance.harness.node.power_cut import power_cuts, restore
+from conformance.harness.node.power_cut import power_cuts, restore, synced_paths
 from conformance.outcome import Unsupported
 
 if TYPE_CHECKING:
@@ -71,3 +71,31 @@ def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
 def test_a_node_whose_writes_are_not_seen_is_not_judged(tmp_path: Path) -> None:
     with pytest.raises(Unsupported, match="strace does not show"):
         remains_of(tmp_path, *CREATED, OPENED, "fsync(5<~/data/a.tmp>) = 0")
+
+
+WRITTEN = 'write(5<~/data/a.tmp>, "one", 3) = 3'
+MAPPED = "mmap(NULL, 4096, PROT_READ|PROT_WRITE, MAP_SHARED, 5<~/data/a.tmp>, 0) = 0x7f00"
+
+
+def test_a_node_that_also_writes_through_its_memory_is_not_judged(tmp_path: Path) -> None:
+    with pytest.raises(Unsupported, match=r"a\.tmp by mmap"):
+        remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED)
+    for old, new in (("|PROT_WRITE", ""), ("SHARED", "PRIVATE"), ("data", "other")):
+        assert remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED.replace(old, new))
+
+
+@pytest.mark.parametrize(
+    ("call", "is_sync"),
+    [
+        ("fdatasync(5<~/data/a.tmp>) = 0", True),
+        ("msync(0x7f00, 4096, MS_SYNC) = 0", True),
+        ("msync(0x7f00, 4096, MS_ASYNC) = 0", False),
+        ("fsync(5<~/data/a.tmp>) = -1 EIO (Input/output error)", False),
+        ("sync_file_range(5<~/data/a.tmp>, 0, 0, SYNC_FILE_RANGE_WRITE) = 0", False),
+    ],
+)
+def test_only_calls_that_make_a_file_durable_are_syncs(tmp_path: Path, call: str, is_sync: bool) -> None:
+    log, data = tmp_path / "log", tmp_path / "data"
+    log.write_text(f"7 {MAPPED}\n7 {call}\n".replace("~", str(tmp_path)))
+    assert list(synced_paths(log, data)) == [data / "a.tmp"] * is_sync
+    assert not synced_paths(log, data, log.stat().st_size)

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from conformance.harness.node.node import Node
 
 SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
-"""System calls that make written data durable."""
+"""System calls with which a node waits for its disk."""
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
 _RENAME: Final = re.compile(r'rename(?:at2?)?\([^"]*"([^"]+)"[^"]*"([^"]+)"')
@@ -101,11 +101,11 @@ def failing(node: Node) -> AbstractAsyncContextManager[None]:
 async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
     """Injects the fault into the calls by which the node makes data durable.
 
-    Raises `Unsupported` if the node may have used io_uring instead, which strace does not show.
+    Raises `Unsupported` if the node may have used io_uring instead, which strace does not show. The same holds
+    for msync beside synchronous writes: strace then selects calls by their file, and msync names none.
     """
-    files = _open_files(node.process.pid)
-    options = _options(files, Path(node.launch.data_dir), fault)
-    if _IO_URING not in files.values():
+    options = _options(_open_files(node.process.pid), Path(node.launch.data_dir), fault)
+    if not has_io_uring(node) and not ("-P" in options and _has_mapped_file(node)):
         async with traced(node, *options):
             yield
         return
@@ -116,6 +116,17 @@ async def _injected(node: Node, fault: str) -> AsyncGenerator[None]:
                 yield
             finally:
                 await _require_injected(Path(log.name))
+
+
+def has_io_uring(node: Node) -> bool:
+    """Whether the running node has a ring. It need not use it for files."""
+    return _IO_URING in _open_files(node.process.pid).values()
+
+
+def _has_mapped_file(node: Node) -> bool:
+    """Whether the running node has mapped a file of its data directory into its memory."""
+    folder = os.fsencode(Path(node.launch.data_dir).resolve())
+    return folder + b"/" in Path(f"/proc/{node.process.pid}/maps").read_bytes()
 
 
 def _options(files: Mapping[Path, str], data_dir: Path, fault: str) -> list[str]:
@@ -135,7 +146,7 @@ async def _require_injected(log: Path) -> None:
             while not _has_fault(log):
                 await asyncio.sleep(0.01)
     except TimeoutError:
-        reason = "the node uses io_uring, whose writes and syncs strace cannot delay"
+        reason = "the node uses io_uring or mmap, and strace sees no sync that it can delay"
         raise Unsupported(reason) from None
 
 

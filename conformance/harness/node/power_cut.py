@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 WRITES: Final = "write,pwrite64,writev,pwritev,pwritev2"
 """System calls that write to a file."""
 CALLS: Final = (
-    f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,"
+    f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,mmap,"
     "mkdir,mkdirat,rename,renameat,renameat2,link,linkat,unlink,unlinkat,rmdir"
 )
 """System calls that a trace needs for `power_cuts`."""
@@ -71,7 +71,8 @@ def _tail(log: Path) -> bytes:
 def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
     """All different remains of a power cut during the trace, in their order.
 
-    Raises `Unsupported` if the trace shows no write to a file of the directory.
+    Raises `Unsupported` if the trace shows no write to a file of the directory, or that the node can write to
+    one through its memory.
     """
     disk = _Disk(data_dir)
     synced = PowerCut({}, "the start", 0)
@@ -91,6 +92,22 @@ def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
     if not disk.has_written:
         raise Unsupported("the node writes to its disk in a way that strace does not show (mmap, io_uring)")
     return cuts
+
+
+def synced_paths(log: Path, data_dir: Path, since: int = 0) -> set[Path]:
+    """The files and directories in the data directory that were synced, from this offset of the trace on.
+
+    msync names no file, so it counts for all that were mapped.
+    """
+    mapped, synced = set[Path](), set[Path]()
+    for offset, name, arguments, _ in _calls(log):
+        if name == "mmap" and (path := _shared_file(arguments)) is not None:
+            mapped.add(path)
+        elif offset >= since and name == "msync" and "MS_SYNC" in arguments:
+            synced |= mapped
+        elif offset >= since and name in ("fsync", "fdatasync") and (match := _FD.match(arguments)):
+            synced.add(Path(match[2]))
+    return {path for path in synced if path.is_relative_to(data_dir.resolve())}
 
 
 def restore(remains: Remains, data_dir: Path) -> None:
@@ -128,6 +145,12 @@ def _calls(log: Path) -> Iterator[tuple[int, str, str, int]]:
         number = re.match(r"0x[0-9a-f]+|\d+", result)
         if number is not None:
             yield offset, name, arguments.rstrip().removesuffix(")"), int(number[0], 0)
+
+
+def _shared_file(arguments: str) -> Path | None:
+    """The file that a call of mmap maps, unless changes stay in the process."""
+    match = _FD.search(arguments)
+    return Path(match[2]) if match is not None and "MAP_SHARED" in arguments else None
 
 
 def _bytes(literal: str) -> bytes:
@@ -191,6 +214,11 @@ class _Disk:
             case "read" | "readv":  # its arguments are not decoded
                 if (opened := self._open.get(str(int(arguments.partition(",")[0], 0)))) is not None:
                     opened.position += result
+                return False
+            case "mmap":
+                path = _shared_file(arguments)
+                if path is not None and "PROT_WRITE" in arguments and self._place(str(path)) is not None:
+                    raise Unsupported(f"the node writes to {path.name} by mmap, which strace does not show")
                 return False
             case "lseek" | "ftruncate" | "fallocate" | "fsync" | "fdatasync":
                 return self._on_descriptor(name, arguments, result)
