@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING
 
 from conformance.case import Harm, case
 from conformance.cases.leadership import cut_requests
-from conformance.cases.steps import connect_outsiders, expect_quorum, follow_n2, follow_with, lead
+from conformance.cases.steps import (
+    connect_outsiders,
+    expect_quorum,
+    expect_refusal,
+    follow_n2,
+    follow_with,
+    lead,
+)
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
@@ -15,6 +22,7 @@ from conformance.wire.message import message
 if TYPE_CHECKING:
     from conformance.harness.connection import Received
     from conformance.harness.env import CaseEnv
+    from conformance.harness.peer.client import Client
     from conformance.harness.peer.peer import Peer
     from conformance.wire.message import Message
 
@@ -36,6 +44,31 @@ async def campaign_names_term_and_log(env: CaseEnv) -> None:
         (await peer.requests.receive("PRE_VOTE_REQUEST")).expect(term=2, **expected)
     for received in (await scripted.campaign()).values():
         received.expect(term=3, **expected)
+
+
+@case("E-50", "KV-2", harm=Harm.LIVENESS)
+async def campaigning_node_names_no_leader(env: CaseEnv) -> None:
+    """A node that campaigns names no leader to its clients.
+
+    given: n1 follows n2, which falls silent
+    when: a client puts a value while n1 asks for pre-votes, and again after n1 has asked for votes
+    expect: not_leader with leader nil, both times
+    why: the client would go to a leader that is probably dead, or to a candidate
+    """
+    scripted, (n2, _) = await follow_with(env)
+    client = await scripted.client()
+    n2.requests.skip()
+    for _ in range(2):  # the first may have left before the last request of n2 arrived
+        await n2.requests.receive("PRE_VOTE_REQUEST")
+    await _expect_no_leader(client, "pre-votes")
+    await scripted.campaign()
+    await _expect_no_leader(client, "votes")
+
+
+async def _expect_no_leader(client: Client, wanted: str) -> None:
+    answer = await expect_refusal(client, "not_leader", {"op": "put", "key": "k", "value": 1})
+    if answer["leader"] is not None:
+        raise ExpectationFailed(f"not_leader with leader nil while n1 asks for {wanted} (KV-2)", repr(answer))
 
 
 @case("E-34", "PREVOTE-1", harm=Harm.LIVENESS)
@@ -307,13 +340,13 @@ async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
     await scripted.commit(firsts)
 
 
-@case("E-28", "LEADER-4", "APPEND-10", harm=Harm.LIVENESS)
+@case("E-28", "LEADER-4", "APPEND-10", "KV-2", harm=Harm.LIVENESS)
 async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
     """A leader that no majority answers steps down. In its term it refuses clients, and any other leader.
 
     given: n1 leads, and its first entry is committed
     when: n2 and n3 stop answering. Later n2 sends AppendEntries as the leader of that term
-    expect: PRE_VOTE_REQUEST in the same term; $kv answers put with not_leader; n2 is refused
+    expect: PRE_VOTE_REQUEST in the same term; $kv answers put with not_leader and leader nil; n2 is refused
     why: otherwise clients wait at a leader that can commit nothing, while the others have a new one. But that
         one cannot lead the same term
     """
@@ -321,10 +354,7 @@ async def leader_without_a_majority_steps_down(env: CaseEnv) -> None:
     for peer in scripted.peers:
         peer.acks_heartbeats = False
     await n2.requests.receive("PRE_VOTE_REQUEST", term=scripted.term)
-    client = await scripted.client()
-    answer = await client.kv("put", "k", value=1)
-    if answer.get("code") != "not_leader":
-        raise ExpectationFailed("$kv put to be answered not_leader", repr(answer))
+    await _expect_no_leader(await scripted.client(), "pre-votes")
     (await n2.ask(n2.append(scripted.term, (1, scripted.term)))).expect(success=False)
 
 

@@ -182,10 +182,10 @@ export class Node {
 
   // --------------------------------------------------------------------------------------------------- commands
 
-  /** Who leads now, as far as is known: not this server, once it has stepped down in its term. */
+  /** Who leads now, as far as is known: not this server once it has stepped down, and none while it campaigns (KV-2). */
   get leader() {
     const { leader, role, me } = this.core;
-    return leader && (leader.node !== me.node || role === 'leader') ? leader : null;
+    return role === 'leader' || (role === 'follower' && leader?.node !== me.node) ? leader : null;
   }
 
   refusal(code, definite, text) {
