@@ -23,6 +23,8 @@ from tests.wire.vectors import INVALID, VALID, Vector, id_of, plain, unpacked, w
 SPEC = Path(__file__).resolve().parents[1] / "spec"
 PROTOCOL: dict[str, Any] = tomllib.loads((SPEC / "protocol.toml").read_text())
 RULES = {rule["id"]: rule for rule in PROTOCOL["rules"]}
+INVENTED = {"FORM-99", "VOTE-99"}
+"""Ids that tests use to see that an unknown rule is refused."""
 
 
 # Generated files.
@@ -179,6 +181,23 @@ def test_every_rule_has_an_anchor_on_its_page() -> None:
 
 
 # Schemas.
+
+
+def test_every_rule_that_a_file_cites_exists() -> None:
+    pages = (SPEC / "actors.md").read_text() + (SPEC / "storage.md").read_text()
+    known: set[str] = {*RULES, *re.findall(r"^\*\*\[?([A-Z]+-\d+)", pages, re.MULTILINE)}
+    families = "|".join({id.partition("-")[0] for id in known})
+    citation = re.compile(rf"(?<![\w-])(?:{families})-\d+(?![\w-])")  # not a part of the id of a vector
+    root = SPEC.parent
+    folders = ("casty", "conformance", "spec", "tests", "tools")
+    unknown = {
+        (path.relative_to(root).as_posix(), id)
+        for path in (*root.glob("*.md"), *(path for name in folders for path in (root / name).rglob("*")))
+        if path.is_file() and not {"__pycache__", "node_modules"} & {*path.parts}
+        for id in citation.findall(path.read_text(encoding="latin-1"))
+        if id not in known
+    }
+    assert {(name, id) for name, id in unknown if not (name.startswith("tests/") and id in INVENTED)} == set()
 
 
 def test_the_cddl_defines_each_name_once() -> None:

@@ -102,7 +102,7 @@ def test_a_long_connection_resets_the_pause() -> None:
 
 
 def test_members_dial_members_on_both_lanes_and_others_on_one() -> None:
-    """PEER-6; FORM-10: only members have a raft lane."""
+    """PEER-6: only members have a raft lane."""
     known = book(member=True)
     known.greet(A, ONE, member=True, now=0.0)
     known.greet(B, TWO, member=False, now=0.0)

@@ -377,7 +377,7 @@ async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
 
 
 async def test_a_node_without_raft_may_set_callbacks() -> None:
-    """FORM-10, [ACTOR-36]: they are never called, and other Raft calls raise."""
+    """[ACTOR-36]: they are never called, and other Raft calls raise."""
     async with cluster(1) as (alone,), client(alone, node_id="c", size=1) as outside:
         outside.set_apply_callback(print)
         outside.set_snapshot_callbacks(bytes, print)

@@ -259,7 +259,7 @@ async def test_without_a_callback_committed_entries_are_enough() -> None:
 
 
 async def test_a_learner_is_ready_when_it_has_the_log(tmp_path: Path) -> None:
-    """FORM-9."""
+    """FORM-13, MEMBERS-6."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await append(nodes, 1)
         lost = others(nodes, leader)[0]

@@ -180,7 +180,7 @@ async def _shut_down(system: DistributedActorSystem) -> None:
 
 
 async def test_a_refused_client_cannot_wait_for_readiness() -> None:
-    """FORM-10: it takes no part in Raft."""
+    """It takes no part in Raft."""
     async with node(node_id="seed") as seed, client(seed, node_id="c", cluster="other") as refused:
         await until(refused.connections.refusals.reasons)
         with pytest.raises(RuntimeError, match="member=True"):
