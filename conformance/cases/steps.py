@@ -122,7 +122,15 @@ async def heartbeats(scripted: ScriptedCluster, peer: Peer, count: int = 3) -> l
     """The next `count` AppendEntries to this peer, after the node has answered everything sent before."""
     await scripted.fence(peer)
     peer.requests.skip()
-    return [await peer.requests.receive("APPEND_ENTRIES_REQ") for _ in range(count)]
+    try:
+        return [await peer.requests.receive("APPEND_ENTRIES_REQ") for _ in range(count)]
+    except ExpectationFailed as failure:
+        leader = scripted.node.node_id
+        failure.expected = (
+            f"a heartbeat (APPEND_ENTRIES_REQ) of the leader {leader} to {peer.node_id} (LEADER-1)"
+        )
+        failure.got = f"no heartbeat: {failure.got}"
+        raise
 
 
 async def put(scripted: ScriptedCluster, client: Client, peer: Peer, index: int, value: object = None) -> None:
