@@ -2,7 +2,7 @@
 
     python -m tests.mutants                     all of them, two at a time
     python -m tests.mutants --only 'vote-*'     some; adds new ones that are found to KILLED.md
-    python -m tests.mutants --sample 24         some, spread over all that scripted cases find
+    python -m tests.mutants --sample 24         some of those that scripted cases find; others for each commit
     python -m tests.mutants --table FILE        also write who killed whom, as markdown
     python -m tests.mutants --benign            the harmless changes, through every case of their layer
     python -m tests.mutants --reference CMD     another implementation, where a case wants one
@@ -36,6 +36,7 @@ from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.mutants.killed import Row, document, update
 from tests.mutants.planting import LIBRARY
+from tests.mutants.sample import rotation_of, spread
 from tests.mutants.table import SUITE, Mutant
 from tests.mutants.table import load as load_mutants
 
@@ -80,6 +81,9 @@ def main() -> int:
     parser.add_argument("--only", default="*", help="those whose name fits this pattern")
     parser.add_argument("--benign", action="store_true")
     parser.add_argument("--sample", type=int, metavar="N", help="only so many of them, spread over the table")
+    parser.add_argument(
+        "--rotation", type=int, metavar="N", help="which sample; by default, that of the commit"
+    )
     parser.add_argument("--jobs", type=int, default=2)
     parser.add_argument("--table", type=Path)
     parser.add_argument(
@@ -95,9 +99,12 @@ def main() -> int:
     ]
     sample: int | None = parsed.sample
     if sample is not None:
-        chosen = [mutant for mutant in chosen if _is_found_quickly(mutant)]
-        sample = min(sample, len(chosen))
-        chosen = [chosen[at * len(chosen) // sample] for at in range(sample)]
+        rotation: int = rotation_of(LIBRARY) if parsed.rotation is None else parsed.rotation
+        chosen = spread([mutant for mutant in chosen if _is_found_quickly(mutant)], sample, rotation)
+        if parsed.rotation is None:
+            print(
+                f"replay: python -m tests.mutants {shlex.join(sys.argv[1:])} --rotation {rotation}", flush=True
+            )
     scale = time_scale()
     reference = tuple(shlex.split(parsed.reference))
     results: list[Result] = []
