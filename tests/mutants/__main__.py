@@ -8,7 +8,8 @@
     python -m tests.mutants --reference CMD     another implementation, where a case wants one
 
 A case that cannot be played, for want of a program of the system or of the other implementation, finds nothing:
-its mutants survive.
+its mutants survive. Such cases are listed and counted, also for benign changes. If a case fails that should
+not, its evidence and the changed library stay in a temporary folder, whose path is printed.
 
 Exit status 0: all were found (or, benign, none complained about). 1: some were not as they should be; they are
 listed, and the survivors in the table.
@@ -23,6 +24,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -41,6 +43,7 @@ from tests.mutants.table import SUITE, Mutant
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
+_NOT_PLAYED = (State.SKIP, State.UNSUPPORTED)
 NODE = ("-P", "-m", "casty", "node", "--event-loop", "asyncio")
 """Arguments of Python. uvloop is not planted, and hides some bugs: it sets TCP_NODELAY itself."""
 
@@ -66,12 +69,18 @@ class Result:
         """The cases that found it."""
         return tuple(outcome.case for outcome in self.outcomes if outcome.state in _FOUND)
 
+    @property
+    def remarks(self) -> list[str]:
+        """A line for each case that was not played, and for the evidence of each wrong outcome."""
+        lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in _NOT_PLAYED]
+        return lines + [f"{it.case} {it.state}: see {it.artifacts}" for it in self.wrong if it.artifacts]
+
     def _is_right(self, outcome: Outcome) -> bool:
         if self.mutant.killed_by:
             return outcome.state in _FOUND
         if outcome.case in self.mutant.nonstrict:
             return outcome.state is State.NONSTRICT
-        return outcome.state in (State.PASS, State.SKIP, State.UNSUPPORTED)
+        return outcome.state in (State.PASS, *_NOT_PLAYED)
 
 
 @program
@@ -115,6 +124,10 @@ def main() -> int:
             shown = result.wrong or result.outcomes[:3]
             said = ", ".join(f"{outcome.case} {outcome.state}" for outcome in shown)
             print(f"{verdict:<9} {result.mutant.name:<40} {said}  {result.seconds:.1f}s", flush=True)
+            for remark in result.remarks:
+                print(f"{'':<9} {remark}", flush=True)
+    states = [outcome.state for result in results for outcome in result.outcomes]
+    print(f"{len(states)} cases:", ", ".join(f"{states.count(it)} {it}" for it in State if it in states))
     survivors = [result for result in results if result.wrong]
     print(f"{len(results) - len(survivors)} of {len(results)} as they should be")
     if parsed.table is not None:
@@ -129,8 +142,9 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
     """Plants one mutant and runs the cases that must find it, or that a benign one must pass."""
     cases = load()
     began = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="conformance-mutant-") as name:
-        folder = Path(name)
+    with ExitStack() as cleanup:
+        folder = Path(tempfile.mkdtemp(prefix="conformance-mutant-"))
+        cleanup.callback(shutil.rmtree, folder)
         mutant.plant(folder)
         settings = Settings(
             command=("env", f"PYTHONPATH={folder}", sys.executable, *NODE),
@@ -147,7 +161,10 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
             id for id, case in cases.items() if case.layer in layers and "nightly" not in case.tags
         ]
         outcomes = tuple(run_case(cases[id], settings) for id in ids)
-    return Result(mutant, outcomes, time.monotonic() - began)
+        result = Result(mutant, outcomes, time.monotonic() - began)
+        if any(outcome.artifacts for outcome in result.wrong):
+            cleanup.pop_all()  # the library stays, too: repro.sh needs it
+    return result
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:

@@ -1,0 +1,37 @@
+"""A run of a benign change tells which cases were not played, and keeps the evidence of failures."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import pytest
+
+from conformance.outcome import Outcome, State
+from tests.mutants.__main__ import run
+from tests.mutants.table import Mutant
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from conformance.case import Case
+    from conformance.suite.settings import Settings
+
+
+@pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED, State.FAIL])
+def test_a_case_that_did_not_pass_is_named(
+    state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def run_case(case: Case, settings: Settings) -> Outcome:
+        if case.id != "E-01":
+            return Outcome(case.id, State.PASS, 0.0, "")
+        settings.out.mkdir()
+        return Outcome(case.id, state, 0.0, "", reason="why", artifacts=str(settings.out))
+
+    monkeypatch.setattr("tests.mutants.__main__.run_case", run_case)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    remarks = run(Mutant("benign", ()), 1.0).remarks
+    kept = list(tmp_path.glob("*/results"))
+    if state is State.FAIL:
+        assert remarks == [f"E-01 FAIL: see {kept[0]}"]
+    else:
+        assert (remarks, kept) == ([f"E-01 {state}: why"], [])
