@@ -16,10 +16,6 @@ VALUE: Final = (type(None), bool, int, float, str, bytes)
 type Reply = Callable[[dict[str, object]], None]
 
 
-class BadRequest(Exception):
-    """The request is invalid, or the state does not allow it. It changes nothing."""
-
-
 class Dictionary:
     def __init__(self, raft: Raft) -> None:
         self.raft = raft
@@ -31,10 +27,10 @@ class Dictionary:
         """Appends a command to the log. `reply` gets the result when the command is applied (KV-2)."""
         try:
             data = encode(read_request(request))
-            if len(data) + 4096 > FRAME_MAX:  # LEADER-8
-                raise BadRequest("the command does not fit into a frame")
-        except BadRequest as error:
-            return reply(self.failure("bad_request", str(error)))
+            if len(data) + 4096 > FRAME_MAX:
+                raise Refused("LEADER-8", "the command does not fit into a frame")
+        except Refused as error:
+            return reply(self.failure("bad_request", error.text))
         if self.raft.role != "leader":
             return reply(self.failure("not_leader", "this node does not lead"))
         self.clients[len(self.raft.disk.log) + 1] = reply
@@ -51,8 +47,8 @@ class Dictionary:
         try:
             value = change(self.state, {key: item for key, item in pairs if isinstance(key, str)})
             answer = {"ok": True, "value": value, "index": index, "term": entry.term}
-        except BadRequest as error:
-            answer = self.failure("bad_request", str(error))
+        except Refused as error:
+            answer = self.failure("bad_request", error.text)
         if reply := self.clients.pop(index, None):
             reply(answer)
 
@@ -69,15 +65,15 @@ class Dictionary:
 
 
 def read_request(request: dict[Any, Any]) -> dict[str, Any]:
-    """Returns the fields that matter. Raises BadRequest if the request is invalid by itself."""
+    """Returns the fields that matter. Raises Refused if the request is invalid by itself."""
     op, key = request.get("op"), request.get("key")
     if op not in OPERATIONS or not isinstance(key, str):
-        raise BadRequest(f"expected a key and one of the ops {', '.join(OPERATIONS)}")
+        raise Refused("KV-2", f"expected a key and one of the ops {', '.join(OPERATIONS)}")
     names = {"get": [], "delete": [], "cas": ["expect", "value"]}.get(op, ["value"])
     types = {"incr": NUMBER, "append": (str,)}.get(op, VALUE)
     for name in names:
         if type(request.get(name, ...)) not in types or not is_in_range(request[name]):
-            raise BadRequest(f"{op} needs {name}, one of {', '.join(each.__name__ for each in types)}")
+            raise Refused("KV-2", f"{op} needs {name}, one of {', '.join(each.__name__ for each in types)}")
     return {name: request[name] for name in ("op", "key", *names)}
 
 
@@ -88,32 +84,29 @@ def is_in_range(value: object) -> bool:
 
 
 def change(state: dict[str, Any], request: dict[str, Any]) -> object:
-    """Changes the state and returns the result. Raises BadRequest if the request changes nothing (KV-6)."""
+    """Changes the state and returns the result. Raises Refused if the request changes nothing (KV-6)."""
     command = read_request(request)
-    key, present = command["key"], state.get(command["key"])
-    value: Any = command.get("value")
-    result: object = None
+    key, value = command["key"], command.get("value", 0)
+    present: Any = state.get(key)
     match command["op"]:
         case "get":
             return present
         case "delete":
             return state.pop(key, ...) is not ...
+        case "put":
+            result: object = None
         case "cas":
             if type(present) is not type(command["expect"]) or present != command["expect"]:
                 return False
             result = True
-        case "append":
-            if not isinstance(present, str | None):
-                raise BadRequest("append needs a str in the dictionary")
+        case "append" if isinstance(present, str | None):
             value = (present or "") + value
             result = len(value)
-        case "incr":
-            if type(present) not in (*NUMBER, type(None)):
-                raise BadRequest("incr needs a number in the dictionary")
-            value = result = (0 if present is None else present) + value
-            if not is_in_range(value):
-                raise BadRequest("the sum is not a value")
-        case _:
-            pass  # put
+        case "incr" if present is None:
+            value = result = 0 + value  # -0.0 becomes 0.0
+        case "incr" if type(present) in NUMBER and is_in_range(present + value):
+            value = result = present + value
+        case op:
+            raise Refused("KV-6", f"the value in the dictionary does not allow this {op}")
     state[key] = value
     return result

@@ -41,7 +41,6 @@ class Disk:
         self.log: list[Struct] = []  # entry 1 is log[0]
         self.configurations: dict[int, Struct] = {}  # those in the log, by index (MEMBERS-2)
         self.directories: dict[Server, Struct] = {}  # what other members have told about theirs
-        self.written = b""  # the same, as it is on the disk
         self.boots: list[tuple[bytes, int]] = []  # the starts of processes, newest first, and their revisions
         self.revision = 0  # the number of records (HELLO-10)
         self.path = os.path.join(directory, "journal") if directory else None
@@ -94,11 +93,8 @@ class Disk:
 
     def write(self, **changes: Any) -> None:
         """Returns when the changes are durable. If that is impossible, the process ends (PERSIST-4)."""
-        record = Struct("record", **changes)
+        record = Struct("record", directories=[*self.directories.values()], **changes)
         if self.path is not None:
-            directories = [*self.directories.values()]
-            if encode(directories) != self.written:
-                record.directories, self.written = directories, encode(directories)
             body = encode(record)
             head = struct.pack(">II", len(body), zlib.crc32(body))
             data = head + struct.pack(">I", zlib.crc32(head)) + body

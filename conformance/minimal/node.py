@@ -73,22 +73,20 @@ class Node:
                 return self.deliver(link, name, value)
             message = parse(type, value)
             check_payload(Map(pair for pair in value if type != "ASK_REQ" or pair[0] != "message"))
-            match type:
-                case "ASK_REQ":
-                    check_payload(message.message, 2, is_user_value=True)
-                    if message.timeout_ms != 0:  # MSG-4: each actor starts at once
-                        self.deliver(link, name, message.message, message.id)
-                case "LOOKUP_REQ":
-                    link.send("LOOKUP_RES", name, id=message.id, found=name in ACTORS)
-                case "PING" if not message.pong:
-                    link.send("PING", id=message.id, pong=True)
-                case "PEER_LIST":
-                    self.peers.on_peers(link, message)
-                case "ERROR":
-                    log(f"{link.server.node_id} reports:", message)
-                case _:
-                    if type in RAFT:
-                        self.raft.receive(link, message)
+            if type in RAFT:
+                self.raft.receive(link, message)
+            elif type == "ASK_REQ":
+                check_payload(message.message, 2, is_user_value=True)
+                if message.timeout_ms != 0:  # MSG-4: each actor starts at once
+                    self.deliver(link, name, message.message, message.id)
+            elif type == "LOOKUP_REQ":
+                link.send("LOOKUP_RES", name, id=message.id, found=name in ACTORS)
+            elif type == "PING" and not message.pong:
+                link.send("PING", id=message.id, pong=True)
+            elif type == "PEER_LIST":
+                self.peers.on_peers(link, message)
+            elif type == "ERROR":
+                log(f"{link.server.node_id} reports:", message)
         except Refused as error:
             if type != "ERROR":
                 link.refuse(error)

@@ -85,7 +85,6 @@ class Peers:
             elif now - max(link.heard, link.pinged) > PING_IDLE_SECONDS:
                 link.pinged = now
                 link.send("PING", id=0, pong=False)
-        self.lost = [link for link in self.lost if now - link.ended < DISCOVERED_SECONDS]
         if self.disk.revision > self.announced[0] and now - self.announced[1] > 0.5:  # PEER-11
             self.announced = (self.disk.revision, now)
             self.announce(revision=self.disk.revision)
@@ -150,7 +149,7 @@ class Peers:
         if link in self.links:
             self.links.remove(link)
             self.lost.append(link)
-            link.ended = monotonic()
+            asyncio.get_running_loop().call_later(DISCOVERED_SECONDS, self.lost.remove, link)
         if self.dialled.get(link.server.node_id) is link:
             del self.dialled[link.server.node_id]
         link.close()
@@ -271,6 +270,5 @@ class Peers:
         refused = [link.hello.boot_id, *self.disk.directories[link.server].refused]
         self.disk.directories[link.server] = unknown(link.server, refused)
         link.refuse(STALE)
-        for other in self.links.copy():
-            if other.server == link.server:
-                self.drop(other)
+        for other in [other for other in self.links if other.server == link.server]:
+            self.drop(other)

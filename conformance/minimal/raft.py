@@ -353,9 +353,8 @@ class Raft:
 
     def store(self, after: int, entries: list[Struct]) -> None:
         """Replaces everything after an index of the log."""
-        was_empty = not self.disk.log
         self.disk.write(after=after, entries=entries)
-        if was_empty:
+        if after == 0:
             self.peers.announce(cluster_id=self.members.cluster_id)  # now others read its messages (FORM-7)
 
     def apply(self, commit: int) -> None:
@@ -398,19 +397,16 @@ class Raft:
             self.disk.write(term=message.term)
             self.leader = None
             self.step_down()
-        match type:
-            case "VOTE_REQUEST" | "PRE_VOTE_REQUEST":
-                self.on_vote_request(link, message)
-            case "VOTE_RESPONSE" | "PRE_VOTE_RESPONSE":
-                self.on_vote_response(link, message)
-            case "APPEND_ENTRIES_REQ":
-                self.on_append_request(link, message)
-            case "APPEND_ENTRIES_RES":
-                self.on_append_response(link, message)
-            case "INSTALL_SNAPSHOT_REQ":
-                self.on_snapshot_request(link, message)
-            case "TIMEOUT_NOW" if (message.term, link.server) == (self.disk.term, self.leader):
-                if self.disk.log and self.may_campaign():
-                    self.campaign()  # TRANSFER-2
-            case _:
-                pass  # this node sends no snapshots
+        is_of_leader = (message.term, link.server) == (self.disk.term, self.leader)
+        if is_vote:
+            self.on_vote_request(link, message)
+        elif "VOTE_RESPONSE" in type:
+            self.on_vote_response(link, message)
+        elif type == "APPEND_ENTRIES_REQ":
+            self.on_append_request(link, message)
+        elif type == "APPEND_ENTRIES_RES":
+            self.on_append_response(link, message)
+        elif type == "INSTALL_SNAPSHOT_REQ":
+            self.on_snapshot_request(link, message)
+        elif type == "TIMEOUT_NOW" and is_of_leader and self.disk.log and self.may_campaign():
+            self.campaign()  # TRANSFER-2

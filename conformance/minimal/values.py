@@ -41,13 +41,11 @@ def decode(data: bytes) -> Any:
     scanner.feed(data)
     try:
         scanner.skip()  # finds announced but missing data without memory for it (PAYLOAD-6)
-        if scanner.tell() != len(data):
-            raise Refused("FRAME-5", "there are bytes after the value")
         return msgpack.unpackb(
             data, strict_map_key=False, list_hook=Array, object_pairs_hook=Map, ext_hook=read_extension
         )
     except (ValueError, msgpack.UnpackException) as error:
-        raise Refused("PAYLOAD-6", f"not one msgpack value: {error!r}") from None
+        raise Refused("FRAME-5", f"not one msgpack value: {type(error).__name__}") from None
 
 
 def read_extension(code: int, data: bytes) -> object:
@@ -69,19 +67,14 @@ def check_payload(value: object, level: int = 1, is_user_value: bool = False) ->
     """Refuses too many levels (PAYLOAD-6) and, outside of user values, an array or map as a key (PAYLOAD-1)."""
     if level > DEPTH_MAX:
         raise Refused("PAYLOAD-6", f"more than {DEPTH_MAX} levels")
-    parts: list[object] = []
-    match value:
-        case Array():
-            parts = value
-        case Map():
-            parts = [part for pair in value for part in pair]
-            if not is_user_value and any(isinstance(key, (Array, Map)) for key in parts[::2]):
-                raise Refused("PAYLOAD-1", "an array or a map as a key")
-        case msgpack.ExtType(code, data) if code in NESTED:
-            with suppress(Refused):
-                parts = [decode(data)]
-        case _:
-            pass
+    parts: list[object] = value if isinstance(value, Array) else []
+    if isinstance(value, Map):
+        parts = [part for pair in value for part in pair]
+        if not is_user_value and any(isinstance(key, (Array, Map)) for key in parts[::2]):
+            raise Refused("PAYLOAD-1", "an array or a map as a key")
+    elif isinstance(value, msgpack.ExtType) and value.code in NESTED:
+        with suppress(Refused):
+            parts = [decode(value.data)]
     for part in parts:
         if isinstance(part, (Array, Map, msgpack.ExtType)):
             check_payload(part, level + 1, is_user_value)
@@ -95,9 +88,7 @@ def check_value(value: object) -> Hashable:
     match value:
         case Map():
             check_keys([check_value(key) for key, _ in value])
-            for _, part in value:
-                check_value(part)
-            return ...
+            return check_value(Array(part for _, part in value))
         case Array():
             for part in value:
                 check_value(part)
@@ -135,7 +126,7 @@ def has_valid_form(code: int, body: Any) -> bool:
             raise Refused("VALUE-2", f"this node admits no types, and so not {name[:100]!r}", "UNKNOWN_TYPE")
         case 2, [str(node_id), str(name)]:
             return NODE_ID.fullmatch(node_id) is not None and name != ""
-        case 3 | 4 | 5, Array():
+        case (3 | 4 | 5, Array()) | (14, [float(), float()]):
             return True
         case 7 | 9, [str(text), 0 | 1 as fold, None | str() as zone] if type(fold) is int:
             size = 26 if code == 7 else 15
@@ -156,7 +147,5 @@ def has_valid_form(code: int, body: Any) -> bool:
             number = int.from_bytes(body, signed=True)
             shortest = max(number, ~number).bit_length() // 8 + 1
             return not -(2**63) <= number < 2**64 and len(body) == shortest
-        case 14, [float(), float()]:
-            return True
         case _:
             return False

@@ -169,7 +169,6 @@ class Link:
     is_member: bool
     cluster_id: bytes | None  # the latest that the other node has announced (FORM-7)
     address: str
-    ended: float
 
     def __init__(self, me: Server, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.me, self.reader, self.writer = me, reader, writer

@@ -37,3 +37,8 @@ def test_it_needs_only_msgpack() -> None:
         name for text in MODULES.values() for name in re.findall(r"^ *(?:from|import) (\w+)", text, re.M)
     }
     assert imported - set(sys.stdlib_module_names) - set(MODULES) == {"msgpack"}
+
+
+def test_it_has_under_1500_lines() -> None:
+    """People read all of it before they write their own node."""
+    assert sum(len(text.splitlines()) for text in MODULES.values()) < 1500
