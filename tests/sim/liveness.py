@@ -251,19 +251,24 @@ def _holders(world: World, leader: Process) -> list[Process]:
 
 
 def _require_quiet_leader(world: World) -> None:
-    """A cluster without faults keeps its leader, and nobody thinks of replacing it (spec LEADER-1, ELECT-2)."""
+    """A cluster without faults keeps its leader, and nobody thinks of replacing it (spec LEADER-1, ELECT-2).
+
+    Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4).
+    """
     leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
     holders = [holder for leader in leaders for holder in _holders(world, leader)]
-    before, asked = _terms(world), _pre_votes(holders)
+    origins = set(world.watch.realms)
+    before, asked = _terms(world, origins), _pre_votes(holders)
     world.schedule.run(world.schedule.now + 6 * world.plan.options.election_ms)
-    if before != _terms(world):
-        raise Violation("liveness: the leader stays", f"{before}, then {_terms(world)}")
+    if before != (after := _terms(world, origins)):
+        raise Violation("liveness: the leader stays", f"{before}, then {after}")
     if asked != _pre_votes(holders):
         raise Violation("liveness: the leader is heard", "somebody asked for pre-votes all the same")
 
 
-def _terms(world: World) -> dict[ServerId, int]:
-    return {process.server: process.raft.status().term for process in _leaders(world)}
+def _terms(world: World, origins: set[Members]) -> dict[str, int]:
+    """The leaders of these clusters, with their terms."""
+    return {str(p.server): p.raft.status().term for p in _leaders(world) if p.raft.origin in origins}
 
 
 def _pre_votes(processes: list[Process]) -> int:
