@@ -271,15 +271,19 @@ async def stepping_down_keeps_the_vote(env: CaseEnv) -> None:
     """A candidate that becomes a follower in its own term has used its vote for that term.
 
     given: n1 was a candidate in term 2. Then it followed n2, the leader of term 2
-    when: n3 asks for its vote in term 2
-    expect: n1 accepts n2's AppendEntries and denies n3 its vote
+    when: n3 asks for its vote in term 2. Then a vote for n1 arrives late
+    expect: n1 accepts n2's AppendEntries and denies n3 its vote. It still follows n2 after the late vote
     why: its vote would count for two candidates in one term (akka-raft issue 56, hazelcast issue 16643)
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager()
-    term = (await scripted.campaign())["n2"]["term"]
+    asked = await scripted.campaign()
+    term = scripted.term
     (await n2.ask(n2.append(term, (1, 1)))).expect(success=True, term=term)
     (await n3.ask(n3.request_vote(term, (9, term), scripted.members))).expect(vote_granted=False, term=term)
+    n3.grant(asked["n3"])
+    await asked["n3"].connection.ping()
+    (await n2.ask(n2.append(term, (1, 1)))).expect(success=True, term=term)
 
 
 @case("E-20", "VOTE-7", "APPEND-1", "TERM-2")

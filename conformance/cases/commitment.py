@@ -5,7 +5,16 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from conformance.case import Harm, case
-from conformance.cases.steps import append_with, connect_outsiders, follow_n2, heartbeats, lead, value_of
+from conformance.cases.steps import (
+    acknowledge_all,
+    append_with,
+    connect_outsiders,
+    follow_n2,
+    follow_with,
+    heartbeats,
+    lead,
+    value_of,
+)
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, message
@@ -121,25 +130,61 @@ async def majority_of_five_commits(env: CaseEnv) -> None:
     await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
 
 
+async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
+    """The AppendEntries with the no-op of a new leader. Raises `ExpectationFailed` unless the no-op follows the
+    entry with this index and term."""
+    index, term = last
+    received = await append_with(scripted, peer, index + 1)
+    at = index - received["prev_log_index"]
+    noop = received["entries"][at]
+    if (noop.kind, noop.term) != ("noop", scripted.term):
+        wanted = f"a noop of term {scripted.term} at index {index + 1}"
+        raise received.failure(wanted, f"{noop.kind} of term {noop.term}", "entries")
+    before = received["entries"][at - 1].term if at else received["prev_log_term"]
+    if before != term:
+        raise received.failure(f"entry {index} to keep its term {term} (LEADER-3)", f"term {before}")
+    return received
+
+
 @case("R-24", "LEADER-2", "COMMIT-1", "LEADER-3", harm=Harm.LIVENESS)
 async def old_entries_are_committed_without_clients(env: CaseEnv) -> None:
     """A new leader commits the entries of earlier leaders by a no-op of its own.
 
     given: n1 is elected with the log (2, 2) (3, 2), of which nothing is committed
     when: n2 and n3 acknowledge what it sends; no client sends a request
-    expect: an entry of kind noop and the new term at index 4, and leader_commit 4
+    expect: an entry of kind noop and the new term after (3, 2), and leader_commit 4
     why: otherwise acknowledged commands stay invisible until the next write
     """
     scripted, n2, _ = await follow_n2(env, entries(2, 2))
     await scripted.make_leader()
-    received = await append_with(scripted, n2, 4)
-    noop = received["entries"][4 - received["prev_log_index"] - 1]
-    if (noop.kind, noop.term) != ("noop", scripted.term):
-        raise received.failure(
-            f"a noop of term {scripted.term} at index 4", f"{noop.kind} of term {noop.term}", "entries"
-        )
-    n2.acknowledge(received)
+    n2.acknowledge(await _noop_after(scripted, n2, (3, 2)))
     await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
+
+
+@case("R-61", "LEADER-2", "LEADER-3", "LEADER-4", capabilities=("checkquorum",))
+async def every_term_begins_with_a_noop(env: CaseEnv) -> None:
+    """A new leader appends a no-op also if its whole log is committed, or ends with an older no-op.
+
+    given: n1 follows n2, and knows that its log is committed up to its end (2, 1)
+    when: n1 is elected. n2 and n3 fall silent before they acknowledge an entry, and later elect n1 again
+    expect: a noop at index 3, which n1 still has when it campaigns again; then a noop of the new term at 4
+    why: a leader answers no read and commits no older entry without an entry of its own term
+    """
+    scripted, peers = await follow_with(env)
+    await scripted.replicate(peers[0], (1, 1), entries(1), commit=2)
+    for peer in peers:
+        peer.stored = 2
+    await scripted.elect()
+    await _noop_after(scripted, peers[0], (2, 1))
+    term = scripted.term
+    for peer in peers:
+        peer.acks_heartbeats = False
+    for peer in peers:
+        asked = await peer.requests.receive("PRE_VOTE_REQUEST", term=term)
+        peer.grant(asked.expect(last_log_index=3, last_log_term=term))
+    acknowledge_all(scripted)
+    await scripted.elect()
+    await _noop_after(scripted, peers[0], (3, term))
 
 
 @case("R-25", "COMMIT-4", "KV-2")

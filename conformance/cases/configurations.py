@@ -382,7 +382,7 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
 
     given: n1 follows n2, and has entry 1
     when: n2 sends configurations as entry 2: with another cluster id, with n4 before n3 among the learners,
-        with n4 twice among the outgoing servers, and of version 3 of the protocol
+        with n4 twice among the outgoing servers, and of the versions 1 and 3 of the protocol
     expect: no success for them; success for one with all four lists and the version 2
     why: servers that read a configuration differently count different majorities
     """
@@ -393,6 +393,7 @@ async def wrong_configurations_are_refused(env: CaseEnv) -> None:
         encode_configuration(b"x" * 16, voters),
         encode_configuration(own, voters, learners=[n4, n3.server]),
         encode_configuration(own, voters, outgoing=[n4, again]),
+        encode_configuration(own, voters, version=1),
         encode_configuration(own, voters, version=3),
     ]
     for data in wrong:
@@ -426,14 +427,17 @@ async def not_a_member_stops_no_member(env: CaseEnv) -> None:
 async def removed_server_keeps_its_promises(env: CaseEnv) -> None:
     """A removed server keeps its term, its vote and its log, also after `kill -9`.
 
-    given: n1 follows n2. Entry 2, which is committed, has the voters n2 and n3. n1 voted for n2 in term 4
-    when: it is killed and starts again. n3 asks for its vote in term 4, and then sends AppendEntries after
-        (2, 1) in term 5
-    expect: denied in term 4; success with match_index 2
+    given: n1 voted for n2 in term 1 and follows it. Entry 2, which is committed, has the voters n2 and n3
+    when: n1 is killed and starts again, and n3 asks for its vote in term 1. The same happens after a vote for
+        n2 in term 4. Then n3 sends AppendEntries after (2, 1) in term 5
+    expect: denied in both terms; success with match_index 2
     why: n1 may be added again, with the same store. Then its promises count
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3")], commit=2)
+    await scripted.restart()
+    (await n3.ask(n3.request_vote(1, (9, 1), scripted.members))).expect(vote_granted=False, term=1)
+    await scripted.replicate(n2, (2, 1), [], commit=2)
     (await n2.ask(n2.request_vote(4, (2, 1), scripted.members))).expect(vote_granted=True)
     await scripted.restart()
     (await n3.ask(n3.request_vote(4, (9, 3), scripted.members))).expect(vote_granted=False, term=4)

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from conformance._protocol import STALLED_DISK_SECONDS
 from conformance.case import Harm, Layer, Level, case
-from conformance.cases.steps import append_with, expect_exit, follow_n2, follow_with, value_of
+from conformance.cases.snapshot import install
+from conformance.cases.steps import append_with, expect_exit, follow_n2, follow_with, state_bytes, value_of
 from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
 from conformance.harness.node.power_cut import synced_paths
 from conformance.harness.peer.scripted_cluster import entries
@@ -53,14 +54,16 @@ async def vote_waits_for_the_disk(env: CaseEnv) -> None:
     """A node sends a granted vote only when the vote is durable.
 
     given: n1, a follower, needs a second more for each sync
-    when: n3 asks for its vote in term 2
-    expect: VOTE_RESPONSE with vote_granted true, after the sync
+    when: n3 asks for its vote in term 2, and asks again at once
+    expect: the first VOTE_RESPONSE has vote_granted true, and comes after the sync
     why: if n1 is killed in that second, it votes again
     """
     scripted, _, n3 = await follow_n2(env)
     async with slow(scripted.node, DELAY):
         watch = Stopwatch()
-        received = (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
+        for _ in range(2):
+            n3.request(n3.request_vote(2, (1, 1), scripted.members))
+        received = (await n3.raft.receive("VOTE_RESPONSE")).expect(vote_granted=True)
         watch.expect_waited("the vote", received, "vote_granted")
 
 
@@ -113,6 +116,25 @@ async def acknowledgement_waits_for_the_disk(env: CaseEnv) -> None:
         watch = Stopwatch()
         received = await scripted.replicate(n2, (1, 1), entries(1, 1))
         watch.expect_waited("the acknowledgement", received, "match_index")
+
+
+@case(
+    "P-73", "SNAP-4", "SNAP-5", layer=Layer.DISK, harm=Harm.DURABILITY, capabilities=("snapshot",), tools=STRACE
+)
+async def snapshot_of_known_entries_waits_for_the_log(env: CaseEnv) -> None:
+    """A follower that has the last entry of a snapshot confirms the snapshot only when that entry is durable.
+
+    given: n1, a follower with entry 1, needs a second more for each sync
+    when: n2 sends an entry, and at once a snapshot that ends with it
+    expect: installed true, after the sync
+    why: the leader counts the answer as an acknowledgement of the entry
+    """
+    scripted, n2, _ = await follow_n2(env)
+    async with slow(scripted.node, DELAY):
+        watch = Stopwatch()
+        n2.request(n2.append(1, (1, 1), entries(1)))
+        received = await install(scripted, n2, (2, 1), state_bytes({"k2": "1:2"}))
+        watch.expect_waited("the confirmation", received, "installed")
 
 
 @case("P-36", "APPEND-7", "PERSIST-1", layer=Layer.DISK, harm=Harm.DURABILITY, tools=STRACE)
@@ -203,8 +225,10 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
     """A leader counts an entry on its own disk only when it is durable there.
 
     given: n1 leads three members and needs a second more for each sync
-    when: a client puts a value. n2 acknowledges it at once, n3 does not
-    expect: leader_commit and the client's answer come after the leader's own sync
+    when: a client puts a value. n2 acknowledges it at once, n3 does not. Then the client puts two more, the
+        second one during the sync of the first
+    expect: leader_commit and the client's answer come after the leader's own sync, and the last commit after a
+        whole sync of its own
     why: before that sync, the entry is on one disk of three
     """
     launch = env.launch(election_ms=round(4000 * env.settings.scale), heartbeat_ms=100)
@@ -220,7 +244,15 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
         watch.expect_waited("leader_commit 2", received, "leader_commit")
         answer = await client.kv_answer(id)
         watch.expect_waited("the client's answer")
-    value_of(answer, "put")
+        value_of(answer, "put")
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 2})
+        n2.acknowledge(await append_with(scripted, n2, 3))
+        await client.value("$sleep", DELAY / 2)
+        watch = Stopwatch()
+        client.send_ask("$kv", {"op": "put", "key": "k", "value": 3})
+        n2.acknowledge(await append_with(scripted, n2, 4))
+        received = await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
+        watch.expect_waited("leader_commit 4", received, "leader_commit")
 
 
 @case(

@@ -59,13 +59,15 @@ async def lower_term_is_denied(env: CaseEnv) -> None:
     """A voter grants no vote in an older term.
 
     given: n1 is in term 5 and restarts. It knows no leader and has not voted
-    when: n3 asks for its vote in term 4
-    expect: VOTE_RESPONSE, term 5, vote_granted false
+    when: n3 asks for its vote in term 4. Then it gets the vote in term 6, and the old request comes again
+    expect: vote_granted false both times, with the present term
     why: a leader of an old term would lead beside the present one
     """
     scripted, _, n3 = await follow_n2(env, term=5)
     await scripted.restart()
     (await n3.ask(n3.request_vote(4, (9, 4), scripted.members))).expect(term=5, vote_granted=False)
+    (await n3.ask(n3.request_vote(6, (9, 4), scripted.members))).expect(term=6, vote_granted=True)
+    (await n3.ask(n3.request_vote(4, (9, 4), scripted.members))).expect(term=6, vote_granted=False)
 
 
 @case("E-05", "TERM-1", "VOTE-3", harm=Harm.LIVENESS)

@@ -133,20 +133,21 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
     """If one formation vote is missing, a fresh server does not lead, even with a majority.
 
     given: n1 is a candidate in the formation of n1, n2 and n3
-    when: n2 grants its vote, n3 denies it
+    when: n2 grants its vote, n3 denies it. They do the same in the next election, which n1 begins LOCKED
     expect: no AppendEntries; n1 asks again with formation true
     why: n3 may be bound to another list, whose majority does not know this one
     """
     scripted = await env.scripted(eager=True)
     n2, n3 = scripted.peers
     await scripted.meet(back=True)
-    asked = await scripted.campaign()
-    n2.grant(asked["n2"])
-    n3.answer(asked["n3"], vote_granted=False)
-    again = await n2.requests.receive("PRE_VOTE_REQUEST", "APPEND_ENTRIES_REQ")
-    if again.kind != "PRE_VOTE_REQUEST":
-        raise again.failure("no leader without the vote of n3", "APPEND_ENTRIES_REQ")
-    again.expect(formation=True, members=scripted.members)
+    for _ in range(2):
+        asked = await scripted.campaign()
+        n2.grant(asked["n2"])
+        n3.answer(asked["n3"], vote_granted=False)
+        again = await n2.requests.receive("PRE_VOTE_REQUEST", "APPEND_ENTRIES_REQ")
+        if again.kind != "PRE_VOTE_REQUEST":
+            raise again.failure("no leader without the vote of n3", "APPEND_ENTRIES_REQ")
+        n2.grant(again.expect(formation=True, members=scripted.members))
 
 
 @case("D-13", "FORM-4")
@@ -245,8 +246,8 @@ async def locked_list_survives(env: CaseEnv) -> None:
     """After `kill -9`, a server still has the list for which it voted, and votes for no other.
 
     given: n1 granted n2 its formation vote for n1, n2, n3, was killed and started again
-    when: n3 asks for a vote in the next term for n1, n3, n4, and then for the first list
-    expect: no vote for the other list, and a vote for the first one
+    when: n3 asks for a vote for n1, n3, n4, then for a list with another store of n2, then for the first list
+    expect: no vote for the other lists, and a vote for the first one
     why: a server that forgets its list can become a member of two clusters
     """
     scripted = await env.scripted()
@@ -260,7 +261,10 @@ async def locked_list_survives(env: CaseEnv) -> None:
     another = (scripted.server, n3.server, fourth.server)
     if await ask(scripted, n3, pre=False, members=another, term=2):  # n3 gets an answer (TERM-2)
         raise ExpectationFailed("no vote for another list than the first one", "a vote")
-    if not await ask(scripted, n3, pre=False, members=locked, term=3):
+    replaced = (scripted.server, Server("n2", env.rng.randbytes(16)), n3.server)
+    if await ask(scripted, n3, pre=False, members=replaced, term=3):
+        raise ExpectationFailed("no vote for a list with another store of n2", "a vote")
+    if not await ask(scripted, n3, pre=False, members=locked, term=4):
         raise ExpectationFailed("a vote for the first list", "a denial")
 
 

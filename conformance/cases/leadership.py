@@ -13,9 +13,12 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from conformance.harness.connection import Received
     from conformance.harness.env import CaseEnv
     from conformance.harness.peer.peer import Peer
+    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 
 async def append_before(peer: Peer, index: int) -> Received:
@@ -316,24 +319,52 @@ async def unanswered_bytes_keep_their_limit(env: CaseEnv) -> None:
         )
 
 
-@case("E-26", "ELECT-4", harm=Harm.LIVENESS, tools=("faketime",))
-async def wall_clock_has_no_effect(env: CaseEnv) -> None:
-    """Changes of the wall clock neither start an election nor stop the heartbeats.
-
-    given: n1 leads, and the suite controls its wall clock
-    when: the clock is set an hour forward, then two hours back
-    expect: heartbeats continue in the same term, and n1 asks for no votes
-    why: people and NTP set clocks while clusters run
-    """
+async def _with_wall_clock(env: CaseEnv, *, eager: bool) -> tuple[ScriptedCluster, Path]:
+    """Starts n1. Returns the cluster, and a file with the seconds that are added to the wall clock of n1."""
     clock = env.folder / "clock"
     clock.write_text("+0\n", encoding="ascii")
     environment = {"LD_PRELOAD": faketime(), "FAKETIME_TIMESTAMP_FILE": str(clock), "FAKETIME_NO_CACHE": "1"}
-    scripted = await env.scripted(eager=True, environment=environment | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    scripted = await env.scripted(eager=eager, environment=environment | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"})
+    return scripted, clock
+
+
+@case("E-26", "ELECT-4", harm=Harm.LIVENESS, tools=("faketime",))
+async def wall_clock_has_no_effect(env: CaseEnv) -> None:
+    """Changes of the wall clock neither delay nor start an election, and do not stop the heartbeats.
+
+    given: n1 has asked for pre-votes and has no answer. The suite controls its wall clock
+    when: the clock is set an hour back. When n1 leads, it is set two hours forward, then two hours back
+    expect: n1 asks again. As a leader it sends heartbeats in one term, and asks for no votes
+    why: people and NTP set clocks while clusters run
+    """
+    scripted, clock = await _with_wall_clock(env, eager=True)
     n2, _ = scripted.peers
-    await scripted.lead()
+    await scripted.meet(back=True)
+    await n2.requests.receive("PRE_VOTE_REQUEST")
+    await n2.raft.ping()
+    clock.write_text("-3600\n", encoding="ascii")
+    n2.requests.skip()
+    n2.grant(await n2.requests.receive("PRE_VOTE_REQUEST"))
+    await scripted.commit(await scripted.elect())
     for offset in ("+3600", "-3600"):
         clock.write_text(f"{offset}\n", encoding="ascii")
         for received in await heartbeats(scripted, n2, 8):
             received.expect(term=scripted.term)
     n2.requests.expect_none("PRE_VOTE_REQUEST")
     n2.requests.expect_none("VOTE_REQUEST")
+
+
+@case("E-52", "ELECT-4", "PREVOTE-2", harm=Harm.LIVENESS, capabilities=("prevote",), tools=("faketime",))
+async def wall_clock_makes_no_leader_silent(env: CaseEnv) -> None:
+    """A follower does not use the wall clock to measure how long its leader has been silent.
+
+    given: n1 has just heard from its leader n2, and the suite controls its wall clock
+    when: the clock is set a day forward, and n3 asks for a pre-vote
+    expect: PRE_VOTE_RESPONSE, vote_granted false
+    why: n3 would depose a leader that works
+    """
+    scripted, clock = await _with_wall_clock(env, eager=False)
+    n2, n3 = scripted.peers
+    await scripted.follow(n2)
+    clock.write_text("+86400\n", encoding="ascii")
+    (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=False)

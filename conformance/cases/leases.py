@@ -49,14 +49,16 @@ def take(revision: int, holder: str) -> tuple[object, ...]:
     return "take", "job", revision, holder, ID, ID, 1000
 
 
-@case("Q-10", "LEASE-1", "SESSION-7", capabilities=CAPS)
+@case("Q-10", "LEASE-1", "SESSION-7", "SESSION-3", capabilities=CAPS)
 async def lease_is_taken_by_its_latest_revision(env: CaseEnv) -> None:
     """A held lease is taken only by a node that names its latest renewal.
 
     given: n1 leads a cluster of one, and the node a has taken a lease and renewed it
     when: b takes it, and names first the entry that granted it, and then the renewal. Then a renews it. b
-        releases it twice, and a takes it as a free one
-    expect: the index of the entry for the second take, the first release and the last take, and 0 for the rest
+        releases it twice, and a takes it, first by its last revision and then as a free one. Then an unknown
+        command comes twice with one serial
+    expect: the index of the entry for the second take, the first release and the last take, and 0 for the rest;
+        failed for the unknown command and for its copy
     why: b has not seen the renewal, and a still acts as the holder
     """
     _, client = await alone(env)
@@ -69,7 +71,12 @@ async def lease_is_taken_by_its_latest_revision(env: CaseEnv) -> None:
     await expect_change(session, 5, False, "renew", "job", token)
     await expect_change(session, 6, True, "release", "job", later)
     await expect_change(session, 7, False, "release", "job", later)
-    await expect_change(session, 8, True, *take(0, "a"))
+    await expect_change(session, 8, False, *take(later, "a"))
+    await expect_change(session, 9, True, *take(0, "a"))
+    for what in ("an unknown command (LEASE-1)", "the copy of a failed command (SESSION-3)"):
+        answer = await ask_log(client, log_request(session.number, 10, pack(["steal", "job"]), machine=LEASES))
+        if answer.get("status") != "failed":
+            raise ExpectationFailed(f"the status failed for {what}", repr(answer))
 
 
 @case("S-62", "LEASE-2", "REQUEST-5", capabilities=(*INSPECTION, "snapshot"))
@@ -78,8 +85,8 @@ async def installed_snapshot_replaces_the_leases(env: CaseEnv) -> None:
 
     given: n1 follows n2
     when: it gets a snapshot in which the node a holds a lease, and later one without leases. After each of them
-        n1 leads, and b takes the lease as a free one
-    expect: 0, because a holds it; then the index of the entry
+        n1 leads, and b takes the lease as a free one, and then by the revision in the first snapshot
+    expect: only the take by the revision succeeds after the first snapshot, only the other after the second
     why: otherwise two nodes hold the lease, or none can ever take it
     """
     scripted, n2, n3 = await follow_n2(env)
@@ -97,7 +104,9 @@ async def installed_snapshot_replaces_the_leases(env: CaseEnv) -> None:
         await scripted.commit(await scripted.elect())
         acknowledge_all(scripted)
         await tell_machines(scripted, ["", LEASES])
-        await expect_change(await open_session(client), 1, is_free, *take(0, "b"))
+        session = await open_session(client)
+        await expect_change(session, 1, is_free, *take(0, "b"))
+        await expect_change(session, 2, not is_free, *take(7, "b"))
         scripted.term += 1
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.copies import dialled_after_restart
-from conformance.cases.steps import acknowledge_all, expect_kv, heartbeats, lead, put
+from conformance.cases.steps import acknowledge_all, expect_kv, follow_with, heartbeats, lead, put
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
@@ -111,6 +111,34 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     answer = await client.kv_answer(read)
     if not answer["ok"] or answer["value"] != 2:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
+
+
+@case("Q-28", "READ-1", "SESSION-7", capabilities=(*CAPS, "sessions"))
+async def read_index_is_the_commit_index_of_this_term(env: CaseEnv) -> None:
+    """A read index comes after the first commit of the leader's term, and covers all later commits.
+
+    given: n1 follows n2, and knows that its only entry is committed. Then n1 is elected
+    when: a client asks for a read index. n2 and n3 answer heartbeats, and acknowledge the no-op only later.
+        Then the client puts a value at index 3, and asks again
+    expect: no answer before the no-op is acknowledged; in the end a read index of at least 3
+    why: a follower that reads at a lower index misses the put
+    """
+    scripted, peers = await follow_with(env)
+    await scripted.replicate(peers[0], (1, 1), [], commit=1)
+    for peer in peers:
+        peer.stored = 1
+    firsts = await scripted.elect()
+    client = await scripted.client()
+    read = client.send_ask("$log", {"op": "read"})
+    await expect_open(client, read)
+    await heartbeats(scripted, peers[0])
+    await expect_open(client, read)
+    acknowledge_all(scripted)
+    await scripted.commit(firsts)
+    await put(scripted, client, peers[0], 3)
+    answer = await client.value("$log", {"op": "read"})
+    if answer.get("index", 0) < 3:
+        raise ExpectationFailed("$log to answer with a read index of at least 3", repr(answer))
 
 
 @case("Q-22", "READ-3", "READ-2", capabilities=CAPS)

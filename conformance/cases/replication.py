@@ -34,14 +34,29 @@ async def lower_term_is_refused(env: CaseEnv) -> None:
     """AppendEntries of an older term is refused and changes nothing.
 
     given: n1 is in term 5 and restarts. Its log ends at (2, 5), and it knows no leader of term 5
-    when: n3 sends an entry of term 4 after (1, 1)
-    expect: success false, term 5; entry 2 of term 5 is still there
+    when: n3 sends an entry of term 4 after (1, 1). When n1 follows n2 again, n2 sends one of term 3
+    expect: success false and term 5 both times; entry 2 of term 5 is still there
     why: a deposed leader would overwrite entries that its successor has committed
     """
     scripted, n2, n3 = await follow_n2(env, entries(5))
     await scripted.restart()
-    (await n3.ask(n3.append(4, (1, 1), entries(4)))).expect(success=False, term=5)
-    (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
+    for peer, term in ((n3, 4), (n2, 3)):
+        (await peer.ask(peer.append(term, (1, 1), entries(term)))).expect(success=False, term=5)
+        (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
+
+
+@case("R-64", "APPEND-1", harm=Harm.PROTOCOL, capabilities=("introspect",))
+async def lower_term_commits_nothing(env: CaseEnv) -> None:
+    """AppendEntries of an older term does not change the commit index, even if it fits the log.
+
+    given: n1 follows n2 in term 5. Its log ends at (2, 4), and entry 1 is committed
+    when: n3 sends a heartbeat of term 4 after (2, 4), with leader_commit 2
+    expect: success false, term 5; the commit index is still 1
+    why: a server must check the term before it uses any other field of a request
+    """
+    scripted, _, n3 = await follow_n2(env, entries(4), term=5, commit=1)
+    (await n3.ask(n3.append(4, (2, 4), commit=2))).expect(success=False, term=5)
+    await scripted.expect_status(commit_index=1)
 
 
 @case("R-03", "APPEND-2")
@@ -92,16 +107,20 @@ async def conflict_removes_the_tail(env: CaseEnv) -> None:
     """A conflicting entry and all entries after it are replaced by the new ones.
 
     given: n1, a follower, has the log (2, 2) (3, 2) (4, 2) after entry 1
-    when: n3, the leader of term 3, sends one entry of term 3 after (2, 2)
-    expect: success with match_index 3; entry 3 is of term 3, and there is no entry 4
+    when: n3, the leader of term 3, sends one entry of term 3 after (2, 2). Then n2, the leader of term 4,
+        sends (3, 2) again
+    expect: success with match_index 3; entry 3 is of term 3, and there is no entry 4. Then entry 3 is of term 2
     why: otherwise the old entries may be counted as replicated later (mofa issue 1151)
     """
-    scripted, _, n3 = await follow_n2(env, entries(2, 2, 2))
+    scripted, n2, n3 = await follow_n2(env, entries(2, 2, 2))
     scripted.term = 3
     await scripted.replicate(n3, (2, 2), entries(3, first=3))
     (await n3.ask(n3.append(3, (4, 2)))).expect(success=False)
     (await n3.ask(n3.append(3, (3, 2)))).expect(success=False)
     (await n3.ask(n3.append(3, (3, 3)))).expect(success=True, match_index=3)
+    scripted.term = 4
+    await scripted.replicate(n2, (2, 2), entries(2, first=3))
+    (await n2.ask(n2.append(4, (3, 2)))).expect(success=True, match_index=3)
 
 
 @case("R-07", "APPEND-3")
@@ -191,17 +210,17 @@ async def committed_entries_are_not_overwritten(env: CaseEnv) -> None:
 async def impossible_entries_are_refused(env: CaseEnv) -> None:
     """Entries with impossible terms are BAD_PAYLOAD, and the log does not change.
 
-    given: n1, a follower in term 3, has a log that ends at (2, 3)
+    given: n1, a follower in term 4, has a log that ends at (2, 3)
     when: n2 sends entries whose terms fall, are below prev_log_term, or are above the term of the request
     expect: no success, and perhaps an ERROR; the log does not change
     why: elections compare logs, and that works only if terms never fall along a log
     """
-    scripted, n2, _ = await follow_n2(env, entries(3))
-    for terms in ((3, 2), (2,), (4,)):
-        n2.request(n2.append(3, (2, 3), entries(*terms, first=3)), detail="malformed")
+    scripted, n2, _ = await follow_n2(env, entries(3), term=4)
+    for terms in ((3, 2), (4, 3), (2,), (5,)):
+        n2.request(n2.append(4, (2, 3), entries(*terms, first=3)), detail="malformed")
         await scripted.fence(n2)
         n2.raft.inbox.expect_none("APPEND_ENTRIES_RES", success=True)
-        (await n2.ask(n2.append(3, (3, terms[0])))).expect(success=False)
+        (await n2.ask(n2.append(4, (3, terms[0])))).expect(success=False)
 
 
 @case("R-32", "APPEND-10")

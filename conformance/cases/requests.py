@@ -3,6 +3,7 @@ SESSION-*)."""
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
@@ -109,7 +110,7 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
 
     given: n1 leads a cluster of one. A client has two sessions
     when: it adds 5 to n twice, appends to n, and sends copies of all; then it uses the other session
-    expect: 5, 10 and a map with bad_request, and the same for the copies; 11 in the other session
+    expect: 5, 10 and a map with bad_request, and the same for the copies; 11 and 0 in the other session
     why: a client that gets no answer sends the command again, and would count twice
     """
     _, client = await alone(env)
@@ -125,6 +126,7 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
         await one.expect(responses[serial - 1], serial, data)
     await other.expect(("ok", 11), 1, command("incr", "n", value=1))
     await expect_kv(client, 11, "get", "n")
+    await other.expect(("ok", 0), 2, command("incr", "n", value=-11))
 
 
 @case("Q-02", "SESSION-2", "SESSION-3", "SESSION-5", capabilities=CAPS)
@@ -214,6 +216,29 @@ async def only_the_leader_takes_requests(env: CaseEnv) -> None:
     for request in (OPENING, log_request(7, 1, command()), {"op": "read"}):
         await expect_code(client, "not_executed", request)
     (await n2.ask(n2.append(1, (2, 1)))).expect(success=False)
+
+
+@case("Q-34", "SESSION-7", capabilities=CAPS)
+async def deposed_leader_does_not_deny_an_effect(env: CaseEnv) -> None:
+    """A leader that steps down does not say that a request in its log has no effect.
+
+    given: n1 leads, and has sent n2 the entry of a client that opens a session
+    when: n2 leads the next term, and commits that entry
+    expect: the code uncertain, or the response ok
+    why: after any other code a client may send its command again with another serial
+    """
+    scripted, n2, _ = await lead(env)
+    await tell_machines(scripted, [""])
+    client = await scripted.client()
+
+    async def depose() -> None:
+        await append_with(scripted, n2, 2)
+        scripted.term += 1
+        await scripted.replicate(n2, (2, scripted.term - 1), [Entry(scripted.term, "noop", b"")], commit=3)
+
+    answer, _ = await asyncio.gather(ask_log(client, OPENING), depose())
+    if answer.get("code") != "uncertain" and answer.get("status") != "ok":
+        raise ExpectationFailed("$log to answer uncertain or ok, because the entry is committed", repr(answer))
 
 
 @case("Q-05", "REQUEST-1", "REQUEST-2", "REQUEST-3", "SESSION-1", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -351,7 +376,22 @@ async def invalid_header_ends_the_node(env: CaseEnv) -> None:
     expect: exit status 74
     why: if one node reads it in its own way, the states differ
     """
-    data = with_header([0, "", 0, 0, 0], command())
+    await _expect_unreadable(env, with_header([0, "", 0, 0, 0], command()))
+
+
+@case("Q-31", "REQUEST-2", "COMMIT-5", capabilities=CAPS)
+async def longer_header_ends_the_node(env: CaseEnv) -> None:
+    """A node does not ignore an additional field in the header of a command.
+
+    given: n1 follows n2 and has a command whose header has one number more
+    when: n2 commits it
+    expect: exit status 74
+    why: the field may change what the command does on a node that knows it
+    """
+    await _expect_unreadable(env, with_header([0, "", 0, 0, 0, 0, 0], command()))
+
+
+async def _expect_unreadable(env: CaseEnv, data: bytes) -> None:
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data)])
     n2.request(n2.append(1, (2, 1), commit=2))
     expect_exit(await scripted.node.exited(env.patience), 74, "after a command with an invalid header")
@@ -418,6 +458,48 @@ async def installed_snapshot_replaces_the_sessions(env: CaseEnv) -> None:
     await scripted.replicate(n2, (40, 1), [request(1090, 5, 3, add)], commit=41)
     await scripted.applied(41)
     await expect_values(scripted, n=1)
+
+
+@case("S-67", "REQUEST-1", capabilities=(*INSPECTION, "snapshot"))
+async def first_five_bytes_delimit_the_header(env: CaseEnv) -> None:
+    """A header may be long, and only the first byte says whether there is one.
+
+    given: n1 follows n2
+    when: it gets a snapshot whose header has more than 65,535 bytes, and then a command without a header that
+        contains the byte 0xc1
+    expect: the state of the snapshot, changed by the command
+    why: stored responses make a header long, and the data of a user may contain any byte
+    """
+    scripted, n2, _ = await follow_n2(env)
+    table: Any = [[2, AGES, 8, 99_999], [[5, 1000, 1, 1, [[1, "ok", pack("x" * 70_000)]]]]]
+    await install(scripted, n2, (20, 1), snapshot(1000, table, {"n": 7}))
+    await scripted.replicate(n2, (20, 1), [Entry(1, "command", command(value=0xC1))], commit=21)
+    await scripted.applied(21)
+    await expect_values(scripted, k=0xC1, n=7)
+
+
+@case("S-70", "REQUEST-4", capabilities=(*INSPECTION, "snapshot"))
+async def unknown_state_in_a_snapshot_is_not_dropped(env: CaseEnv) -> None:
+    """A member applies nothing after a snapshot with the state of a machine that it lacks.
+
+    given: n1 follows n2
+    when: it gets a snapshot up to 20 with a state of the machine "orders", and n2 commits a put after it
+    expect: n1 does not apply the put. It waits, or ends with exit status 74
+    why: its own next snapshot would lack that state, and it may send that snapshot to others
+    """
+    scripted, n2, _ = await follow_n2(env)
+    client, status, state = await scripted.client(), await scripted.status(), state_bytes({})
+    data = with_header([0, None, [["", len(state)], ["orders", 1]]], state, pack(1))
+    try:
+        await install(scripted, n2, (20, 1), data)
+        await scripted.replicate(n2, (20, 1), [Entry(1, "command", command())], commit=21)
+        await client.value("$sleep", env.scaled(0.3))
+        status = await scripted.status()
+    except ExpectationFailed:
+        expect_exit(await scripted.node.exited(env.patience), 74, "of a node that no longer follows n2")
+    await scripted.node.kill()  # it may be about to end
+    if status["last_applied"] > 20:
+        raise ExpectationFailed('entry 21 to wait for the state machine "orders"', "it is applied")
 
 
 async def sent_snapshot(scripted: ScriptedCluster, last: int) -> bytes:

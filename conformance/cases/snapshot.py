@@ -80,14 +80,18 @@ async def snapshot_of_a_lower_term_is_refused(env: CaseEnv) -> None:
     """A snapshot of a leader of an older term changes nothing.
 
     given: n1 is in term 5 and restarts. Its log ends at (2, 5), and it knows no leader of term 5
-    when: n3 sends a snapshot up to (9, 4) in term 4
-    expect: INSTALL_SNAPSHOT_RES, term 5, installed false; entry 2 is still there
+    when: n3 sends a snapshot up to (9, 4) in term 4. Then n2 sends one in term 5, and between its two chunks
+        comes one that n2 sent in term 3
+    expect: term 5 and installed false for the old ones, and entry 2 stays; the one of term 5 is installed
     why: a deposed leader would replace entries that its successor has committed
     """
     scripted, n2, n3 = await follow_n2(env, entries(5))
     await scripted.restart()
     (await n3.ask(chunk(scripted, n3, (9, 4), term=4))).expect(term=5, installed=False)
     (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
+    (await n2.ask(chunk(scripted, n2, (12, 5), end=4))).expect(offset=4, installed=False)
+    (await n2.ask(chunk(scripted, n2, (7, 3), term=3))).expect(term=5, installed=False)
+    (await n2.ask(chunk(scripted, n2, (12, 5), offset=4))).expect(installed=True)
 
 
 @case("S-02", "SNAP-6", "SNAP-4", "KV-5", "APPEND-2", capabilities=INSPECTION)
@@ -136,14 +140,14 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
 async def matching_entry_keeps_the_later_ones(env: CaseEnv) -> None:
     """If the log has the snapshot's last entry, the later entries stay.
 
-    given: n1, a follower, has entries up to (6, 1), and only entry 1 is committed
+    given: n1, a follower, has entries up to (5, 1) and then (6, 2). Only entry 1 is committed
     when: n2 sends a snapshot up to (4, 1)
     expect: installed true; entries 5 and 6 are still there
     why: the leader may have counted them (Figure 13, step 6)
     """
-    scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 1))
+    scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 2))
     await install(scripted, n2, (4, 1))
-    (await n2.ask(n2.append(1, (6, 1)))).expect(success=True, match_index=6)
+    (await n2.ask(n2.append(2, (6, 2)))).expect(success=True, match_index=6)
 
 
 @case("S-05", "SNAP-6", "APPEND-2", capabilities=CAPS)
@@ -274,12 +278,13 @@ async def snapshot_of_a_later_term_is_refused(env: CaseEnv) -> None:
     """A snapshot whose last term is above the term of the request is BAD_PAYLOAD.
 
     given: n1, a follower in term 1, has entry 1
-    when: n2 sends a snapshot up to (9, 4) in term 1
-    expect: not installed; an entry after (1, 1) is accepted
+    when: n2 sends a snapshot up to (9, 4) in term 1, and its first chunk in term 3
+    expect: not installed; an entry after (1, 1) is accepted in term 1
     why: a leader of term 1 cannot have an entry of term 4
     """
     scripted, n2, _ = await follow_n2(env)
     n2.request(chunk(scripted, n2, (9, 4)), detail="malformed")
+    n2.request(chunk(scripted, n2, (9, 4), term=3, end=4), detail="malformed")
     await scripted.fence(n2)
     n2.raft.inbox.expect_none("INSTALL_SNAPSHOT_RES", installed=True)
     await scripted.replicate(n2, (1, 1), entries(1))
