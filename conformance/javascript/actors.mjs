@@ -69,6 +69,7 @@ export class Actors {
       conn.error(fault); // PAYLOAD-6
       return answer({ code: 'BAD_MESSAGE', text: fault.message }); // MSG-3
     }
+    if (m.timeout_ms === 0n) return undefined; // MSG-4, also if there is no such actor
     if (!actor) return answer({ code: 'ACTOR_NOT_FOUND', text: `no actor is called ${name.slice(0, 100)}` }); // MSG-1, MSG-3
     const deadline = m.timeout_ms === undefined ? Infinity : clock() + Number(m.timeout_ms);
     if (!actor.put({ message, deadline, answer })) answer({ code: 'MAILBOX_FULL', text: `${MAILBOX} messages are at work` });
