@@ -87,7 +87,8 @@ export class Directory {
   }
 
   #probe(name, value, request) {
-    const [op, group] = request instanceof Dict ? [request.get('op'), request.get('group')] : [];
+    if (!(request instanceof Dict)) throw new UnhandledMessage('expected a map with op'); // MSG-12
+    const [op, group] = [request.get('op'), request.get('group')];
     if (op === 'value') return value;
     if ((op === 'join' || op === 'leave') && typeof group === 'string') this.#change(group, name, op === 'join');
     else if (op === 'stop') this.#end(name, 'stopped', '');
