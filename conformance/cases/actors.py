@@ -69,6 +69,37 @@ async def actors_are_spawned_for_other_nodes(env: CaseEnv) -> None:
         raise ExpectationFailed("no actor q, because neither spawn has succeeded", "found true")
 
 
+@case("M-33", "MSG-7", "MSG-11", "MSG-12", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
+async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
+    """An actor is found from its start to its end. A wrong name starts none, and a wrong type ends none.
+
+    given: n1 runs
+    when: a client spawns probes with names of 255 and of 256 bytes, both of 128 characters. It sends the first
+        a message that is not a map, asks for its value and stops it. It looks them up in between
+    expect: the first replies, and is found only while it runs; the second is never found
+    why: other nodes send their messages to what a lookup finds
+    """
+    scripted = await env.scripted()
+    client = await scripted.client()
+    name, too_long = "é" * 127 + "p", "é" * 128
+    await _expect_lookup(client, name, "a probe before its start", found=False)
+    await _probes(client, name)
+    await client.ask("$actors", {"op": "spawn", "class": "probe", "name": too_long, "arguments": {}})
+    await _expect_lookup(client, too_long, "a name of 256 bytes (MSG-11)", found=False)
+    client.connection.send(message("ACTOR_MSG", name, message=7))
+    if (received := await client.ask(name, {"op": "value"})).get("code") is not None:
+        raise received.failure("a reply after a message that is not a map (MSG-12)", received["code"], "code")
+    await _expect_lookup(client, name, "a probe that runs", found=True)
+    await client.value(name, {"op": "stop"})
+    await client.connection.receive("ASK_RES", id=_watch(client, name))
+    await _expect_lookup(client, name, "a probe that has ended", found=False)
+
+
+async def _expect_lookup(client: Client, name: str, what: str, *, found: bool) -> None:
+    if await client.lookup(name) != found:
+        raise ExpectationFailed(f"LOOKUP_RES with found={found} for {what}", f"found={not found}")
+
+
 @case("M-21", "WATCH-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.LIVENESS)
 async def ends_of_actors_are_reported(env: CaseEnv) -> None:
     """A node tells those who watch an actor when and how it has ended.

@@ -112,6 +112,21 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     await n4.dialled()
 
 
+@case("D-81", "PEER-5", "PEER-2", harm=Harm.LIVENESS)
+async def malformed_address_hides_no_other(env: CaseEnv) -> None:
+    """A node ignores a malformed address in a peer list, and uses the others.
+
+    given: n1 follows n2
+    when: n3 names n4 between two nodes with malformed addresses
+    expect: n1 dials n4
+    why: one wrong address must not hide the rest of the cluster
+    """
+    _, _, n3 = await follow_n2(env)
+    n4 = env.peer("n4")
+    n3.raft.send(n3.peers(("x", "nowhere"), ("n4", await n4.listen()), ("y", "h:65536")))
+    await n4.dialled("any")
+
+
 @case("D-06", "PEER-2", harm=Harm.LIVENESS)
 async def seed_that_is_down_is_dialled_again(env: CaseEnv) -> None:
     """A node dials its seeds again until they are up.
@@ -415,16 +430,17 @@ async def requests_use_dialled_connections(env: CaseEnv) -> None:
 async def requests_are_answered_on_any_connection(env: CaseEnv) -> None:
     """A node answers requests that arrive on a connection which the node itself dialled.
 
-    given: n1 follows n2, with connections in both directions
+    given: n1 follows n2, with connections in both directions. n2 has dialled the lanes raft and actor
     when: n2 sends a message, a heartbeat, an ask of 10,000 bytes and a lookup on the connection that n1 dialled
     expect: a response to each request on that connection
     why: a node behind a firewall can be reached only there
     """
-    _, n2, _ = await follow_n2(env)
+    scripted, n2, _ = await follow_n2(env)
     await n2.dialled()
     connection = next(
         connection for connection in n2.connections if connection is not n2.raft and connection.lane != "actor"
     )
+    await n2.dial(scripted.node.address, "n1", "actor")
     beat, seq, text = n2.append(1, (1, 1)), n2.next_seq(), "there" * 2000
     connection.send(
         message("ACTOR_MSG", "$echo", message=5),
@@ -503,13 +519,13 @@ async def pings_are_answered(env: CaseEnv) -> None:
     """A node answers a ping with its id, and ignores a pong without a ping.
 
     given: n1 runs
-    when: a client sends pings with the ids 0, 2^63 and 2^64-1, and pongs between them
+    when: a client sends pings with the ids 0, 0 again, 2^63 and 2^64-1, and pongs between them
     expect: one pong for each ping, with its id, and none for a pong
     why: a node that does not answer pings is taken for dead
     """
     scripted = await env.scripted()
     connection = (await scripted.client()).connection
-    for id in (0, 2**63, 2**64 - 1):
+    for id in (0, 0, 2**63, 2**64 - 1):
         connection.send(message("PING", "", id=5, pong=True))
         await connection.ping(id)
     connection.inbox.expect_none("PING", pong=True)

@@ -505,7 +505,8 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
     """A node that is not on the member list gets at most one ERROR about it on each connection.
 
     given: n1 is fresh, and n9, which is no member, sends it AppendEntries. Then n1 is a member with n2 and n3
-    when: n9 asks for a vote in ten terms on the same connection; then n3 asks in term 2
+    when: n9 asks for a vote in ten terms on the same connection, each time after a peer list; then n3 asks in
+        term 2
     expect: at most one ERROR NOT_A_MEMBER on the connection of n9
     why: such a node asks for ever, and would fill its own log and those of all members
     hint: remember on the connection that the ERROR was sent
@@ -518,6 +519,7 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
     await n9.raft.ping()
     await scripted.follow(n2)
     for term in range(50, 60):
+        n9.raft.send(n9.peers())
         n9.request(n9.request_vote(term, (9, 49), scripted.members))
         await n9.raft.ping()
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)

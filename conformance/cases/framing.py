@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from conformance._protocol import FRAME_BYTES_MAX, TYPE_NAMES
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import FENCE, follow_n2, lead
+from conformance.cases.steps import FENCE, alone, expect_kv, follow_n2, lead
 from conformance.harness.node.process import descriptors, memory
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Sent
@@ -93,11 +94,16 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
     """An empty payload is BAD_PAYLOAD in every type except the old HEARTBEAT, which is ignored.
 
     given: n1 follows n2 in term 1
-    when: n3 sends a frame of each type without a payload
-    expect: nothing but ERROR; the connection stays open, and n1 stays in term 1
+    when: n3 sends HEARTBEATs with different names, and then a frame of each type, all without a payload
+    expect: no ERROR for the first, nothing but ERROR for the others; the connection stays open, and n1 stays in
+        term 1
     why: an empty payload is the simplest malformed frame
     """
     _, n2, n3 = await follow_n2(env)
+    for name in (b"", b"n3", b"n2", b"no node id"):
+        n3.raft.send(Frame(9, name, b""), detail="malformed")
+    await n3.raft.ping(FENCE)
+    n3.raft.inbox.expect_none("ERROR")
     for type in TYPE_NAMES:
         n3.raft.send(Frame(type, b"n3", b""), detail="malformed")
         await n3.raft.ping(FENCE)
@@ -107,6 +113,32 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
         if received.kind == "ERROR" and received["code"] != "BAD_PAYLOAD":
             raise received.failure("ERROR BAD_PAYLOAD", received["code"], "code")
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
+
+
+def _padded_puts() -> list[Frame]:
+    """A message and an ask that put the key k, each with a nil after its payload."""
+    put = {"op": "put", "key": "k", "value": 1}
+    both = message("ACTOR_MSG", "$kv", message=put), message("ASK_REQ", "$kv", id=0, message=put)
+    return [replace(frame, payload=frame.payload + b"\xc0") for frame in map(encode, both)]
+
+
+async def _expect_no_put(client: Client) -> None:
+    await expect_kv(client, None, "put", "after", value=1)  # a get alone could overtake an earlier put
+    await expect_kv(client, None, "get", "k")
+
+
+@case("F-27", "FRAME-5", harm=Harm.PROTOCOL)
+async def message_with_more_bytes_is_not_handled(env: CaseEnv) -> None:
+    """A message or an ask has no effect if bytes follow the value in its payload.
+
+    given: n1 leads a cluster of one
+    when: a client sends $kv a put as a message and as an ask, each with one more byte in the payload
+    expect: the key has no value; the connection stays open
+    why: many nodes read a user's value with another decoder than the other payloads
+    """
+    _, client = await alone(env)
+    client.connection.send(*_padded_puts(), detail="malformed")
+    await _expect_no_put(client)
 
 
 @case("F-06", "FRAME-4", harm=Harm.PROTOCOL)
@@ -255,6 +287,26 @@ async def connections_cut_within_a_frame_are_freed(env: CaseEnv) -> None:
     else:
         raise ExpectationFailed(f"at most {most} open descriptors", f"{open_now}")
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
+
+
+@case("F-30", "FRAME-8", harm=Harm.PROTOCOL)
+async def part_of_a_frame_has_no_effect(env: CaseEnv) -> None:
+    """A frame whose end never comes has no effect, also not on the next connection of its sender.
+
+    given: n1 leads a cluster of one
+    when: a client sends $kv a whole put in a frame that announces one more byte, ends the stream and connects
+        again; once with a message and once with an ask
+    expect: n1 closes the first connection and answers on the next one; the key has no value
+    why: only the length says that a frame is complete
+    """
+    scripted, client = await alone(env)
+    for frame in _padded_puts():
+        client.connection.answers_pings = False  # a pong would complete the frame
+        client.connection.send_bytes(frame.encode()[:-1], f"an {frame.kind} without its last byte")
+        client.connection.finish()
+        await client.connection.expect_closed("the connection to be closed after its stream ended")
+        client.connection = await client.peer.dial(scripted.node.address, "n1", "actor")
+        await _expect_no_put(client)
 
 
 @case("F-21", "ERROR-1", harm=Harm.PROTOCOL)

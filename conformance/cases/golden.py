@@ -14,7 +14,7 @@ from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import decode
 from conformance.wire.msgpack_writer import Raw
-from conformance.wire.value import pack
+from conformance.wire.value import Ref, pack
 
 if TYPE_CHECKING:
     from conformance.harness.connection import Connection
@@ -208,7 +208,8 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
     """$echo replies with the same value and type, whatever msgpack format the value had.
 
     given: n3 is a member
-    when: a client asks $echo with each value of the golden vectors, and with 255 nested arrays
+    when: a client asks $echo with each value of the golden vectors, with 255 nested arrays, and with refs
+        to actors of n3, of its peer and of an unknown node
     expect: the same value; UNKNOWN_TYPE for dataclasses and enums, because the node admits none
     why: values must not change on their way between two languages: 1 is not 1.0, and a tuple is not a list
     """
@@ -225,6 +226,11 @@ async def echo_keeps_value_and_type(env: CaseEnv) -> None:
             raise with_vector(vector, failure) from None
     for nested in (b"\x91" * 254 + b"\x90", b"\x81\xa1k" * 254 + b"\x80", b"\xd5\x03\x91\xc0"):
         await client.connection.receive("ASK_RES", id=client.send_ask("$echo", Raw(nested)), code=None)
+    for node_id in ("n3", "n2", "n9"):
+        for name in ("$echo", "nobody"):
+            received = await client.ask("$echo", Ref(node_id, name))
+            if received.get("value") != Ref(node_id, name):
+                raise received.failure(f"the ref {node_id}/{name} (VALUE-5)", summary(received.message))
 
 
 async def _expect_echo(client: Client, frame: Frame) -> None:

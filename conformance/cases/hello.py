@@ -17,19 +17,20 @@ if TYPE_CHECKING:
     from conformance.harness.peer.peer import Peer
 
 
-@case("D-03", "HELLO-6", "ERROR-3", harm=Harm.SAFETY)
+@case("D-03", "HELLO-6", "HELLO-2", "ERROR-3", harm=Harm.SAFETY)
 async def own_ids_are_refused(env: CaseEnv) -> None:
     """A node refuses a hello with its own node id or its own boot id.
 
     given: n1 follows n2
-    when: another process says hello as n1; then as n9 with the boot id of n1
-    expect: n1 closes both connections without a hello, and still follows n2
+    when: another process says hello as n1, as a member and as a client; then as n9 with the boot id of n1
+    expect: n1 closes each connection without a hello, and still follows n2
     why: a node that takes itself for a peer counts its own vote twice
     """
     scripted, n2, _ = await follow_n2(env)
     twin, mirror = env.peer("n1-twin"), env.peer("n9")
     twin.node_id = "n1"
     await expect_refused(scripted, twin, twin.hello())
+    await expect_refused(scripted, twin, twin.hello("actor", member=False))
     assert n2.raft.hello is not None
     await expect_refused(scripted, mirror, mirror.hello(boot_id=n2.raft.hello["boot_id"]))
     await expect_follower(scripted)
@@ -189,8 +190,8 @@ async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
     """A node that dials says hello, and sends nothing else before the answer.
 
     given: n1 campaigns after 400 ms at most. n2 and n3 have said hello to it
-    when: n1 dials them, and they do not answer its hello for a second
-    expect: a hello, and nothing after it, on each connection that n1 dialled
+    when: n1 dials them, and they do not answer its hello for a second. Then they send a ping before their hello
+    expect: a hello, and nothing after it, on each connection that n1 dialled; then n1 closes it without a pong
     why: before the answer, the node does not know who is at the other end
     """
     scripted = await env.scripted(eager=True)
@@ -207,6 +208,14 @@ async def dialler_waits_for_the_answer(env: CaseEnv) -> None:
                 raise connection.inbox.all[0].failure("a hello first", summary(connection.inbox.all[0].message))
         for received in peer.requests.all:
             raise received.failure("nothing but a hello before the answer", summary(received.message))
+    for peer in scripted.peers:
+        for connection in list(peer.connections):
+            if connection is not peer.raft and connection.lane is not None:
+                connection.send(message("PING", "", id=1, pong=False), peer.hello(connection.lane))
+                await connection.expect_closed(
+                    "the connection to be closed for a PING before the hello (HELLO-1)"
+                )
+                connection.inbox.expect_none("PING")
 
 
 @case("D-33", "HELLO-2", "HELLO-1", harm=Harm.PROTOCOL)

@@ -11,7 +11,7 @@ from conformance.cases.steps import FENCE
 from conformance.harness.vectors import invalid
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
-from conformance.wire.message import check, message
+from conformance.wire.message import check, encode, message
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import pack
 
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     "PAYLOAD-4",
     "FORM-8",
     "APPEND-9",
+    "PAYLOAD-1",
     "ERROR-3",
     harm=Harm.PROTOCOL,
     seconds=120,
@@ -122,7 +123,8 @@ async def broken_frames_close_the_connection(env: CaseEnv) -> None:
     """A frame that cannot be read ends its connection; a frame of an unknown type does not.
 
     given: n3 is a member
-    when: clients send the vectors of the file frames, each on its own connection
+    when: clients send the vectors of the file frames, each on its own connection. Others send frames of
+        three types whose names are almost UTF-8: a surrogate, a form that is too long, and half a character
     expect: n3 closes the connection for a bad name, for a frame over the limit and at the end of the stream;
         otherwise it stays open
     why: after a wrong length, the start of the next frame is unknown
@@ -139,6 +141,16 @@ async def broken_frames_close_the_connection(env: CaseEnv) -> None:
         if not vector.codes:  # the stream ends
             connection.finish()
         await expect_closed(connection, vector)
+    for said in (
+        message("LOOKUP_REQ", "", id=1),
+        message("PING", "", id=1, pong=False),
+        message("HEARTBEAT", ""),
+    ):
+        for name in (b"\xed\xa0\x80", b"\xc0\x80", b"a\xe2\x98"):
+            connection = (await scripted.client()).connection
+            what = f"a {said.kind} with the name {name!r}"
+            connection.send_bytes(replace(encode(said), name=name).encode(), what)
+            await connection.expect_closed(f"the connection to be closed for {what}")
     await expect_untouched(scripted)
 
 

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from typing import TYPE_CHECKING
 
+from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import alone, expect_kv, follow_n2, value_of
 from conformance.harness.node.process import memory
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import message
+from conformance.wire.message import encode, message
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import Dataclass, Ref
 
@@ -105,8 +107,9 @@ async def asks_do_not_delay_raft(env: CaseEnv) -> None:
     """A node handles Raft frames at once, even after an ask that takes long.
 
     given: n1 follows n2
-    when: n2 asks $sleep for two seconds, and then sends AppendEntries and a vote request on the same connection
-    expect: both are answered before the ask
+    when: n2 asks $sleep for two seconds, and then sends AppendEntries and a vote request on the same
+        connection. Then it sends $sleep a message and five hundred asks for an hour, and two heartbeats
+    expect: both requests are answered before the first ask, and the heartbeats are answered, too
     why: if a heartbeat waits for an actor, the leader is deposed
     """
     scripted, n2, _ = await follow_n2(env)
@@ -115,6 +118,10 @@ async def asks_do_not_delay_raft(env: CaseEnv) -> None:
     (await n2.ask(n2.request_vote(0, (0, 0), scripted.members))).expect(vote_granted=False)
     n2.raft.inbox.expect_none("ASK_RES")
     await n2.raft.receive("ASK_RES", id=1)
+    n2.raft.send(message("ACTOR_MSG", "$sleep", message=3600))
+    n2.raft.send(*(message("ASK_REQ", "$sleep", id=2 + at, message=3600) for at in range(500)))
+    for _ in range(2):  # the first may be answered before the actor begins
+        (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
 
 
 @case("M-06", "MSG-2", "MSG-1", harm=Harm.PROTOCOL)
@@ -122,13 +129,15 @@ async def messages_arrive_in_order(env: CaseEnv) -> None:
     """Messages and asks on one connection reach an actor in the order in which they were sent.
 
     given: n1 leads a cluster of one
-    when: a client sends $kv two hundred appends without waiting, as messages and asks in turn. After the
-        last answer, it sends a get
+    when: a client sends $kv two hundred appends without waiting, as messages and asks in turn. One message has
+        100,000 bytes, and four appends in a row are equal. After the last answer, it sends a get
     expect: the appended texts in their order
     why: otherwise a client must wait for each answer to keep the order
     """
     _, client = await alone(env)
     letters = [chr(0x61 + number % 26) + str(number) for number in range(200)]
+    letters[100:104] = ["same"] * 4
+    letters[190] = "L" * 100_000
     last = 0
     for number, letter in enumerate(letters):
         request = {"op": "append", "key": "k", "value": letter}
@@ -140,6 +149,30 @@ async def messages_arrive_in_order(env: CaseEnv) -> None:
     got = value_of(await client.kv("get", "k"), "get")
     if got != "".join(letters):
         raise ExpectationFailed(repr("".join(letters)), repr(got))
+
+
+@case("M-36", "PEER-14", "MSG-1", harm=Harm.PROTOCOL)
+async def message_on_a_dialled_connection_is_handled(env: CaseEnv) -> None:
+    """A node handles a message that arrives on a connection which the node itself dialled.
+
+    given: n1 leads a cluster of one, and has dialled the client n9
+    when: n9 sends $kv an incr as a message on that connection, and then one as an ask
+    expect: the sum of both
+    why: a message has no answer, so its sender would not notice the loss
+    """
+    scripted, _ = await alone(env)
+    n9 = env.peer("n9", member=False)
+    await n9.listen()
+    await n9.dial(scripted.node.address, "n1", "actor")
+    connection = (await n9.requests.receive("PEER_LIST.peers")).connection
+    incr = {"op": "incr", "key": "k", "value": 1}
+    connection.send(message("ACTOR_MSG", "$kv", message=incr), message("ASK_REQ", "$kv", id=1, message=incr))
+    received = await n9.requests.receive("ASK_RES", id=1)
+    match received.get("value"):
+        case {"ok": True, "value": 2}:
+            pass
+        case other:
+            raise received.failure("the sum 2, of the message and the ask", repr(other), "value")
 
 
 @case("M-07", "MSG-1", harm=Harm.PROTOCOL)
@@ -165,13 +198,14 @@ async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
     client.connection.inbox.expect_none("LOOKUP_RES")
 
 
-@case("M-08", "MSG-5", "PEER-6", harm=Harm.PROTOCOL)
+@case("M-08", "MSG-5", "VALUE-4", "PEER-6", harm=Harm.PROTOCOL)
 async def unexpected_answers_are_ignored(env: CaseEnv) -> None:
     """Answers without a question have no effect.
 
     given: n1 has dialled n2
-    when: n2 sends ASK_RES and LOOKUP_RES with unknown ids, twice, on both connections
-    expect: no answer; the connections stay open
+    when: n2 sends ASK_RES and LOOKUP_RES with unknown ids, twice, on both connections; one holds a wrong
+        extension value. Then it asks $sleep, and sends an ASK_RES with the id of its own ask
+    expect: no answer but the reply of $sleep; the connections stay open
     why: after each timeout, an answer may still come
     """
     scripted = await env.scripted()
@@ -182,8 +216,12 @@ async def unexpected_answers_are_ignored(env: CaseEnv) -> None:
             connection.send(message("ASK_RES", "", id=1, value=Ref("n1", "$echo")))
             connection.send(message("ASK_RES", "", id=2, code="ACTOR_FAILED", error_type="Oops", text="late"))
             connection.send(message("LOOKUP_RES", "$echo", id=1, found=True, actor_class="m:Echo"))
+            connection.send(message("ASK_RES", "", id=3, value=Raw(b"\xd4\x63\x00")), detail="malformed")
         await connection.ping()
         connection.inbox.expect_none("ERROR")
+    n2.requests.expect_none("ERROR")
+    n2.raft.send(message("ASK_REQ", "$sleep", id=4, message=0.05), message("ASK_RES", "", id=4, value=0))
+    (await n2.raft.receive("ASK_RES", id=4)).expect(value=0.05)
 
 
 @case("M-09", "MSG-4", harm=Harm.PROTOCOL)
@@ -191,19 +229,20 @@ async def expired_ask_is_not_handled(env: CaseEnv) -> None:
     """An ask whose timeout is over when it arrives has no effect.
 
     given: n1 leads a cluster of one
-    when: a client puts 1 with a timeout of an hour, and 2 with a timeout of 0 ms
-    expect: the value is still 1 after a third put, to another key; the second put gets no answer
+    when: a client puts 1 with a timeout of an hour, and 2 with a timeout of 0 ms. It asks a missing actor with
+        0 ms, too
+    expect: the value is still 1 after a third put, to another key; the asks with 0 ms get no answer
     why: its sender has already got a timeout and may have asked another node
     """
     _, client = await alone(env)
     put = {"op": "put", "key": "k"}
     id = client.send_ask("$kv", {**put, "value": 1}, timeout_ms=3_600_000)
     value_of(await client.kv_answer(id), "put")
-    late = client.send_ask("$kv", {**put, "value": 2}, timeout_ms=0)
+    late = [client.send_ask(actor, {**put, "value": 2}, timeout_ms=0) for actor in ("$kv", "nobody")]
     await expect_kv(client, None, "put", "after", value=1)  # a get alone could overtake the second put
     await expect_kv(client, 1, "get", "k")
     for received in client.connection.inbox.all:
-        if received.kind == "ASK_RES" and received["id"] == late:
+        if received.kind == "ASK_RES" and received["id"] in late:
             raise received.failure("no answer to an ask with a timeout of 0 ms", "an answer")
 
 
@@ -222,6 +261,26 @@ async def too_large_reply_is_reported(env: CaseEnv) -> None:
     await expect_kv(client, None, "put", "small", value=1)
     (await client.ask("$kv", {"op": "get", "key": "k"})).expect(code="REPLY_TOO_LARGE")
     await expect_kv(client, 1, "get", "small")
+
+
+@case("M-27", "MSG-8", harm=Harm.LIVENESS)
+async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
+    """A reply that is one byte too large for a frame is not sent, and does not harm its actor.
+
+    given: n1 runs
+    when: a client asks $echo with almost 16 MiB and ten floats of 32 bits. With floats of 64 bits, the frame of
+        the reply has one byte more than frame_bytes_max. Then it asks with 1
+    expect: REPLY_TOO_LARGE, or a reply in a form that fits into a frame; then 1
+    why: the asker would close the connection for such a frame, and lose all its other asks
+    """
+    scripted = await env.scripted()
+    client = await scripted.client()
+    rest = encode(message("ASK_RES", "", id=1, value=[bytes(MIB), *[1.5] * 10])).size - MIB
+    value = [bytes(FRAME_BYTES_MAX + 1 - rest), *[Raw(b"\xca\x3f\xc0\x00\x00")] * 10]
+    received = await client.ask("$echo", value, seconds=3 * env.patience)  # 16 MiB take a while
+    if received.get("code") is not None:
+        received.expect(code="REPLY_TOO_LARGE")
+    (await client.ask("$echo", 1)).expect(code=None, value=1)
 
 
 @case("M-16", "MSG-3", level=Level.STRICT, harm=Harm.LIVENESS)
@@ -244,7 +303,7 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
     """A lookup returns found true for actors of this node, and false for all other names.
 
     given: n1 runs
-    when: a client looks up $echo, $sleep and $kv, a missing actor, and a name of 255 bytes
+    when: a client looks up $echo, $sleep and $kv, a missing actor, names like $echo, and a name of 255 bytes
     expect: true three times, then false, each with the name and id of the request
     why: each node answers only for its own actors
     """
@@ -255,6 +314,9 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
         ("$sleep", True),
         ("$kv", True),
         ("nobody", False),
+        ("$ECHO", False),
+        ("$ech", False),
+        ("$echo ", False),
         ("n" * 255, False),
     ):
         id = client.next_id()
@@ -295,6 +357,32 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
         )
 
 
+@case("M-30", "MSG-10", harm=Harm.CRASH, tools=("proc",), seconds=120)
+async def client_that_only_writes_is_stopped(env: CaseEnv) -> None:
+    """A node does not collect the asks of a client that reads no replies.
+
+    given: n1 runs
+    when: a client reads nothing, and asks $echo with 1 MiB as long as n1 reads, up to four hundred times
+    expect: the memory of n1 grows by less than 200 MiB; then another client is served
+    why: a node that stops handling asks but still reads them fills its memory, too
+    """
+    scripted = await env.scripted()
+    deaf, other = await scripted.client(), await scripted.client()
+    before, grown = memory(scripted.node.process.pid), 0
+    deaf.connection.pause()
+    with contextlib.suppress(TimeoutError):  # n1 has stopped reading
+        for _ in range(400):
+            deaf.send_ask("$echo", bytes(MIB))
+            await asyncio.wait_for(deaf.connection.drain(), env.scaled(0.5))
+            grown = memory(scripted.node.process.pid) - before
+            if grown > 200 * MIB or deaf.connection.closed.is_set():
+                break
+    deaf.connection.reset()
+    if grown > 200 * MIB:
+        raise ExpectationFailed("less than 200 MiB for a client that does not read", f"{grown // MIB} MiB")
+    await other.value("$echo", 1)
+
+
 @case("M-24", "MSG-10", "MSG-3", harm=Harm.LIVENESS)
 async def client_that_reads_late_is_served(env: CaseEnv) -> None:
     """A client that reads its replies late gets all of them, and is served as before.
@@ -319,20 +407,23 @@ async def client_that_reads_late_is_served(env: CaseEnv) -> None:
 
 @case("M-18", "MSG-13", "FRAME-6", "PAYLOAD-2", harm=Harm.PROTOCOL)
 async def a_context_changes_no_ask(env: CaseEnv) -> None:
-    """An ask is handled, whatever the CONTEXT before it says.
+    """An ask or a message is handled, whatever the CONTEXT before it says.
 
-    given: n1 runs
+    given: n1 leads a cluster of one
     when: a client asks $echo three times, after a CONTEXT with one value, with a type that no node admits, and
-        with bytes that are no msgpack
-    expect: $echo replies each time
+        with bytes that are no msgpack. Then it sends the same CONTEXT, a ping, and an incr as a message
+    expect: $echo replies each time, and $kv counts each message
     why: a trace must never cost a message
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await alone(env)
     for number, values in enumerate((b"\x81\xa1a\x01", b"\x81\xa1a\xc7\x05\x01\x92\xa1x\xa1y\x80", b"\xc1")):
         client.connection.send(message("CONTEXT", "", values=values))
         if await client.value("$echo", number) != number:
             raise ExpectationFailed(f"$echo to reply {number}", "another value")
+        client.connection.send(message("CONTEXT", "", values=values))
+        await client.connection.ping()
+        client.connection.send(message("ACTOR_MSG", "$kv", message={"op": "incr", "key": "k", "value": 1}))
+        await expect_kv(client, number + 1, "incr", "k", value=0)
 
 
 @case("M-17", "MSG-12", "KV-1", harm=Harm.PROTOCOL)

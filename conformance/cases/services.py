@@ -273,20 +273,23 @@ async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
     """A member tells its peers which commands it can read, before anything else.
 
     given: n1, which has the state machine of `$kv`
-    when: n2 and n3 connect
-    expect: the first PEER_LIST of n1 has commands: a list with the empty name, and nil or a map of types
+    when: n2 and n3 connect; then n2 connects again
+    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty name and without
+        $sessions, and nil or a map of types
     why: a leader must know it before it appends a command
     """
     scripted = await env.scripted()
-    await scripted.meet()
-    for peer in scripted.peers:
+    n2, n3 = scripted.peers
+    for peer in (n2, n3, n2):
+        await scripted.meet(peer)
         received = await peer.raft.receive("PEER_LIST.peers")
         told: Any = _unpacked(received.get("commands", b"\xc0"))
         match told:
             case [machines, None | dict()] if isinstance(machines, list) and "" in cast(
                 "list[object]", machines
             ):
-                pass
+                if "$sessions" in machines:
+                    raise received.failure("machines without $sessions", "a list with it", "commands")
             case other:
                 wanted = "commands with [machines, types], and the empty name among the machines"
                 raise received.failure(wanted, repr(other), "commands")
