@@ -110,7 +110,8 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
     for received in n3.raft.inbox.all:
         if received.kind not in ("ERROR", "PING", "PEER_LIST.hello", "PEER_LIST.peers"):
             raise received.failure("nothing but an ERROR", received.kind)
-        if received.kind == "ERROR" and received["code"] != "BAD_PAYLOAD":
+        # The payload of an ACTOR_MSG is a user's value, so both codes apply to it (ERROR-2).
+        if received.kind == "ERROR" and received["code"] not in ("BAD_PAYLOAD", "BAD_MESSAGE"):
             raise received.failure("ERROR BAD_PAYLOAD", received["code"], "code")
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
 
