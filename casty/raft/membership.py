@@ -97,6 +97,8 @@ def is_read(state: State, sender: ServerId) -> bool:
     announced = state.clusters.get(sender)
     if state.configurations is not None:
         configuration = state.configurations.in_force
+        if announced not in (None, configuration.cluster_id):
+            return False  # it has joined or formed another cluster since its hello
         return announced == configuration.cluster_id or sender in configuration.servers
     if state.hard.lock:
         return announced is not None or sender in state.hard.lock

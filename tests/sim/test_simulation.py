@@ -115,3 +115,9 @@ def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_co
 def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
     """MEMBERS-14: the first cluster is gone, and both were in term 1."""
     run_or_fail(range(110063, 110064))
+
+
+@pytest.mark.parametrize("seed", [272179, 366835])
+def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
+    """MEMBERS-15: the two were connected before they had cluster ids, so HELLO-4 did not refuse them."""
+    run_or_fail(range(seed, seed + 1))
