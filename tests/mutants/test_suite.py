@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Final
 
 from conformance._rules import RULES
@@ -17,10 +18,11 @@ HARMFUL: Final = [mutant for mutant in MUTANTS if mutant.killed_by]
 BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
 
-def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
+def test_every_must_that_can_be_tested_is_broken_by_three_mutants() -> None:
     cases = load()
     musts = {rule.id for rule in RULES.values() if rule.level == "MUST"} - traceability.excuses().keys()
-    assert sorted(musts - {rule for mutant in HARMFUL for rule in broken(mutant, cases)}) == []
+    counts = Counter(rule for mutant in HARMFUL for rule in broken(mutant, cases))
+    assert {rule: counts[rule] for rule in musts if counts[rule] < 3} == {}
 
 
 def test_every_case_is_seen_to_fail() -> None:
