@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from casty.raft.events import Committed, Role
+from casty.raft.events import Committed, Discovered, Role
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from casty.raft.types import ClusterId
 from tests.raft.servers import candidate, fresh, leader, locked, member
 from tests.raft.shorthand import (
     ELECTION,
@@ -326,6 +327,14 @@ def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
     n1.wait(3 * ELECTION)
     n1.hears(N3, append(2, prev=(1, 1)))
     assert n1.objects() == [("TWO_LEADERS", "APPEND-10")]
+
+
+def test_a_listed_server_of_another_cluster_is_not_followed() -> None:
+    """MEMBERS-15: equal indexes and terms say nothing about the logs of two clusters."""
+    n1 = member(1)
+    n1.step(Discovered(frozenset({N2, N3}), {N2: ClusterId(b"another cluster.")}))
+    n1.hears(N2, append(2, command(2, 2), prev=(1, 1)))
+    assert (n1.objects(), n1.term, n1.kept.entries) == ([("NOT_A_MEMBER", "FORM-7")], 1, log(1))
 
 
 def test_a_new_term_may_have_a_new_leader() -> None:
