@@ -321,12 +321,11 @@ class Connections:
         connected = {link.node_id for link in self.links.all() if link.is_open}
         recommended = self.address_book.recommended(connected)
         known = tuple(Peer(who, str(address)) for who, address in recommended)
+        me, cluster = self.node.identity.node_id, self._cluster
+        state = cluster.cluster_id, cluster.leader_id, cluster.readable_commands  # perhaps newer than the hello
         while True:
             try:
-                me, cluster = self.node.identity.node_id, self._cluster
-                return self.node.wire.encode(
-                    Peers(me, known, leader=cluster.leader_id, commands=cluster.readable_commands)
-                )
+                return self.node.wire.encode(Peers(me, known, None, *state))
             except MessageTooLargeError:  # an empty list fits every frame, so this ends
                 known = known[: len(known) * 3 // 4]
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from casty.cluster.links import Links
     from casty.cluster.node import Identity, Node
     from casty.cluster.tls import TLS
-    from casty.raft.types import ClusterId, Configuration, NodeId
+    from casty.raft.types import ClusterId, NodeId
     from casty.wire.frames import Frame
 
 logger = logging.getLogger(__name__)
@@ -70,12 +70,8 @@ def judge(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolE
     if hello.cluster != me.cluster:
         text = f"node {hello.node_id} belongs to cluster {hello.cluster!r}, this node to {me.cluster!r}"
         return ProtocolError("CLUSTER_MISMATCH", "HELLO-4", text)
-    if hello.cluster_id is not None and cluster_id is not None and hello.cluster_id != cluster_id:
-        text = (
-            f"node {hello.node_id} belongs to the {hello.cluster!r} with id {hello.cluster_id.hex()}, "
-            f"this node to the one with id {cluster_id.hex()}"
-        )
-        return ProtocolError("CLUSTER_MISMATCH", "HELLO-4", text)
+    if (mismatch := cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")) is not None:
+        return mismatch
     if hello.boot_id == me.boot_id:
         return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialled itself")
     if hello.node_id == me.node_id:
@@ -96,11 +92,21 @@ def judge(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolE
     return None
 
 
+def cluster_mismatch(
+    node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str
+) -> ProtocolError | None:
+    """The error for a node that belongs to another cluster of the same name; None if its id shows nothing."""
+    if theirs is None or mine is None or theirs == mine:
+        return None
+    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, this node to {mine.hex()}"
+    return ProtocolError("CLUSTER_MISMATCH", rule, text)
+
+
 class ClusterView(Protocol):
     """What the handshake needs to know about the cluster."""
 
     @property
-    def configuration(self) -> Configuration | None: ...
+    def cluster_id(self) -> ClusterId | None: ...
     @property
     def leader_id(self) -> NodeId | None: ...
     @property
@@ -147,12 +153,12 @@ class Handshakes:
         self._found_own = found_own
 
     def hello(self, lane: str) -> bytes:
-        me, configuration = self._node.identity, self._cluster.configuration
+        me = self._node.identity
         return self._node.wire.encode(
             Hello(
                 node_id=me.node_id,
                 cluster=me.cluster,
-                cluster_id=configuration.cluster_id if configuration is not None else None,
+                cluster_id=self._cluster.cluster_id,
                 store_id=me.store_id,
                 boot_id=me.boot_id,
                 lane=lane,
@@ -170,8 +176,7 @@ class Handshakes:
         Raises ProtocolError if the hello is refused.
         """
         hello = self._node.wire.decode_hello(frame)
-        configuration = self._cluster.configuration
-        objection = judge(hello, self._node.identity, configuration.cluster_id if configuration else None)
+        objection = judge(hello, self._node.identity, self._cluster.cluster_id)
         if objection is not None:
             if objection.code == "SELF_CONNECTION":
                 self._found_self(link)
@@ -202,7 +207,7 @@ class Handshakes:
     def _replace(self, rivals: Iterable[Link], hello: Hello) -> None:
         """Closes the connections of other processes with this node id, because the cluster needs the sender."""
         text = (
-            f"the member that the cluster lists as {hello.node_id} is here, and this process has another "
+            f"the server that the cluster knows as {hello.node_id} is here, and this process has another "
             "store: stop it, or give it another node id"
         )
         for rival in rivals:

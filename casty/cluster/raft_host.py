@@ -21,7 +21,9 @@ import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from casty.cluster.announcements import Announcements
 from casty.cluster.connections import ConnectionObserver
+from casty.cluster.handshake import cluster_mismatch
 from casty.cluster.log_reader import LogReader
 from casty.cluster.log_store import CLOSE_SECONDS, LogWriter, close_store, open_store
 from casty.cluster.node import Identity
@@ -62,7 +64,7 @@ from casty.runtime.containers import OrderedSet
 from casty.runtime.exceptions import is_cancelled
 from casty.storage.files import FileStore
 from casty.wire import _protocol as p
-from casty.wire.messages import ErrorFrame, Peers
+from casty.wire.messages import ErrorFrame
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -78,7 +80,7 @@ if TYPE_CHECKING:
     from casty.raft.types import ClusterId, Configuration, Index, NodeId
     from casty.replication.divergence import Difference
     from casty.storage.api import Store
-    from casty.wire.messages import Hello
+    from casty.wire.messages import Hello, Peers
     from casty.wire.types import TypeRegistry
     from casty.wire.value_codec import ValueCodec
 
@@ -152,9 +154,7 @@ class RaftHost(ConnectionObserver):
         self._raft_loop: RaftLoop | None = None
         self._writer: LogWriter | None = None
         """None for a store in memory, which writes at once."""
-        self._announced: tuple[ClusterId | None, NodeId | None] = (None, None)
-        """The cluster id and the leader that the other nodes know from this one."""
-        self._announced_commands: bytes | None = None
+        self.announced = Announcements(self, node)
         self._reported_leader: NodeId | None = None
         """The leader according to other nodes, for a node that does not get the log."""
         self.leader_observers: list[Callable[[], None]] = []
@@ -210,7 +210,7 @@ class RaftHost(ConnectionObserver):
     def start(self) -> None:
         """Starts the core and the state machine, and dials the members that this node knew before."""
         self.admission.follow(self.configuration)
-        self._announced_commands = self.readable_commands  # each connection begins with them
+        self.announced.commands = self.readable_commands  # each connection begins with them
         self.connections.learn(self.revisions.addresses)
         self.node.own(self._run_state_machine())
         if self._raft_loop is not None:
@@ -252,6 +252,9 @@ class RaftHost(ConnectionObserver):
             self._raft_loop.post(event)
 
     def _perform(self, ready: Ready) -> None:
+        leader = self.announced.leader
+        if self.announced.cluster_id is None and self.cluster_id is not None:
+            self.announced.announce()  # before the first request of its cluster (spec PEER-20)
         if ready.messages:
             self._send(ready.messages)
         if ready.write is not None:  # after the requests have left, because it may wait for the disk
@@ -261,8 +264,8 @@ class RaftHost(ConnectionObserver):
             self.state_machine.submit(item)
         if not ready.is_usual:
             self._perform_unusual(ready)
-        if self._followed != self._announced[1]:
-            self.announce()
+        if self.followed != leader:
+            self.announced.announce()
             self._tell_leader()
 
     def _perform_unusual(self, ready: Ready) -> None:
@@ -346,12 +349,12 @@ class RaftHost(ConnectionObserver):
         so it must be one that can be asked now.
         """
         if self.gets_log or self._reported_leader is None:
-            return self._followed
+            return self.followed
         leader = self._reported_leader
         return leader if self.connections.links.to(leader, "actor") is not None else None
 
     @property
-    def _followed(self) -> NodeId | None:
+    def followed(self) -> NodeId | None:
         """The leader that this node follows, or this node if it leads."""
         leader = self.raft.leader if self.raft is not None else None
         return leader.node_id if leader is not None else None
@@ -367,15 +370,20 @@ class RaftHost(ConnectionObserver):
         """The cluster's id and servers, as far as this node knows them."""
         return self.raft.configuration if self.raft is not None else None
 
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """None until this node has entries or a snapshot."""
+        return self.configuration.cluster_id if self.configuration is not None else None
+
     def is_preferred(self, hello: Hello, rival: Link) -> bool:
         """Whether the cluster needs the sender more than a connected process with its node id (spec
         HELLO-12)."""
         raft = self.raft
         if raft is None or rival.server is None or not hello.member:
             return False
-        if raft.origin is None:
-            return hello.cluster_id is not None and rival.cluster_id is None
-        return raft.is_preferred(ServerId(hello.node_id, StoreId(hello.store_id)), rival.server)
+        server = ServerId(hello.node_id, StoreId(hello.store_id))
+        announced = self.connections.links.clusters().get(rival.server)
+        return raft.need_for(server, hello.cluster_id) > raft.need_for(rival.server, announced)
 
     @property
     def revision(self) -> int | None:
@@ -394,7 +402,7 @@ class RaftHost(ConnectionObserver):
         """Tells the others that this node can read other commands than before."""
         self.admission.renew()
         if self.node.is_started:
-            self.node.loop.call_soon(self.announce)  # several changes together
+            self.node.loop.call_soon(self.announced.announce)  # several changes together
 
     def objection_to_data(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
@@ -481,24 +489,12 @@ class RaftHost(ConnectionObserver):
         for observer in self.leader_observers:
             observer()
 
-    def announce(self) -> None:
-        """Tells all nodes what has changed since the last time: the revision of this node's data directory
-        (PEER-11), the id of its cluster (FORM-7), the leader (PEER-15), and the commands that it can read
-        (PEER-16)."""
-        is_news = self.revision is not None and self.revisions.is_news(self.revision)
-        now, commands = (self._cluster_id, self._followed), self.readable_commands
-        if now == self._announced and commands == self._announced_commands and not is_news:
-            return
-        news = commands if commands != self._announced_commands else None
-        self._announced, self._announced_commands = now, commands
-        frame = self.node.wire.encode(Peers(self.node.identity.node_id, (), self.revision, *now, news))
-        links = [link for link in self.connections.links.all() if link.is_open]
-        for link in links if news is not None else {link.node_id: link for link in links}.values():
-            link.send(frame)  # on each, if another connection still carries the commands of before
-
-    @property
-    def _cluster_id(self) -> ClusterId | None:
-        return self.configuration.cluster_id if self.configuration is not None else None
+    def _close_other_clusters(self) -> None:
+        """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
+        for link in self.connections.links.all():
+            mismatch = cluster_mismatch(link.node_id, link.cluster_id, self.cluster_id, "MEMBERS-15")
+            if mismatch is not None and link.is_open:
+                self.connections.link_fault(link, mismatch)
 
     def _keep_out(self, lost: LostData) -> None:
         """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
@@ -522,7 +518,8 @@ class RaftHost(ConnectionObserver):
             self.connections.address_book.keep(configuration.servers)
             self.revisions.keep(configuration.servers)
         self.admission.keep([link.server for link in self.connections.links.all()])
-        self.announce()
+        self.announced.announce()
+        self._close_other_clusters()
         self._discover()
         self.proposals.end_deadlocks()
         self.proposals.compare_results()

@@ -359,7 +359,7 @@ class DistributedActorSystem(
             SystemStoppedError("this node has shut down"),
             CommitUncertainError("this node has shut down; the command may still be committed"),
         )
-        self.raft_host.announce()
+        self.raft_host.announced.announce()
         await self.connections.end()
         await self.node.end_tasks()
         await self.raft_host.close()

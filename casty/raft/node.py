@@ -89,7 +89,7 @@ if TYPE_CHECKING:
     from casty.raft.events import Event
     from casty.raft.messages import Message
     from casty.raft.options import Options
-    from casty.raft.types import Configuration, Members, Recovered, ServerId, Snapshot
+    from casty.raft.types import ClusterId, Configuration, Members, Recovered, ServerId, Snapshot
 
 
 class Raft:
@@ -152,18 +152,16 @@ class Raft:
         assert self._state.configurations is not None, "a server with entries has a configuration"
         return self._state.configurations.at(index)
 
-    def is_preferred(self, server: ServerId, other: ServerId) -> bool:
-        """Whether the cluster needs that server more than the other one: for its vote, or else as a copy.
+    def need_for(self, server: ServerId, cluster_id: ClusterId | None) -> tuple[bool, bool, bool]:
+        """How much the cluster needs that server: whether it votes, is listed, and has announced a cluster id.
 
-        Both have the same node id, so only one of them can be connected (spec HELLO-12).
+        Of two servers with one node id, the one with the greater result gets the connection (spec HELLO-12).
         """
-        configuration = self._state.configuration
+        configuration, has_announced = self._state.configuration, cluster_id is not None
         if configuration is None:
-            locked = self.origin or ()
-            return server in locked and other not in locked
-        named = configuration.servers
-        mine, theirs = ((configuration.has_vote(each), each in named) for each in (server, other))
-        return mine > theirs
+            is_listed = server in (self.origin or ())
+            return is_listed, is_listed, has_announced
+        return configuration.has_vote(server), server in configuration.servers, has_announced
 
     @property
     def origin(self) -> Members | None:

@@ -46,7 +46,7 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
         await append([n1, n3], "after")
         assert learner.node.is_started
     told = [line.message for line in caplog.records if line.levelno == logging.WARNING]
-    assert any(text.startswith("node n1 says: the member that the cluster lists as n3") for text in told)
+    assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
 
 
 async def test_two_processes_of_one_id_do_not_take_turns(

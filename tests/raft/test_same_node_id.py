@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from casty.raft.configuration import encode_configuration
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import N1, N2, N3, append, configuration, entry_one, server
 
+if TYPE_CHECKING:
+    from casty.raft.node import Raft
+    from casty.raft.types import ServerId
+
 OLD, NEW, OTHER = N3, server(3, store=8), server(3, store=9)
+CLUSTER = configuration().cluster_id
+
+
+def is_preferred(raft: Raft, one: ServerId, other: ServerId) -> bool:
+    return raft.need_for(one, None) > raft.need_for(other, None)
 
 
 def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
@@ -15,10 +26,10 @@ def test_a_server_that_votes_is_preferred_to_one_that_does_not() -> None:
     entry = entry_one(1)._replace(data=encode_configuration(now))
     n1 = member(1)
     n1.hears(N2, append(1, entry, prev=(1, 1)))
-    assert n1.raft.is_preferred(OLD, NEW)
-    assert not n1.raft.is_preferred(NEW, OLD)
-    assert n1.raft.is_preferred(NEW, OTHER)
-    assert not n1.raft.is_preferred(OTHER, server(3, store=7))
+    assert is_preferred(n1.raft, OLD, NEW)
+    assert not is_preferred(n1.raft, NEW, OLD)
+    assert is_preferred(n1.raft, NEW, OTHER)
+    assert not is_preferred(n1.raft, OTHER, server(3, store=7))
 
 
 def test_during_a_change_neither_voter_displaces_the_other() -> None:
@@ -26,12 +37,20 @@ def test_during_a_change_neither_voter_displaces_the_other() -> None:
     now = configuration(servers=(N1, N2, NEW))._replace(outgoing=(N1, N2, OLD))
     n1 = member(1)
     n1.hears(N2, append(1, entry_one(1)._replace(data=encode_configuration(now)), prev=(1, 1)))
-    assert not n1.raft.is_preferred(OLD, NEW)
-    assert not n1.raft.is_preferred(NEW, OLD)
+    assert not is_preferred(n1.raft, OLD, NEW)
+    assert not is_preferred(n1.raft, NEW, OLD)
 
 
 def test_before_a_cluster_has_formed_the_locked_list_decides() -> None:
     """HELLO-12: "or is on its locked list"."""
-    assert locked().raft.is_preferred(OLD, NEW)
-    assert not locked().raft.is_preferred(NEW, OLD)
-    assert not fresh().raft.is_preferred(OLD, NEW)
+    assert is_preferred(locked().raft, OLD, NEW)
+    assert not is_preferred(locked().raft, NEW, OLD)
+    assert not is_preferred(fresh().raft, OLD, NEW)
+
+
+def test_an_announced_cluster_id_decides_only_if_the_configuration_does_not() -> None:
+    """HELLO-12: a server with an old configuration must hear a leader that it does not know."""
+    for raft in (fresh().raft, locked().raft, member(1).raft):
+        assert raft.need_for(NEW, CLUSTER) > raft.need_for(OTHER, None)
+    for raft in (locked().raft, member(1).raft):
+        assert raft.need_for(OLD, None) > raft.need_for(NEW, CLUSTER)

@@ -239,15 +239,27 @@ def _holders(world: World, leader: Process) -> list[Process]:
     If the leader's node id is, each server is connected with the process that it prefers (spec HELLO-12).
     """
     up = world.up()
-    twins = [p.server for p in up if p.server.node_id == leader.server.node_id and p is not leader]
+    twins = [p for p in up if p.server.node_id == leader.server.node_id and p is not leader]
     return [
         process
         for process in up
         if process.realm is leader.realm
         and process.trail.last
         and not world.doubles(process.host)
-        and all(process.raft.is_preferred(leader.server, twin) for twin in twins)
+        and all(_prefers(process, leader, twin) for twin in twins)
     ]
+
+
+def _prefers(process: Process, one: Process, other: Process) -> bool:
+    """Whether it needs one server more than another with the same node id, by its log (spec HELLO-12)."""
+    configuration, locked = process.trail.configuration, process.world.bound_to(process.server) or ()
+
+    def need(each: Process) -> tuple[bool, bool, bool]:
+        if configuration is None:
+            return each.server in locked, False, each.trail.last > 0
+        return configuration.has_vote(each.server), each.server in configuration.servers, each.trail.last > 0
+
+    return need(one) > need(other)
 
 
 def _require_quiet_leader(world: World) -> None:

@@ -14,7 +14,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Connected, Disconnected, Discovered
-from casty.raft.messages import TimeoutNow
+from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, TimeoutNow
 from tests.sim.contacts import Contacts
 
 if TYPE_CHECKING:
@@ -54,6 +54,8 @@ class Connection:
     """When each request left: True for those to the acceptor, and the seq."""
     held: list[tuple[bool, Message]] = field(default_factory=list["tuple[bool, Message]"])
     """Frames that wait for a partition to heal; True for those to the acceptor."""
+    unannounced: list[Process] = field(default_factory=list["Process"])
+    """The ends whose hello had no cluster id, until a request of theirs as leader has arrived (PEER-20)."""
 
     def request_left(self, receiver: Process, seq: int) -> int:
         """When the request with that seq left for the receiver; 0 if it is not known."""
@@ -229,10 +231,10 @@ class Network:
         if peer is None or peer.process is newcomer or not peer.connections:
             return not self._is_stale(process, newcomer)
         earlier = peer.process
-        if process.raft.origin is None:
-            is_preferred = theirs is not None and peer.cluster_id is None
-        else:
-            is_preferred = process.raft.is_preferred(newcomer.server, earlier.server)
+        need_for = process.raft.need_for
+        is_preferred = need_for(newcomer.server, newcomer.cluster_id) > need_for(
+            earlier.server, peer.cluster_id
+        )
         if is_preferred and self._is_stale(process, newcomer):
             return False
         if (
@@ -269,11 +271,21 @@ class Network:
         if configuration is not None:
             self._contacts[process].book.keep(configuration.servers)
         is_silent = process.paused or process.mute
+        if configuration is not None and not is_silent:
+            self._close_other_clusters(process)
         if revision is not None and not is_silent and process.revisions.is_news(revision):
             for connection in self.open:
                 if process in (connection.dialler, connection.acceptor):
                     self._after(self.world.plan.latency[1], self._heard, connection, process, revision)
         self._after(SAY_MS, self._say, process)
+
+    def _close_other_clusters(self, process: Process) -> None:
+        """Ends the connections with servers that have joined another cluster (spec MEMBERS-15)."""
+        for peer in list(self._contacts[process].peers.values()):
+            if peer.cluster_id is not None and peer.cluster_id != process.cluster_id:
+                for connection in list(peer.connections):
+                    self.world.tally.add("connections with other clusters")
+                    self._close(connection, process)
 
     def _heard(self, connection: Connection, source: Process, revision: int) -> None:
         target = connection.other(source)
@@ -303,6 +315,8 @@ class Network:
     def _say_hello(self, process: Process, connection: Connection) -> None:
         other = connection.other(process)
         self._contacts[process].greet(other, connection, self._seconds())
+        if other.cluster_id is None:
+            connection.unannounced.append(other)
         self.world.copies.came_in(process, other)
         if other.revision is not None:
             process.revisions.note(other.server, other.revision, other.boot_id)
@@ -334,6 +348,9 @@ class Network:
         if not self.reaches(source.host, target.host):
             self._after(SAY_MS, self._announced, connection, source)
             return
+        self._hear_cluster(target, source)
+
+    def _hear_cluster(self, target: Process, source: Process) -> None:
         peer = self._contacts[target].peer_at(source.server)
         if peer is not None and peer.process is source:
             peer.cluster_id = source.cluster_id
@@ -455,6 +472,11 @@ class Network:
             if self.world.plan.holds or is_congested:
                 connection.held.append((there, message))
             return
+        if source in connection.unannounced and isinstance(
+            message, (AppendEntriesRequest, InstallSnapshotRequest)
+        ):
+            connection.unannounced.remove(source)
+            self._hear_cluster(target, source)
         target.receive(source.server, message, connection)
 
     def _release(self, connection: Connection) -> None:
