@@ -127,9 +127,13 @@ class Clients:
             raise Violation("committed once", f"{entry.data[:12]!r} is entry {first} and entry {index}")
         self.tally.add("commands committed")
 
+    def unanswered(self) -> Command | None:
+        """The first command without an outcome whose server is still running."""
+        return next((each for each in self.commands if each.outcome is None and each.process.alive), None)
+
     def require_outcomes(self) -> None:
         """In the end everybody got an answer, except where the server died with the question."""
-        for command in self.commands:
-            if command.outcome is None and command.process.alive:
-                text = f"command {command.number} to {command.process.server} has no outcome"
-                raise Violation("one outcome", text)
+        if (command := self.unanswered()) is not None:
+            raise Violation(
+                "one outcome", f"command {command.number} to {command.process.server} has no outcome"
+            )

@@ -6,6 +6,7 @@ checker gets away with "it was stuck anyway".
 
 from __future__ import annotations
 
+from itertools import permutations
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Result, Role
@@ -15,7 +16,7 @@ from tests.sim.realm import has_quorum
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from casty.raft.types import Members, ServerId
     from tests.sim.changes import Request
@@ -49,6 +50,7 @@ def require_liveness(world: World) -> str:
     _require_quiet_leader(world)
     reads: dict[Process, Read] = {}
     _until(world, patience, "reads come through", lambda: _all_read(world, reads))
+    _wait(world, patience, lambda: world.clients.unanswered() is None)  # a removed server's disk may be slow
     world.clients.require_outcomes()
     world.changes.require_outcomes()
     world.reads.require_answers()
@@ -68,8 +70,36 @@ def _wait(world: World, patience: int, reached: Callable[[], bool]) -> bool:
         if (progress := _progress(world)) != last:
             last, since = progress, world.schedule.now
         elif world.schedule.now > since + patience:
-            return False
+            if not _stop_a_twin(world):
+                return False
+            since = world.schedule.now
     return True
+
+
+def _stop_a_twin(world: World) -> bool:
+    """Stops a process that has a member's node id, if the rules let it keep that member from a server.
+
+    This is the operator's task (spec HELLO-12). Returns whether there was such a process.
+    """
+    up = world.up()
+    for member, twin in permutations(up, 2):
+        is_twin = member.server.node_id == twin.server.node_id and not world.is_member(twin.host)
+        if is_twin and any(_keeps(process, twin, member) for process in up):
+            twin.host.crash(power=False)
+            twin.host.stopped = True
+            world.tally.add("twins stopped by the operator")
+            return True
+    return False
+
+
+def _keeps(process: Process, twin: Process, member: Process) -> bool:
+    """Whether it is connected with the twin, and cannot know that it needs the member or cannot be reached."""
+    if twin.server not in process.raft._state.connected:
+        return False
+    configuration = process.trail.configuration
+    dials = configuration is not None and member.server in configuration.servers  # spec PEER-18
+    meets = dials or process.world.network.can_dial(member.host, process.host)
+    return not (meets and _prefers(process, member, twin))
 
 
 def _in_short(process: Process) -> str:
@@ -265,22 +295,28 @@ def _prefers(process: Process, one: Process, other: Process) -> bool:
 def _require_quiet_leader(world: World) -> None:
     """A cluster without faults keeps its leader, and nobody thinks of replacing it (spec LEADER-1, ELECT-2).
 
-    Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4).
+    Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4). A removed
+    leader of an earlier term may not have heard of its successor yet; it must step down in this time.
     """
     leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
     holders = [holder for leader in leaders for holder in _holders(world, leader)]
     origins = set(world.watch.realms)
-    before, asked = _terms(world, origins), _pre_votes(holders)
+    before, asked = _terms(filter(_is_latest, _leaders(world)), origins), _pre_votes(holders)
     world.schedule.run(world.schedule.now + 6 * world.plan.options.election_ms)
-    if before != (after := _terms(world, origins)):
+    if before != (after := _terms(_leaders(world), origins)):
         raise Violation("liveness: the leader stays", f"{before}, then {after}")
     if asked != _pre_votes(holders):
         raise Violation("liveness: the leader is heard", "somebody asked for pre-votes all the same")
 
 
-def _terms(world: World, origins: set[Members]) -> dict[str, int]:
-    """The leaders of these clusters, with their terms."""
-    return {str(p.server): p.raft.status().term for p in _leaders(world) if p.raft.origin in origins}
+def _is_latest(leader: Process) -> bool:
+    """Whether its cluster has had no leader of a later term."""
+    return leader.realm is None or leader.raft.status().term == max(leader.realm.leaders)
+
+
+def _terms(leaders: Iterable[Process], origins: set[Members]) -> dict[str, int]:
+    """Those that lead these clusters, with their terms."""
+    return {str(p.server): p.raft.status().term for p in leaders if p.raft.origin in origins}
 
 
 def _pre_votes(processes: list[Process]) -> int:

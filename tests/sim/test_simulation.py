@@ -117,6 +117,12 @@ def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None
     run_or_fail(range(110063, 110064))
 
 
+@pytest.mark.parametrize("seed", [212734, 294884])
+def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
+    """HELLO-12: its configuration names neither of them. It needs no operator for that."""
+    assert not run_or_fail(range(seed, seed + 1))["twins stopped by the operator"]
+
+
 @pytest.mark.parametrize("seed", [272179, 366835])
 def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
     """MEMBERS-15: the two were connected before they had cluster ids, so HELLO-4 did not refuse them."""

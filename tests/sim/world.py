@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from string import ascii_lowercase
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role
@@ -30,7 +31,7 @@ if TYPE_CHECKING:
 
 COMMANDS_ENOUGH = 300
 """After so many the clients slow down: more of the same finds nothing new."""
-NAMES = "abcdefghijklmnopqrstuvwxyz"
+NAMES = [*ascii_lowercase, *(first + second for first in ascii_lowercase for second in ascii_lowercase)]
 
 
 class World:
