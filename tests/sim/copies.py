@@ -37,6 +37,7 @@ STRICT = frozenset(
         "vote durable before the grant",
         "own vote durable",
         "lock durable",
+        "first members are locked",
         "said terms never fall",
         "terms never fall",
         "commit never falls",

@@ -35,6 +35,7 @@ class Nemesis:
         self._repeats_chunk = False
         self._splits_change = False
         self._leaves_behind = world.plan.leaves_behind
+        self._copies_early = OLD_COPY in world.plan.faults and world.plan.seed % 3 == 0
         self._torn: dict[Process, OldCopy] = {}
         """Those that lose the next write that is synced, once it is, with what their disks held before it."""
         self._unheard: Process | None = None
@@ -412,6 +413,13 @@ class Nemesis:
         copy = self._copy(process, CAME_IN)
         self._later(lambda: self._put_back(process.host, process.server, copy))
         return True
+
+    def locks(self, process: Process) -> None:
+        """It begins to write its lock. A copy of its disk from now is FRESH, but on the origin (FORM-13)."""
+        has_granted = self.world.watch.remembered[process.server].hard_state.lock == ()  # spec FORM-15
+        if self._copies_early and has_granted and self.active and not self.world.copies.taken:
+            copy = self._copy(process, CAME_IN)
+            self._later(lambda: self._put_back(process.host, process.server, copy))
 
     def _lying_disk(self) -> bool:
         """A disk says that writes are durable while they are in its cache. Then the power is cut.

@@ -298,6 +298,8 @@ class Process:
         """Some faults wait for a certain moment."""
         hard, nemesis = write.hard_state, self.world.nemesis
         locks = hard is not None and bool(hard.lock) and self.trail.last == 0
+        if locks:
+            nemesis.locks(self)
         if locks or (write.entries and write.entries[0].kind is not EntryKind.COMMAND):
             nemesis.spring(self)
         if hard is not None and hard.voted_for == self.server:

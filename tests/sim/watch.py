@@ -134,7 +134,9 @@ class Watch:
         """Takes over how the log changed, and holds a leader to its own log (Figure 3: leader append-only)."""
         trail = process.trail
         if write.entries or write.snapshot is not None:
-            process.realm = self._realm_of(process)
+            realm = process.realm = self._realm_of(process)
+            if realm is not None and process.server in realm.origin and not process.raft._state.hard.lock:
+                raise Violation("first members are locked", f"{process.server} has a log, and never voted")
         if process.led == status.term and write.first_index is not None and write.first_index <= trail.last:
             text = f"{process.server} rewrites {write.first_index} of {trail.last} in its term {status.term}"
             raise Violation("leader append-only", text)
