@@ -382,6 +382,8 @@ class RaftHost(ConnectionObserver):
         if raft is None or rival.server is None or not hello.member:
             return False
         server = ServerId(hello.node_id, StoreId(hello.store_id))
+        if server == rival.server:
+            return False  # a restart or a copy: a ping decides (spec HELLO-7)
         announced = self.connections.links.clusters().get(rival.server)
         return raft.need_for(server, hello.cluster_id) > raft.need_for(rival.server, announced)
 
@@ -491,8 +493,10 @@ class RaftHost(ConnectionObserver):
 
     def _close_other_clusters(self) -> None:
         """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
+        clusters = self.connections.links.clusters()  # an id that came on one connection counts for all
         for link in self.connections.links.all():
-            mismatch = cluster_mismatch(link.node_id, link.cluster_id, self.cluster_id, "MEMBERS-15")
+            theirs = clusters.get(link.server) if link.server is not None else None
+            mismatch = cluster_mismatch(link.node_id, theirs, self.cluster_id, "MEMBERS-15")
             if mismatch is not None and link.is_open:
                 self.connections.link_fault(link, mismatch)
 

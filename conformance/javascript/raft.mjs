@@ -232,7 +232,8 @@ export class Raft extends State {
   #reads(peer) {
     const { configuration, locked, clusterId } = this;
     if (!peer.member) return false;
-    if (configuration) return peer.cluster_id === clusterId || names(everyone(configuration), peer);
+    if (configuration && peer.cluster_id !== undefined) return peer.cluster_id === clusterId; // MEMBERS-15
+    if (configuration) return names(everyone(configuration), peer);
     return locked === null || peer.cluster_id !== undefined || names(locked, peer);
   }
 

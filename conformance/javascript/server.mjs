@@ -137,7 +137,7 @@ export class Node {
     }
   }
 
-  /** Tells all nodes the id of the cluster and who leads, before any frame that follows from it (FORM-7, PEER-15). */
+  /** Tells all nodes the id of the cluster and who leads, before any frame that follows from it (PEER-20, PEER-15). */
   #tell() {
     const { cluster_id: clusterId, leader } = this.#told;
     const known = { cluster_id: this.core.clusterId ?? undefined, leader: this.leader?.node };
@@ -294,7 +294,7 @@ export class Node {
 
   #up(conn) {
     const known = { peers: this.discovery.peers(), ...this.#told, commands: READABLE };
-    conn.send('PEER_LIST', known, this.disk.node.node); // PEER-1, PEER-16
+    conn.send('PEER_LIST', known, this.disk.node.node); // PEER-1, PEER-16, PEER-20
     this.#remember();
     this.discovery.up(conn);
     if (!conn.peer.member) return;

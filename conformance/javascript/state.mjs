@@ -44,14 +44,14 @@ export class State {
   }
 
   /**
-   * How much the cluster needs a server: 2 if its vote counts, 1 if it gets the log, 0 if it is not named (HELLO-12).
-   * Without a list of its own, this node needs those that have a cluster.
+   * How much the cluster needs a server: 4 if its vote counts, 2 if it gets the log, 0 if it is not named (HELLO-12).
+   * An announced cluster id adds 1, so it decides only between equals.
    */
   need(server) {
     const { configuration, locked } = this;
-    if (!configuration && !locked) return server.cluster_id ? 1 : 0;
-    if (names(configuration ? deciding(configuration) : (locked ?? []), server)) return 2;
-    return configuration && names(everyone(configuration), server) ? 1 : 0;
+    const announced = server.cluster_id ? 1 : 0;
+    if (names(configuration ? deciding(configuration) : (locked ?? []), server)) return 4 + announced;
+    return (configuration && names(everyone(configuration), server) ? 2 : 0) + announced;
   }
 
   // ------------------------------------------------------------------------------------------------------ writes

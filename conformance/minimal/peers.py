@@ -133,7 +133,7 @@ class Peers:
             place = self.places.setdefault(link.address, Place())
             place.node_id, place.pause, place.due = link.server.node_id, 0.1, 0
         known = {other.server.node_id: other.address for other in self.links}  # PEER-1
-        link.send("PEER_LIST", peers=[*known.items()], cluster_id=self.members().cluster_id)
+        link.send("PEER_LIST", peers=[*known.items()], cluster_id=self.members().cluster_id)  # PEER-20
         try:
             while True:
                 self.handle(link, *await link.read())
@@ -248,10 +248,13 @@ class Peers:
         voters, others = members.voters + members.outgoing, members.learners + members.newcomers
         rivals = [other for other in self.links if other.server.node_id == node_id]
         rivals = [other for other in rivals if other.hello.boot_id != link.hello.boot_id]
-        need, *needs = [2 * (each.server in voters) + (each.server in others) for each in (link, *rivals)]
-        if self.disk.is_fresh:  # this node needs a server that has a cluster
-            need, *needs = [int(each.cluster_id is not None) for each in (link, *rivals)]
-        if any(other >= need for other in needs):
+        if self.disk.is_fresh:  # the list that it has discovered does not count
+            voters = []
+
+        def need(it: Link) -> tuple[bool, bool, bool]:
+            return it.server in voters, it.server in voters + others, it.cluster_id is not None
+
+        if any(not link.is_member or it.server == link.server or need(it) >= need(link) for it in rivals):
             asked = monotonic()
             for other in rivals:
                 other.send("PING", id=0, pong=False)

@@ -355,7 +355,7 @@ class Raft:
         """Replaces everything after an index of the log."""
         self.disk.write(after=after, entries=entries)
         if after == 0:
-            self.peers.announce(cluster_id=self.members.cluster_id)  # now others read its messages (FORM-7)
+            self.peers.announce(cluster_id=self.members.cluster_id)  # before its next request (PEER-20)
 
     def apply(self, commit: int) -> None:
         """Applies the entries up to this one in order (COMMIT-3)."""
@@ -378,11 +378,11 @@ class Raft:
         link.send(type, term=self.disk.term, request_term=request.term, seq=request.seq, **fields)
 
     def reads(self, link: Link) -> bool:
-        """Returns whether the messages of another server are read at all (FORM-7, FORM-12)."""
+        """Returns whether the messages of another server are read at all (FORM-7, FORM-12, MEMBERS-15)."""
         if self.disk.is_fresh:
             return link.is_member
         said = {each.cluster_id for each in self.peers.links if each.server == link.server} - {None}
-        return (bool(said) and self.members.cluster_id in (None, *said)) or link.server in self.receiving
+        return self.members.cluster_id in (None, *said) if said else link.server in self.receiving
 
     def receive(self, link: Link, message: Struct) -> None:
         check_raft(message)
