@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from typing import TYPE_CHECKING, Protocol
 
 from casty.cluster.address import parse_address
@@ -220,8 +221,10 @@ class Handshakes:
         """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""
         link.hold()
         self._links.contested.add(link)
-        since = self._node.loop.time()
+        # The clock of uvloop counts milliseconds, so the answer may have the same time as the ping.
+        since = math.nextafter(self._node.loop.time(), -math.inf)
         for rival in rivals:
+            rival.heard_at = min(rival.heard_at, since)
             rival.send(self._node.wire.encode(Ping(id=0, pong=False)))
         self._node.loop.call_later(CONTEST_SECONDS, self._settle_contest, link, hello, rivals, since)
 

@@ -201,3 +201,20 @@ async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
         for stranger in strangers:
             stranger.close()
         await until(lambda: not a.connections.links.all())
+
+
+async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
+    monkeypatch.setattr("casty.cluster.handshake.CONTEST_SECONDS", 0.25)
+    async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
+        clock = a.node.loop.time
+        monkeypatch.setattr(a.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
+        second.send(second.hello())
+        answering = asyncio.create_task(first.next())  # it answers pings
+        try:
+            assert (await second.next()).payload.get("code") == "NODE_ID_IN_USE"
+        finally:
+            answering.cancel()
+            await asyncio.gather(answering, return_exceptions=True)
