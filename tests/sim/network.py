@@ -230,11 +230,9 @@ class Network:
         peer = self._contacts[process].peers.get(newcomer.server.node_id)
         if peer is None or peer.process is newcomer or not peer.connections:
             return not self._is_stale(process, newcomer)
-        earlier = peer.process
-        need_for = process.raft.need_for
-        is_preferred = need_for(newcomer.server, newcomer.cluster_id) > need_for(
-            earlier.server, peer.cluster_id
-        )
+        earlier, need = peer.process, process.raft.need_for(newcomer.server, newcomer.cluster_id)
+        is_other_store = earlier.server != newcomer.server
+        is_preferred = is_other_store and need > process.raft.need_for(earlier.server, peer.cluster_id)
         if is_preferred and self._is_stale(process, newcomer):
             return False
         if (

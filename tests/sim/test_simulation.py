@@ -126,4 +126,4 @@ def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(s
 @pytest.mark.parametrize("seed", [272179, 366835])
 def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
     """MEMBERS-15: the two were connected before they had cluster ids, so HELLO-4 did not refuse them."""
-    run_or_fail(range(seed, seed + 1))
+    assert run_or_fail(range(seed, seed + 1))["connections with other clusters"]
