@@ -49,7 +49,12 @@ def _run(parsed: argparse.Namespace) -> int:
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     """Parses a command line. If it is invalid, prints why and exits with status 64 (spec/launch.md)."""
-    return _parser().parse_args(arguments)
+    given = sys.argv[1:] if arguments is None else list(arguments)
+    if given[:1] == ["node"]:  # the parsers of the other commands would slow the start of a node
+        node = _Parser(prog="casty node")
+        _add_node(node)
+        return node.parse_args(given[1:], argparse.Namespace(command="node"))
+    return _parser().parse_args(given)
 
 
 class _Parser(argparse.ArgumentParser):
