@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 
 from casty.cli import signals
@@ -15,6 +16,7 @@ def run() -> int:
     is_node = sys.argv[1:2] == ["node"]
     if is_node:
         signals.end_at_once()
+        gc.disable()  # until `main` has imported the node
     try:
         from casty.cli.main import main
 
