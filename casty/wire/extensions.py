@@ -15,15 +15,16 @@ from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, InvalidOpera
 from types import MappingProxyType, NoneType
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from casty.wire import _protocol as p
 from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.keys import check_keys
 from casty.wire.packing import is_array
+from casty.wire.zones import zone_class
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
+    from zoneinfo import ZoneInfo
 
 
 class BodyError(ValueError):
@@ -78,14 +79,14 @@ def _to_set[S: (set[Any], frozenset[Any])](kind: type[S]) -> Callable[[object], 
 def _moment_body(value: datetime | time) -> list[object]:
     zone = value.tzinfo
     key: str | None = None
-    if type(zone) is ZoneInfo and (key := _key(zone)) is not None:
+    if zone is not None and type(zone) is not timezone:
+        if type(zone) is not zone_class() or (key := _key(zone)) is None:
+            raise BodyError(
+                f"its tzinfo {clipped(text_of(zone, repr))} is neither a datetime.timezone nor a ZoneInfo "
+                "with a key"
+            )
         _zone(key)
         value = value.replace(tzinfo=None)
-    elif zone is not None and type(zone) is not timezone:
-        raise BodyError(
-            f"its tzinfo {clipped(text_of(zone, repr))} is neither a datetime.timezone nor a ZoneInfo "
-            "with a key"
-        )
     return [value.isoformat(timespec="microseconds"), value.fold, key]
 
 
@@ -117,7 +118,7 @@ def _zone(key: str) -> ZoneInfo:
     if len(key) > p.NAME_BYTES_MAX or not _ZONE_KEY.fullmatch(key):
         raise BodyError(f"{shown(key)} is not the name of a time zone")
     try:
-        return ZoneInfo(key)
+        return zone_class()(key)
     except (LookupError, OSError, ValueError):  # OSError and ValueError for directories and other files
         raise BodyError(f"the time zone {shown(key)} is not known on this node") from None
 

@@ -13,7 +13,8 @@ from decimal import Decimal
 from types import MappingProxyType, NoneType
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
-from zoneinfo import ZoneInfo
+
+from casty.wire.zones import is_named_zone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
@@ -70,7 +71,7 @@ def _reject_mixed_zones(keys: list[object]) -> None:
         for part in parts_of(key)
         if isinstance(part, (datetime, time)) and part.tzinfo is not None
     }
-    if len(zones) > 1 and any(isinstance(zone, ZoneInfo) for zone in zones):
+    if len(zones) > 1 and any(map(is_named_zone, zones)):
         raise ValueError("its keys or elements are times in several time zones; other nodes may find two equal")
 
 

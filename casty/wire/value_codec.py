@@ -10,7 +10,6 @@ from datetime import datetime, time
 from itertools import chain
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from zoneinfo import ZoneInfo
 
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
@@ -23,6 +22,7 @@ from casty.wire.packing import NestingError, array_of_packed, broken_rule, check
 from casty.wire.reader import ValueReader, checked_ref
 from casty.wire.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
 from casty.wire.types import TypeRegistry
+from casty.wire.zones import is_named_zone
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -292,7 +292,7 @@ def _without_zone(encode: Encode) -> Encode:
     """Like `encode`, but rejects times in a named time zone, because the zone data of nodes may differ."""
 
     def encode_alike(value: datetime | time, level: _Level) -> Extension:
-        if isinstance(value.tzinfo, ZoneInfo):
+        if is_named_zone(value.tzinfo):
             raise SerializationError(
                 f"a command cannot contain {value} in the zone {value.tzinfo}: the time zone data of nodes may "
                 "differ; use a fixed offset, and add the zone's name as a str"
