@@ -39,7 +39,8 @@ if TYPE_CHECKING:
     from casty.actor import Actor, ActorRef, Request
     from casty.cluster.address import Address
     from casty.cluster.connections import Connections
-    from casty.cluster.events import ClusterEvent, Events
+    from casty.cluster.event_source import Events
+    from casty.cluster.events import ClusterEvent
     from casty.cluster.leader_calls import LeaderCalls
     from casty.cluster.leases import Lease, LeaseClient
     from casty.cluster.log_client import LogClient

@@ -14,7 +14,7 @@ from casty.actor import ActorRef
 from casty.cluster.actor_service import ActorService
 from casty.cluster.address import Address, parse_address
 from casty.cluster.connections import Connections
-from casty.cluster.events import Events
+from casty.cluster.event_source import Events
 from casty.cluster.failure import CancelScope, to_the_end
 from casty.cluster.leader_calls import ACTOR, LeaderCalls
 from casty.cluster.leases import LeaseClient
