@@ -35,13 +35,13 @@ class Stray(NamedTuple):
 
 def marked(mark: str) -> Iterator[Stray]:
     """The processes that started with this mark in their environment, without the calling process."""
-    wanted = f"{MARK}={mark}".encode()
+    wanted = f"\0{MARK}={mark}".encode()
     for pid in filter(str.isdecimal, _listed()):
         if int(pid) == os.getpid():
             continue
         with contextlib.suppress(OSError):
-            environment = _read(pid, "environ").split(b"\0")
-            if any(each == wanted or each.startswith(wanted + b"/") for each in environment):
+            environment = b"\0" + _read(pid, "environ") + b"\0"
+            if wanted + b"\0" in environment or wanted + b"/" in environment:
                 words = _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")
                 yield Stray(int(pid), words.strip())
 
@@ -98,7 +98,7 @@ def _listed() -> list[str]:
 
 
 def _read(pid: str, name: str) -> bytes:
-    with open(f"/proc/{pid}/{name}", "rb") as file:
+    with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
         return file.read()
 
 

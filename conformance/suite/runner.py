@@ -118,6 +118,8 @@ async def _play(
 async def _end_strays(mark: str, scale: float) -> list[str]:
     """Kills processes that the nodes left behind outside of their groups, unless they end soon by
     themselves."""
+    if not any(reaper.marked(mark)):
+        return []  # the usual result; each search reads a file for every process of the machine
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(STRAY_SECONDS * scale):
             while any(reaper.marked(mark)):
