@@ -137,6 +137,7 @@ def _arguments(work: Path, workers: int, junit: Path | None) -> list[str]:
         "-ppytest_timeout",
         "-pno:python",
         "-pno:cacheprovider",
+        "--assert=plain",  # there are no test modules to rewrite, and the hook slows every import
         f"--conformance-settings={work / 'settings.json'}",
         f"--conformance-cases={work / 'cases.txt'}",
         f"--basetemp={work / 'tmp'}",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -47,6 +48,12 @@ def pytest_configure(config: pytest.Config) -> None:
             os.setpgid(0, 0)  # the terminal sends SIGINT to the main process, which forwards it once
             signal.signal(signal.SIGINT, interruption.note)
             Path(path).with_name(f"{os.getpid()}{WORKER_SUFFIX}").touch()
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """A worker keeps what it has loaded until it ends, so the garbage collector need not search that."""
+    if hasattr(session.config, "workerinput"):
+        gc.freeze()
 
 
 def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> pytest.Collector | None:
