@@ -113,6 +113,8 @@ class Case:
     """The time limit for the whole case, on a machine of ordinary speed."""
     run: CaseFunction
     module: str
+    takes: float = 0.0
+    """About how many seconds a long scripted case takes with a correct node. Such cases start early."""
 
     @property
     def group(self) -> str:
@@ -137,6 +139,7 @@ def case(
     tools: tuple[str, ...] = (),
     tags: tuple[str, ...] = (),
     seconds: float = 60.0,
+    takes: float = 0.0,
 ) -> Callable[[CaseFunction], CaseFunction]:
     """Adds the decorated function to the catalogue.
 
@@ -170,6 +173,7 @@ def case(
             tools=frozenset(tools),
             tags=frozenset(tags),
             seconds=seconds,
+            takes=takes,
             run=run,
             module=run.__module__,
         )

@@ -550,7 +550,7 @@ async def silent_connection_is_pinged(env: CaseEnv) -> None:
     await n2.raft.ping(2**40)
 
 
-@case("D-43", "PEER-9", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60)
+@case("D-43", "PEER-9", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60, takes=5)
 async def dead_connection_is_closed(env: CaseEnv) -> None:
     """A node closes a connection whose peer does not answer pings for some seconds.
 

@@ -244,7 +244,7 @@ async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
         connection.inbox.expect_none("PEER_LIST.hello")
 
 
-@case("D-34", "HELLO-3", harm=Harm.LIVENESS, seconds=60)
+@case("D-34", "HELLO-3", harm=Harm.LIVENESS, seconds=60, takes=5)
 async def hello_must_come_within_five_seconds(env: CaseEnv) -> None:
     """A connection without a hello is closed after five seconds.
 

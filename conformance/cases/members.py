@@ -111,7 +111,7 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
     await expect_result(client, id, "refused")
 
 
-@case("J-70", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS)
+@case("J-70", "MEMBERS-9", harm=Harm.LIVENESS, capabilities=CAPS, takes=3)
 async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     """The answer of a new server no longer counts when the server has lost its connection.
 

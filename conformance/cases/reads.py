@@ -57,7 +57,7 @@ async def read_waits_for_later_answers(env: CaseEnv) -> None:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
 
 
-@case("Q-24", "READ-2", "SESSION-7", capabilities=("sessions",))
+@case("Q-24", "READ-2", "SESSION-7", capabilities=("sessions",), takes=3)
 async def later_read_waits_for_later_answers(env: CaseEnv) -> None:
     """A read does not count the answers to requests that left for an earlier read.
 
@@ -141,7 +141,7 @@ async def read_index_is_the_commit_index_of_this_term(env: CaseEnv) -> None:
         raise ExpectationFailed("$log to answer with a read index of at least 3", repr(answer))
 
 
-@case("Q-22", "READ-3", "READ-2", capabilities=CAPS)
+@case("Q-22", "READ-3", "READ-2", capabilities=CAPS, takes=6)
 async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
     """A leader that learns of a later term answers no read that waits.
 

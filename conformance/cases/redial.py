@@ -15,7 +15,7 @@ ATTEMPTS: Final = 7
 """After so many failed attempts, a node waits about 6.4 s (PEER-2)."""
 
 
-@case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60)
+@case("D-83", "PEER-19", "PEER-2", level=Level.STRICT, harm=Harm.LIVENESS, seconds=60, takes=5)
 async def hello_ends_the_wait(env: CaseEnv) -> None:
     """A node that waits to dial another one again dials at once when that one says hello.
 

@@ -81,7 +81,7 @@ async def deep_nesting_does_no_harm(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-@case("X-03", "PAYLOAD-6", "ERROR-3", harm=Harm.CRASH, tools=("proc",))
+@case("X-03", "PAYLOAD-6", "ERROR-3", harm=Harm.CRASH, tools=("proc",), takes=3)
 async def announced_elements_cost_no_memory(env: CaseEnv) -> None:
     """Values that announce more elements or bytes than they have use no memory for them.
 
@@ -212,7 +212,7 @@ async def unexpected_responses_change_nothing(env: CaseEnv) -> None:
     await expect_follower(scripted)
 
 
-@case("X-08", "APPEND-4", "APPEND-7", "FRAME-4", harm=Harm.HANG)
+@case("X-08", "APPEND-4", "APPEND-7", "FRAME-4", harm=Harm.HANG, takes=3)
 async def unusual_batches_are_accepted(env: CaseEnv) -> None:
     """A node stores ten thousand empty entries in one request, and one entry of eight megabytes.
 

@@ -70,9 +70,7 @@ class Catalogue(pytest.File):
         settings = self.config.stash[_SETTINGS]
         wanted = Path(str(self.config.getoption("--conformance-cases"))).read_text(encoding="utf-8").split()
         catalogue = load()
-        for id in sorted(
-            wanted, key=lambda id: (catalogue[id].layer is Layer.SCRIPTED, -catalogue[id].seconds)
-        ):
+        for id in sorted(wanted, key=lambda id: _long_first(catalogue[id])):
             for repeat in range(settings.first_repeat, settings.first_repeat + settings.repeat):
                 name = id if settings.repeat == 1 else f"{id}.{repeat}"
                 yield CaseItem.from_parent(  # pyright: ignore[reportUnknownMemberType]
@@ -82,6 +80,11 @@ class Catalogue(pytest.File):
                     case=catalogue[id],
                     repeat=repeat,
                 )
+
+
+def _long_first(case: Case) -> tuple[bool, float, float]:
+    """The order of a run. A long case at the end would leave the other workers idle."""
+    return case.layer is Layer.SCRIPTED, -case.takes, -case.seconds
 
 
 class CaseItem(pytest.Item):
