@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from random import Random
-from typing import override
+from typing import TYPE_CHECKING, override
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsLenAndGetItem
 
 
 class Dice(Random):
@@ -21,3 +24,8 @@ class Dice(Random):
         while number >= size:
             number = draw(bits)
         return a + number
+
+    @override
+    def choice[T](self, seq: SupportsLenAndGetItem[T]) -> T:
+        """One item of the sequence."""
+        return seq[self.randint(0, len(seq) - 1)]

@@ -13,15 +13,19 @@ class Tally:
     """Counts by name, so that a summary of many runs is their sum."""
 
     def __init__(self) -> None:
-        self.counts: Counter[str] = Counter()
+        self._counts: dict[str, int] = {}  # faster than a Counter
         self._last_leader: dict[Members, ServerId] = {}
 
+    @property
+    def counts(self) -> Counter[str]:
+        return Counter(self._counts)
+
     def add(self, name: str, count: int = 1) -> None:
-        self.counts[name] += count
+        self._counts[name] = self._counts.get(name, 0) + count
 
     def fault(self, kind: str) -> None:
-        self.counts["faults"] += 1
-        self.counts[f"fault: {kind}"] += 1
+        self.add("faults")
+        self.add(f"fault: {kind}")
 
     def elected(self, origin: Members, leader: ServerId) -> None:
         """A change of leader is an election after the cluster's first."""
@@ -31,4 +35,4 @@ class Tally:
         self._last_leader[origin] = leader
 
     def __getitem__(self, name: str) -> int:
-        return self.counts[name]
+        return self._counts.get(name, 0)
