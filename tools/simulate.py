@@ -3,6 +3,7 @@
 
     tools/simulate.py --seeds 0..1000             run these seeds and print a summary
     tools/simulate.py --seeds 0..1000000 --minutes 10 --jobs 2
+    tools/simulate.py --seeds 0..200000 --compiled --keep-going   compile first; this needs a C compiler
     tools/simulate.py --guided --minutes 10       prefer variations of seeds that reached new situations
     tools/simulate.py --seed 230 --trace          replay one seed and print all events
     tools/simulate.py --mutants                   plant bugs in the core and see whether it finds them
@@ -15,7 +16,9 @@ from __future__ import annotations
 import argparse
 import sys
 import time
+import traceback
 from collections import Counter, deque
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, override
@@ -23,15 +26,16 @@ from typing import TYPE_CHECKING, override
 # At the end, so that `PYTHONPATH` can select another core, as the planted bugs do.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
+from compiled_simulator import build, run_compiled
 from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
 
 from casty_console import program
 from tests.sim.plan import VARIATION
-from tests.sim.run import run_seed
+from tests.sim.run import Outcome, run_seed
 from tests.sim.states import POSSIBLE, Situation
 
 if TYPE_CHECKING:
-    from tests.sim.run import Outcome
+    from collections.abc import Callable
 
 LAST_LINES = 40
 VARIATIONS = 4
@@ -59,6 +63,7 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="only this seed")
     parser.add_argument("--trace", action="store_true", help="with --seed: print all events")
     parser.add_argument("--guided", action="store_true", help="vary seeds that reach new situations")
+    parser.add_argument("--compiled", action="store_true", help="with --seeds: compile with mypyc first")
     add_options(parser, jobs=2)
     return parser.parse_args()
 
@@ -81,11 +86,21 @@ def _failure_of(seed: int) -> str | None:
     return None if outcome.failure is None else outcome.verdict
 
 
+def _outcome_of(run: Callable[[int], Outcome], seed: int) -> Outcome:
+    """An exception of the simulator fails this seed only, so that a long run can go on."""
+    try:
+        return run(seed)
+    except Exception as error:
+        verdict = f"the simulator raises {type(error).__name__}"
+        return Outcome(seed, verdict, traceback.format_exc(), 0, Counter(), False, frozenset())
+
+
 def _run_many(arguments: argparse.Namespace) -> int:
+    run = partial(run_compiled, build()) if arguments.compiled else run_seed
     began = time.monotonic()
     total = Summary()
     seeds = Guided(arguments.seeds) if arguments.guided else Plain(arguments.seeds)
-    for outcome in run_seeds(run_seed, seeds.take, arguments.jobs, arguments.minutes):
+    for outcome in run_seeds(partial(_outcome_of, run), seeds.take, arguments.jobs, arguments.minutes):
         seeds.learn(outcome)
         total.add(outcome)
         if outcome.failure is not None:
@@ -137,7 +152,7 @@ class Guided(Plain):
 
 def _explain(seed: int) -> None:
     """Runs a failed seed again to print its last events. The first run does not record them."""
-    outcome = run_seed(seed, traced=True)
+    outcome = _outcome_of(partial(run_seed, traced=True), seed)
     print(f"seed {seed} broke an invariant: {outcome.verdict}")
     print(f"  {outcome.failure}")
     print("   time  node role          term  event")
