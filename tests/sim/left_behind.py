@@ -47,7 +47,9 @@ class LeftBehind:
         for leader in leaders[:1]:
             configuration = leader.trail.configuration
             assert configuration is not None
-            others = [each for each in configuration.servers if each in self.known and each != self.server]
+            others = [
+                each for each in sorted(configuration.servers) if each in self.known and each != self.server
+            ]
             if not others:
                 self.world.tally.add("servers back among strangers")
                 self.host.start()
