@@ -303,11 +303,13 @@ class LogClient:
         Raises the error of a request that the leader refuses for good, and TimeoutError at the deadline.
         """
         before, attempts.may_have_effect = attempts.may_have_effect, True
+        deadline = attempts.deadline
+        seconds = deadline - self._node.loop.time() if deadline is not None else None
         try:
             if self._host.proposals.leads:
-                applied = await self._host.proposals.execute(request, attempts.deadline)
+                applied = await self._host.proposals.execute(request, deadline, seconds)
             else:
-                applied = await self._forward(request, attempts.deadline)
+                applied = await self._forward(message_of(request, seconds), deadline)
         except (NotExecutedError, *_REFUSALS) as error:
             attempts.may_have_effect, attempts.reason = before, str(error)
             if isinstance(error, _REFUSALS) and not before:
@@ -322,11 +324,11 @@ class LogClient:
                 return applied
         return None
 
-    async def _forward(self, request: ClientRequest, deadline: float | None) -> Applied:
+    async def _forward(self, message: object, deadline: float | None) -> Applied:
         """Sends a request to another node, which leads."""
         leader = self._leader()
         try:
-            return applied_of(await self._ask(leader, message_of(request), deadline=deadline))
+            return applied_of(await self._ask(leader, message, deadline=deadline))
         except MessageTooLargeError as error:  # the answer: `encode` has checked the size of the command
             raise CommitUncertainError(str(error)) from None
 

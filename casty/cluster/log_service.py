@@ -28,6 +28,9 @@ if TYPE_CHECKING:
 
 ACTOR: Final = "$log"
 
+TIMEOUT_SECONDS_MAX: Final = 86_400.0
+"""A longer timeout is not sent to the leader, because it may not fit an integer of the protocol."""
+
 _ERRORS: Final[dict[str, type[CastyError]]] = {
     "not_executed": NotExecutedError,
     "uncertain": CommitUncertainError,
@@ -62,10 +65,10 @@ class LogService(Actor[dict[str, Any]]):
                 case {"op": "read"}:
                     ctx.reply({"index": await self._host.read_index()})
                 case {"op": "execute"}:
-                    request = _request_in(message)
+                    request, seconds = _request_in(message), _seconds_in(message)
                     self._host.proposals.check(request.machine, request.command)
                     self._host.proposals.require_leading()
-                    applied = await self._host.proposals.execute(request, is_remote=True)
+                    applied = await self._host.proposals.execute(request, None, seconds, is_remote=True)
                     status, data = applied.response
                     ctx.reply({"index": applied.index, "status": str(status), "data": data})
                 case _:
@@ -76,11 +79,19 @@ class LogService(Actor[dict[str, Any]]):
             ctx.reply({"code": code, "text": str(error)})
 
 
-def message_of(request: ClientRequest) -> dict[str, Any]:
-    """The message for `$log` that executes a request."""
+def message_of(request: ClientRequest, seconds: float | None = None) -> dict[str, Any]:
+    """The message for `$log` that executes a request. `seconds` is how long the client still waits."""
     fields = request._asdict()
     del fields["time"]
+    if seconds is not None and seconds < TIMEOUT_SECONDS_MAX:
+        fields["timeout_ms"] = int(seconds * 1000) if seconds > 0 else 0
     return {"op": "execute", **fields}
+
+
+def _seconds_in(message: dict[str, Any]) -> float | None:
+    """How long the client still waits; None if the message does not say."""
+    timeout = message.get("timeout_ms")
+    return timeout / 1000 if isinstance(timeout, int) else None
 
 
 def _request_in(message: dict[str, Any]) -> ClientRequest:

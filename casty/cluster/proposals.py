@@ -95,9 +95,11 @@ class Proposals:
             raise CommitUncertainError(text) from None
 
     def execute(
-        self, request: ClientRequest, deadline: float | None = None, *, is_remote: bool = False
+        self, request: ClientRequest, deadline: float | None, seconds: float | None, *, is_remote: bool = False
     ) -> Coroutine[Any, Any, Applied]:
         """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
+
+        `seconds` is how long the client still waits.
 
         This node must lead: see `leads`. Raises NotExecutedError if it does not, or if a member lacks the state
         machine; SerializationError, OverloadedError, MessageTooLargeError and CommitUncertainError; and
@@ -107,7 +109,7 @@ class Proposals:
         """
         if request.machine not in self._host.admission.settled:
             request = self._admitted(request)
-        self._refuse_load(None)
+        self._refuse_load(seconds)
         return self._append(request.at(_now()), deadline, is_awaited=is_remote)
 
     def _admitted(self, request: ClientRequest) -> ClientRequest:

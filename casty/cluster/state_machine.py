@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from casty.cluster.apply_time import WAIT_SHARE, ApplyTime
 from casty.cluster.callback_calls import CallbackCalls
 from casty.cluster.repeats import Repeats
 from casty.cluster.skips import Skips, name_of, unreadable
@@ -128,8 +129,7 @@ class StateMachineRunner:
         self._in_a_row = 0
         """Entries handled since other tasks last ran."""
         self._yield_at = 0.0
-        self._seconds_each = 0.0
-        """The recent average time of a command."""
+        self._apply_time = ApplyTime()
         self._waiting_bytes = 0
         """The size of the committed entries that are not applied yet."""
 
@@ -193,13 +193,13 @@ class StateMachineRunner:
         """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
         if not self.machines.is_active:
             return
-        wait = ahead * self._seconds_each
+        wait = ahead * self._apply_time.seconds
         if ahead > AHEAD_MAX or self._waiting_bytes > AHEAD_BYTES_MAX:
             text = f"{ahead:,} commands, {self._waiting_bytes:,} bytes of them committed,"
             raise OverloadedError(f"{text} are not applied yet; nothing was appended")
-        if seconds is not None and wait > seconds:
+        if wait and seconds is not None and wait > seconds * WAIT_SHARE:
             text = f"{ahead:,} commands wait for the apply callback, about {wait:.1f} s by the last ones"
-            raise OverloadedError(f"{text}; the timeout is {seconds:g} s; nothing was appended")
+            raise OverloadedError(f"{text}; the timeout is {max(seconds, 0):.3g} s; nothing was appended")
 
     def applied(self, index: Index) -> asyncio.Future[None]:
         """A future that is done when everything up to `index` is applied; at once if there is no state machine.
@@ -281,6 +281,8 @@ class StateMachineRunner:
                 if self._work and self._is_ready_for(self._work[0]):
                     await self._do(self._work.popleft())
                 elif self._wanted is None or self._is_saving:
+                    if self._in_a_row and self._apply_time.is_slow:
+                        self._measure()
                     self._wake = asyncio.get_running_loop().create_future()
                     self.calls.is_idle = True
                     await self._wake
@@ -374,13 +376,15 @@ class StateMachineRunner:
 
     async def _let_others_run(self) -> None:
         """Lets other tasks run. That is due after YIELD_EVERY commands or YIELD_SECONDS."""
-        now = asyncio.get_running_loop().time()
-        took = (now - self._yield_at + YIELD_SECONDS) / self._in_a_row
-        self._seconds_each += (took - self._seconds_each) / 8
+        self._measure()
         self.calls.is_idle = True
         await asyncio.sleep(0)
         self.calls.is_idle = False
         self._others_ran()
+
+    def _measure(self) -> None:
+        now = asyncio.get_running_loop().time()
+        self._apply_time.note((now - self._yield_at + YIELD_SECONDS) / self._in_a_row)
 
     def _others_ran(self) -> None:
         self._in_a_row = 0

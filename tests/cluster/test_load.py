@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from random import Random
+from typing import TYPE_CHECKING
 
 import pytest
 
-from casty import OverloadedError, ReentrancyError
+from casty import OverloadedError, ReentrancyError, testing
 from casty.cluster import callback_calls
 from casty.cluster.snapshot_schedule import SNAPSHOT_BYTES
 from casty.cluster.state_machine import AHEAD_BYTES_MAX, AHEAD_MAX
 from tests.cluster.harness import BOUND, cluster, until, within
 from tests.cluster.state_machines import bench
+
+if TYPE_CHECKING:
+    from casty import DistributedActorSystem
 
 
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:
@@ -34,6 +39,69 @@ async def test_a_command_that_would_wait_too_long_is_refused() -> None:
         assert alone.raft_host.raft is not None
         assert alone.raft_host.raft.log.last_index == 1 + 3 + 50 + 1
         assert await alone.append_command("e", timeout=1)
+
+
+async def sleep_for(seconds: float) -> None:
+    if seconds:
+        await asyncio.sleep(seconds)
+
+
+@pytest.mark.parametrize(
+    ("call", "where"),
+    [("append_command", "leader"), ("execute", "leader"), ("execute", "follower"), ("execute", "client")],
+)
+def test_under_lasting_overload_accepted_commands_succeed(call: str, where: str) -> None:
+    """COMMIT-4, SESSION-7: the others are refused. So no caller is left uncertain, on any node."""
+    outcomes = Counter[str]()
+
+    async def repeat(system: DistributedActorSystem, start: float) -> None:
+        await asyncio.sleep(start)
+        for _ in range(4):
+            try:
+                await getattr(system, call)(0.05, timeout=1)
+                outcomes["done"] += 1
+            except OverloadedError:
+                outcomes["refused"] += 1
+                await asyncio.sleep(0.5)
+            except TimeoutError:
+                outcomes["uncertain"] += 1
+
+    async def load(system: DistributedActorSystem) -> None:
+        for _ in range(30):
+            await getattr(system, call)(0.05)
+        await asyncio.gather(*(repeat(system, number / 100) for number in range(40)))
+
+    async def main() -> None:
+        nodes = testing.Cluster()
+        client = await nodes.start(3, lambda system: system.set_apply_callback(sleep_for))
+        leader = await nodes.leader()
+        follower = next(name for name in nodes.systems if name != leader)
+        if where == "client":
+            await load(client)
+        else:
+            await nodes.run_on(leader if where == "leader" else follower, load)
+
+    testing.run(main)
+    assert outcomes.keys() == {"done", "refused"}, outcomes
+    assert outcomes["done"] > 40
+
+
+@pytest.mark.parametrize("before", [[2.0], [2.0, 0.0] * 3, [0.2] * 5 + [0.0] * 30])
+def test_slow_commands_of_the_past_refuse_no_fast_ones(before: list[float]) -> None:
+    """COMMIT-4: one slow command is no overload, and fast commands correct the estimate."""
+
+    async def load(system: DistributedActorSystem) -> None:
+        for seconds in before:
+            await system.append_command(seconds)
+        assert all(await asyncio.gather(*(system.append_command(0.0) for _ in range(100))))
+        assert await system.execute_many([0.0] * 100) == [None] * 100
+
+    async def main() -> None:
+        nodes = testing.Cluster()
+        await nodes.start(1, lambda system: system.set_apply_callback(sleep_for))
+        await nodes.run_on("n1", load)
+
+    testing.run(main)
 
 
 async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
