@@ -13,7 +13,9 @@ from typing import NamedTuple
 BASE = """
 from copy import deepcopy
 from typing import Any, ClassVar, Self
+from mypy_extensions import mypyc_attr
 
+@mypyc_attr(acyclic=True)
 class Record:
     _fields: ClassVar[tuple[str, ...]] = ()
     def _values(self) -> Any:
@@ -26,6 +28,7 @@ class Record:
         shown = [f"{name}={value!r}" for name, value in zip(self._fields, self._values())]
         return f"{type(self).__name__}({', '.join(shown)})"
 
+@mypyc_attr(acyclic=True)
 class TupleRecord(Record):
     def __iter__(self) -> Any:
         return iter(self._values())
@@ -62,6 +65,8 @@ def __hash__(self) -> int:
 """
 PURE = ("decode_configuration", "is_wildcard", "servers")
 """Slow functions and properties whose immutable result depends only on their one immutable argument."""
+CYCLIC = ("object", "Hashable", "Process")
+"""A NamedTuple without these types is in no reference cycle, so the garbage collector can ignore it."""
 CACHED = """
 if {argument} in {cache}:
     return {cache}[{argument}]
@@ -138,6 +143,8 @@ def _rewrite_class(node: ast.ClassDef) -> None:
     bases = [ast.unparse(base) for base in node.bases]
     decorator = next((each for each in node.decorator_list if ast.unparse(each).startswith("dataclass")), None)
     if bases == ["NamedTuple"]:
+        if not any(isinstance(each, ast.Name) and each.id in CYCLIC for each in ast.walk(node)):
+            node.decorator_list.append(_expression("_mypyc_attr(acyclic=True)"))
         _add_methods(node, "_TupleRecord", [EQUAL, HASHED])
     elif decorator is not None:
         node.decorator_list.remove(decorator)

@@ -12,25 +12,30 @@ if TYPE_CHECKING:
 class Schedule:
     """Jumps from one event to the next; nothing happens in between, and nothing ever waits."""
 
-    __slots__ = ("_heap", "_order", "now")
+    __slots__ = ("_due", "_times", "now")
 
     def __init__(self) -> None:
         self.now = 0
-        self._order = 0
-        self._heap: list[tuple[int, int, Callable[..., None], tuple[object, ...]]] = []
+        self._times: list[int] = []
+        """A heap of the keys of `_due`. Numbers are faster to compare than whole events."""
+        self._due: dict[int, list[tuple[Callable[..., None], tuple[object, ...]]]] = {}
 
     def after(self, delay: int, act: Callable[..., None], *arguments: object) -> None:
         """Calls `act` when `delay` ms have passed. There is no cancelling: what is stale must notice itself."""
-        self._order += 1
-        heappush(self._heap, (self.now + delay, self._order, act, arguments))
+        time = self.now + delay
+        events = self._due.get(time)
+        if events is None:
+            self._due[time] = [(act, arguments)]
+            heappush(self._times, time)
+        else:
+            events.append((act, arguments))
 
     def run(self, until: int, enough: Callable[[], bool] | None = None) -> bool:
         """Lets things happen up to `until`, or until there has been `enough`; says whether there was."""
-        heap = self._heap
-        while heap and heap[0][0] <= until:
-            time, _, act, arguments = heappop(heap)
-            self.now = time
-            act(*arguments)
+        while self._times and self._times[0] <= until:
+            self.now = heappop(self._times)
+            for act, arguments in self._due.pop(self.now):
+                act(*arguments)
             if enough is not None and enough():
                 return True
         self.now = max(self.now, until)
