@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
-from casty.cli.status import look
+from casty.cli.status import look_at_one_cluster
 from casty.cluster.leader_calls import ACTOR
 from casty.cluster.options import checked_node_id
 from casty.errors import UnusableStoreError
@@ -14,6 +14,7 @@ from casty.raft.configuration import decode_configuration
 from casty.raft.types import Index, Snapshot, Term, base_after
 from casty.replication.snapshot_data import read_chunks
 from casty.runtime.platform import absolute
+from casty.runtime.threads import run_in_thread
 from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty.storage.new_cluster import begin_new_cluster
@@ -38,9 +39,9 @@ ANSWER_SECONDS = 60.0
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Saves all that is committed now, with a checksum, in one file."""
     path = absolute(arguments.file, "the file").resolve()  # the file behind a link
-    if path.exists() and not path.is_file():
-        raise ValueError(f"{path}: expected a file; a backup does not replace anything else")
-    leader = (await look(system)).leader
+    if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
+        raise ValueError(f"{path}: expected a new file or an older backup; a backup replaces nothing else")
+    leader = (await look_at_one_cluster(system)).leader
     if leader is None:
         complain("casty backup: the cluster has no leader now")
         return EXIT_REFUSED
@@ -72,6 +73,14 @@ async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace)
     return 0
 
 
+def _may_be_replaced(file: Path) -> bool:
+    """Whether the file is empty, or a backup."""
+    try:
+        return not file.stat().st_size or bool(snapshots.read_file(file))
+    except UnusableStoreError:
+        return False
+
+
 def _snapshot_of(part: dict[str, Any]) -> Snapshot:
     origin, configuration = (decode_configuration(part[name]) for name in ("origin", "configuration"))
     index, term = Index(part["index"]), Term(part["term"])
@@ -96,7 +105,7 @@ def _restore(arguments: argparse.Namespace) -> int:
     snapshot, chunks = snapshots.read_file(absolute(arguments.file, "the file"))
     place = absolute(arguments.directory, "the directory")
     if place.exists() and any(file.name != "lost+found" for file in place.iterdir()):  # of a new file system
-        raise UnusableStoreError(f"{place}: in use; expected an empty directory, or none")
+        raise UnusableStoreError(f"{place}: not empty; expected an empty directory, or none")
     begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, ())
     print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
     print(_NEXT)

@@ -181,10 +181,14 @@ def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> N
     restore.add_argument("directory", help="the data directory of the new cluster's first node")
     restore.add_argument("--node-id", required=True, help="the id of that node")
     recover = command(
-        "recover", help="begin a new cluster with the directory of one node, after a majority is lost for good"
+        "recover",
+        help="begin a new cluster with the directory of one node, after a majority is lost for good",
+        description="The last resort: makes a new cluster of one stopped node. Commands that only the other "
+        "nodes had are lost. Choose the node with the highest COMMIT in `casty status`. Never start the others "
+        "with their old directories again. The old directory is kept.",
     )
     recover.add_argument("directory", help="the data directory of a node that has ended")
-    recover.add_argument("--new-cluster", action="store_true", required=True)
+    recover.add_argument("--new-cluster", action="store_true", required=True, help="give up the old cluster")
     recover.add_argument("--yes", action="store_true", help="do not ask")
 
 

@@ -6,14 +6,15 @@ import asyncio
 import logging
 import os
 import shlex
+import time
 from typing import TYPE_CHECKING
 
 from casty.cli.backup import back_up
 from casty.cli.changes import change_members, transfer
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.settings import settings_from
-from casty.cli.status import show_status
-from casty.cluster.leader_calls import ACTOR
+from casty.cli.status import ANSWER_SECONDS, show_status
+from casty.cluster.leader_calls import ACTOR, PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
 from casty.runtime import platform
@@ -82,6 +83,9 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
                 f"casty {arguments.command}: no node of cluster {settings.cluster!r} can be asked: {why_not}"
             )
             return EXIT_UNREACHABLE
+        end = time.monotonic() + ANSWER_SECONDS
+        while system.connections.address_book.is_reaching_seeds and time.monotonic() < end:
+            await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
         return await COMMANDS[arguments.command](system, arguments)
 
 

@@ -20,7 +20,8 @@ class State(StrEnum):
     """The state of a member, as an operator sees it."""
 
     OK = "ok"
-    BEHIND = "catching up"
+    BEHIND = "is catching up"
+    CUT_OFF = "is cut off"
     AWAY = "does not answer"
     FAILED = "has failed"
     LOST = "lost its data"
@@ -46,6 +47,15 @@ class Report:
     """The answer of each node; None for a member that does not answer."""
     committed: int = 0
     """The log index up to which every member should have applied the log by now."""
+
+    @property
+    def clusters(self) -> dict[bytes, list[Status]]:
+        """The answers by cluster id. If there are several ids, the rest of this report means nothing."""
+        clusters: dict[bytes, list[Status]] = {}
+        for status in self.nodes.values():
+            if status is not None and status.get("cluster_id"):
+                clusters.setdefault(status["cluster_id"], []).append(status)
+        return clusters
 
     @property
     def newest(self) -> Status | None:
@@ -78,6 +88,11 @@ class Report:
         return members
 
     @property
+    def others(self) -> list[str]:
+        """The nodes that answer, and are no members."""
+        return [node_id for node_id, status in self.nodes.items() if status and node_id not in self.members]
+
+    @property
     def is_changing(self) -> bool:
         return any(member.role in ("newcomer", "incoming", "outgoing") for member in self.listed)
 
@@ -96,6 +111,8 @@ class Report:
             return State.TWICE if member.is_connected else State.LOST
         if status.get("difference"):
             return State.DIFFERS
+        if self.leader is not None and not member.is_connected:
+            return State.CUT_OFF
         return State.BEHIND if self.lag(member.node_id) else State.OK
 
     @property
@@ -125,15 +142,18 @@ class Report:
     @property
     def exit_status(self) -> int:
         """0 if all is well, 1 if a member does not work or is being changed, 2 if the cluster accepts no
-        commands."""
-        if self.leader is None or self.spare < 0:
+        commands, or if there are several."""
+        if self.leader is None or self.spare < 0 or len(self.clusters) > 1:
             return 2
         return int(self.is_changing or bool(self.troubles))
 
     def summary(self) -> dict[str, Any]:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
-        return {"leader": self.leader, "spare": self.spare, "troubles": troubles, "nodes": self.nodes}
+        verdict = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
+        if len(self.clusters) > 1:
+            verdict = dict.fromkeys(verdict)
+        return {**verdict, "clusters": len(self.clusters), "nodes": self.nodes}
 
 
 # ------------------------------------------------------------------------------------------------- the table
@@ -145,7 +165,7 @@ RED, END = "\x1b[31m", "\x1b[0m"
 
 def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
     """A line for each node. Those of members that do not work are red."""
-    rows = [HEADER, *(_row(report, node_id) for node_id in report.nodes)]
+    rows = [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         line = _aligned(row, widths)
@@ -192,7 +212,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     else:
         verdict = f"{report.spare or 'none'} may fail"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {verdict}."
-    others = iter([node_id for node_id in report.nodes if node_id not in report.members])
+    others = iter(report.others)
     for node_id, state in report.troubles.items():
         yield f"\n{node_id} {state}. {_advice(report, node_id, state, others, options)}"
     if report.spare < 0:
@@ -200,6 +220,20 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
         return
     for node_id in others:
         yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
+
+
+def several_clusters(report: Report) -> str | None:
+    """Which nodes belong to which cluster, and what to do; None if they all belong to one."""
+    if len(report.clusters) < 2:
+        return None
+    lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]
+    for cluster_id, answers in report.clusters.items():
+        nodes = ", ".join(f"{status['node']} ({status['address']})" for status in answers)
+        commit = max(status["commit"] for status in answers)
+        leads = "has a leader" if any(status["role"] == "leader" for status in answers) else "has no leader"
+        lines.append(f"  {cluster_id.hex()[:8]} {leads}, and is at entry {commit:,}: {nodes}")
+    advice = "Check the seeds. After a recovery, stop the nodes that still have their old directories."
+    return "\n".join([*lines, advice])
 
 
 def _sentence(outlook: str) -> str:
@@ -214,7 +248,9 @@ def _advice(report: Report, node_id: str, state: State, others: Iterator[str], o
     why = f"{status['failure']}. " if state is State.FAILED else ""
     match state:
         case State.BEHIND:
-            return f"It lacks {report.lag(node_id):,} entries. Wait until it has them."
+            return f"Its lag is {report.lag(node_id):,}. Wait until that is 0."
+        case State.CUT_OFF:
+            return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
         case State.TWICE:
             return f"The member is at {report.members[node_id].address}. Stop the one at {status['address']}."
         case State.DIFFERS:
@@ -225,7 +261,7 @@ def _advice(report: Report, node_id: str, state: State, others: Iterator[str], o
         case State.LOST if report.spare >= 0:
             return f"It gets everything from the others. Give it its vote back:\n  {replace}{options}"
         case State.LOST:
-            return "It can get everything from the others when they have a leader."
+            return "It can get everything from the others if they elect a leader again."
         case _ if report.spare < 0:
             return f"{why}Start it again."
         case _:

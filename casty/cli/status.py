@@ -7,9 +7,9 @@ import json
 import time
 from typing import TYPE_CHECKING
 
-from casty.cli.report import Report, conclusions, table
+from casty.cli.report import Report, conclusions, several_clusters, table
 from casty.cluster.leader_calls import ACTOR, PAUSE_SECONDS
-from casty.errors import CastyError
+from casty.errors import CastyError, ChangeRefusedError
 from casty_console import is_coloured, is_live
 
 if TYPE_CHECKING:
@@ -31,9 +31,17 @@ async def look(system: DistributedActorSystem) -> Report:
     nodes = await _statuses(system)
     committed = max((status.get("commit", 0) for status in nodes.values() if status), default=0)
     report, end = Report(nodes, committed), time.monotonic() + CATCH_UP_SECONDS
-    while any(map(report.lag, report.members)) and time.monotonic() < end:
+    while len(report.clusters) < 2 and any(map(report.lag, report.members)) and time.monotonic() < end:
         await asyncio.sleep(PAUSE_SECONDS)
         report = Report(await _statuses(system), committed)
+    return report
+
+
+async def look_at_one_cluster(system: DistributedActorSystem) -> Report:
+    """Like `look`. Raises ChangeRefusedError for several clusters: a command could reach any of them."""
+    report = await look(system)
+    if (text := several_clusters(report)) is not None:
+        raise ChangeRefusedError(f"nothing was done. {text}")
     return report
 
 
@@ -52,12 +60,14 @@ async def _statuses(system: DistributedActorSystem) -> dict[str, Status | None]:
         await asyncio.gather(*map(ask, new))
         given = [status for status in answers.values() if status is not None]
         members = {row[0] for status in given for row in status["members"]}
-        known = members.union(*(status["servers"] for status in given))
+        known = members.union(system.peers, *(status["servers"] for status in given))
     return {node_id: answers[node_id] for node_id in sorted(answers) if answers[node_id] or node_id in members}
 
 
 def shown(report: Report, options: str) -> str:
     """The report as text. `options` complete the commands that it proposes."""
+    if (text := several_clusters(report)) is not None:
+        return text
     return "\n".join([*table(report, is_coloured=is_coloured()), "", *conclusions(report, options)])
 
 

@@ -250,6 +250,12 @@ class AddressBook:
         attempts = self._attempts.get(Dial(peer.address, "actor")) if peer is not None else None
         return attempts is not None and attempts.under_way and attempts.failures == 0
 
+    @property
+    def is_reaching_seeds(self) -> bool:
+        """Whether the first attempt to dial a seed is running."""
+        attempts = (self._attempts_at(Dial(address, "actor")) for address in self._seeds)
+        return any(each.under_way and each.failures == 0 for each in attempts)
+
     def _attempts_at(self, dial: Dial) -> _Attempts:
         return self._attempts.setdefault(dial, _Attempts())
 

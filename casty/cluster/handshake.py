@@ -295,6 +295,11 @@ class Refusals:
         self._stale[who] = said = _quoted(text)
         return None if said == before else _stale(who, said)
 
+    @property
+    def stale(self) -> str | None:
+        """Why a peer says that this node's data is an older copy; None if none does."""
+        return next(iter(self._stale.values()), None)
+
     def forget_stale(self, *whos: str) -> None:
         """Forgets the reports of a peer that now accepts this node's data."""
         for who in whos:

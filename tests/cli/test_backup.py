@@ -56,7 +56,7 @@ def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFix
         ("damaged", "new", "m1", 78, "damaged: no backup, or a damaged one: "),
         ("text", "new", "m1", 78, "text: no backup, or a damaged one: "),
         ("missing", "new", "m1", 78, "missing: No such file"),
-        ("backup", "used", "m1", 78, "used: in use; expected an empty directory"),
+        ("backup", "used", "m1", 78, "used: not empty; expected an empty directory"),
         ("backup", "text", "m1", 78, "text: "),
         ("backup", "new", "m 1", 64, "a node id is"),
     ],

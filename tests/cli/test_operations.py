@@ -29,13 +29,14 @@ MINIMAL = ROOT / "conformance" / "minimal"
 async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None:
     """Each exit status has one meaning (spec/running.md)."""
     os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "notes").write_text("no backup")
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         seeds = ("--seeds", n1.listen)
         assert json.loads((await casty_until(0, "status", n1.listen, "--json")).out)["leader"] == "n1"
 
         for arguments, status, text in (
-            (("members", "add", "n9", "--timeout", "0.2"), 1, "n9 is not connected to n1, which leads"),
+            (("members", "add", "n9", "--timeout", "0.2"), 1, "n9 is not connected to n1, which leads. Check"),
             (("members", "remove", "n1"), 1, "the cluster would have 0 voters"),
             (("members", "remove", "n9"), 1, "n9 is no member; the members are n1"),
             (("members", "replace", "n9", "n1"), 1, "n9 is no member"),
@@ -43,7 +44,9 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
             (("transfer", "n9"), 1, "n9 is no member"),
             (("transfer", "--timeout", "-1"), 64, "timeout"),
             (("backup", str(tmp_path / "none" / "file")), 74, "No such file or directory"),
-            (("backup", str(tmp_path / "pipe")), 64, "expected a file"),  # nor does it replace /dev/null
+            (("backup", str(tmp_path / "pipe")), 64, "expected a new file"),  # nor does it replace /dev/null
+            (("backup", str(tmp_path / "notes")), 64, "expected a new file or an older backup"),
+            (("members", "add", "--learner", "n1"), 1, "n1 is a voter"),
             (("members", "add", "n1", "--cluster", "other"), 69, "belongs to cluster 'other'"),
         ):
             done = await casty(*arguments, *seeds)
@@ -91,6 +94,28 @@ async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
                 done = await casty("members", *change.split(), "n2", *seeds)
                 assert (done.status, done.err) == (0, ""), done
                 assert f"\nn2    {role} " in done.out
+            done = await casty("members", "replace", "n2", "n1", *seeds)  # that would take the vote of n1
+            assert (done.status, "n1 is a member already" in done.err) == (1, True)
+
+
+async def test_no_command_acts_on_one_of_two_clusters(tmp_path: Path) -> None:
+    """One wrong seed is enough for that. A backup would have the state of either."""
+    async with node(tmp_path, *ALONE) as n1, node(tmp_path, *ALONE, node_id="x1") as x1:
+        for each in (n1, x1):
+            await each.ready()
+            await casty_until(0, "status", each.listen)
+        seeds = ("--seeds", f"{n1.listen},{x1.listen}")
+        done = await casty("status", *seeds)
+        assert (done.status, done.out.splitlines()[0]) == (
+            2,
+            "The nodes belong to 2 clusters of the same name:",
+        )
+        assert f"has a leader, and is at entry 1: x1 ({x1.listen})" in done.out
+        assert json.loads((await casty("status", "--json", *seeds)).out)["leader"] is None
+        for command in (("backup", str(tmp_path / "file")), ("members", "add", "x1"), ("transfer",)):
+            done = await casty(*command, *seeds)
+            assert (done.status, "nothing was done. The nodes belong to 2" in done.err) == (1, True)
+        assert not (tmp_path / "file").exists()
 
 
 async def test_a_command_without_a_cluster_says_why() -> None:
@@ -148,7 +173,8 @@ async def test_a_restored_cluster_has_the_state_of_the_backup(tmp_path: Path) ->
     async with node(tmp_path, *ALONE) as n1:
         await n1.ready()
         assert (await _asked(n1, op="put", key="a", value=42))["ok"]
-        assert (await casty("backup", file, "--seeds", n1.listen)).status == 0
+        for _ in range(2):  # the second one replaces the first
+            assert (await casty("backup", file, "--seeds", n1.listen)).status == 0
     assert (await casty("restore", file, str(place / "m1"), "--node-id", "m1")).status == 0
     async with node(place, *ALONE, node_id="m1") as m1:
         await m1.ready()

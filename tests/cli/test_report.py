@@ -171,3 +171,22 @@ def test_a_member_with_another_state_is_named() -> None:
     assert "n3 has another state. The result of entry 7 was not the same on n3 as on n1. Find" in text(
         Report(nodes)
     )
+
+
+def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
+    """HELLO-11: it would never do so. It knows the reason itself."""
+    nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", away="n3"))
+    nodes["n3"] |= {
+        "applied": 2,
+        "outlook": "it knows no leader; n1 refuses it",
+        "stale": "it is a copy; stop it",
+    }
+    report = Report(nodes, committed=9)
+    assert report.troubles == {"n3": State.CUT_OFF}
+    assert text(report).endswith("n3 is cut off. It is a copy.\n  stop it")
+
+
+def test_a_silent_node_that_only_an_old_configuration_names_is_left_out() -> None:
+    report = Report({**cluster("n1", "n2"), "n3": answer("n3", rows("n3", "n4"), None, term=2), "n4": None})
+    assert [line.split()[0] for line in table(report, is_coloured=False)] == ["NODE", "n1", "n2", "n3"]
+    assert "n4" not in text(report)
