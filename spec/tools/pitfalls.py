@@ -23,7 +23,7 @@ _HEAD = """\
 Mistakes that other Raft implementations made. Each was found in their code, issues or post-mortems. The table
 says what a mistake breaks, which rules forbid it, and how we know that this implementation does not make it.
 A test is named by its file and its claim. *prevented* names the structure of the code that makes the mistake
-impossible. *later* names the missing feature without which the mistake cannot happen.
+impossible.
 
 `python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml). It fails if a test or a
 rule is missing. [raft.md](raft.md) explains the rules.
@@ -42,7 +42,6 @@ class Pitfall:
     tests: tuple[str, ...] = ()
     """Each ``tests/path.py::function``."""
     prevented: str = ""
-    later: str = ""
     pending: str = ""
     """The proof that is still missing, and where it will be."""
 
@@ -77,9 +76,9 @@ def _problems(pitfalls: Sequence[Pitfall], rules: Mapping[str, str]) -> Iterator
         yield f"expected rows 1 to {ROWS}, in this order"
     for pitfall in pitfalls:
         place = f"row {pitfall.number}"
-        if not (pitfall.tests or pitfall.prevented or pitfall.later or pitfall.pending):
-            yield f"{place}: neither tests nor prevented, later or pending"
-        if not (pitfall.rules or pitfall.later or pitfall.prevented):
+        if not (pitfall.tests or pitfall.prevented or pitfall.pending):
+            yield f"{place}: neither tests nor prevented or pending"
+        if not (pitfall.rules or pitfall.prevented):
             yield f"{place}: no rule forbids it"
         yield from (f"{place}: no rule {rule}" for rule in pitfall.rules if rule not in rules)
         yield from (f"{place}: no test {test}" for test in pitfall.tests if not _exists(test))
@@ -112,7 +111,6 @@ def _row(pitfall: Pitfall, rules: Mapping[str, str]) -> str:
     links = ", ".join(f"[{rule}]({rules[rule]})" for rule in pitfall.rules)
     known = [f"`{name.removeprefix('tests/')}`: {function}" for name, _, function in map(_split, pitfall.tests)]
     known += [f"*prevented:* {pitfall.prevented}"] if pitfall.prevented else []
-    known += [f"*later:* {pitfall.later}"] if pitfall.later else []
     known += [f"*still to come:* {pitfall.pending}"] if pitfall.pending else []
     cells = (str(pitfall.number), pitfall.title, pitfall.invariant, links, "<br>".join(known))
     return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
@@ -126,10 +124,7 @@ def _split(test: str) -> tuple[str, str, str]:
 def _summary(pitfalls: Sequence[Pitfall]) -> str:
     tested = sum(bool(pitfall.tests) for pitfall in pitfalls)
     prevented = sum(bool(pitfall.prevented and not pitfall.tests) for pitfall in pitfalls)
-    later = sum(bool(pitfall.later) for pitfall in pitfalls)
-    lines = [
-        f"Of {len(pitfalls)}: {tested} tested, {prevented} prevented by the code's structure, {later} later."
-    ]
+    lines = [f"Of {len(pitfalls)}: {tested} tested, {prevented} prevented by the code's structure."]
     open_rows = [pitfall for pitfall in pitfalls if pitfall.pending]
     if open_rows:
         lines += ["", "## Still to come", ""]
