@@ -47,10 +47,10 @@ class Session(NamedTuple):
     number: int
 
     async def execute(
-        self, serial: int, data: bytes, *, first_open: int = 1, after: int | None = None
+        self, serial: int, data: bytes, *, first_open: int = 1, after: int | None = None, **optional: int
     ) -> tuple[str, Any]:
         """Sends a command once. Returns the status and the value of the response."""
-        request = log_request(self.number, serial, data, first_open=first_open, after=after)
+        request = log_request(self.number, serial, data, first_open=first_open, after=after) | optional
         answer = await ask_log(self.client, request)
         match answer:
             case {"index": int(), "status": str(status), "data": bytes(result)}:
@@ -109,7 +109,8 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
     """A copy of an executed command has no effect, and gets the response of the first one.
 
     given: n1 leads a cluster of one. A client has two sessions
-    when: it adds 5 to n twice, appends to n, and sends copies of all; then it uses the other session
+    when: it adds 5 to n twice, appends to n, and sends copies of all; then it uses the other session, once
+        with a timeout_ms of a minute
     expect: 5, 10 and a map with bad_request, and the same for the copies; 11 and 0 in the other session
     why: a client that gets no answer sends the command again, and would count twice
     """
@@ -126,7 +127,7 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
         await one.expect(responses[serial - 1], serial, data)
     await other.expect(("ok", 11), 1, command("incr", "n", value=1))
     await expect_kv(client, 11, "get", "n")
-    await other.expect(("ok", 0), 2, command("incr", "n", value=-11))
+    await other.expect(("ok", 0), 2, command("incr", "n", value=-11), timeout_ms=60_000)
 
 
 @case("Q-02", "SESSION-2", "SESSION-3", "SESSION-5", capabilities=CAPS)
