@@ -5,8 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 WAIT_SHARE: Final = 0.75
-"""The share of its timeout that a command may be expected to wait. Under overload each accepted command waits
+"""The share of its timeout that a command may be expected to take. Under overload each accepted command takes
 so long, so without a reserve most would end as uncertain."""
+
+FORGET_SECONDS: Final = 5.0
+"""After so long without a command the estimate is forgotten, because the next commands may be different."""
 
 WINDOW: Final = 16
 """About so many measurements make the average."""
@@ -26,6 +29,11 @@ class ApplyTime:
         self.is_slow = False
         """Whether single commands should be measured, too, so that an old high value does not stay."""
         self._last = 0.0
+
+    def age(self, idle_seconds: float) -> None:
+        """Forgets the estimate if the state machines have been idle for long."""
+        if idle_seconds > FORGET_SECONDS:
+            self.seconds, self._last, self.is_slow = 0.0, 0.0, False
 
     def note(self, seconds: float) -> None:
         """Adds a measurement. A single high value counts little, because it may be a snapshot or a pause."""

@@ -3,7 +3,7 @@
 How it works. The node opens a session before its first command; each command has the next serial number. The
 client sends a command to the leader, and again to the next leader until it has a response. Members recognise
 the copies (`casty.replication.sessions`). Commands that wait for a leader are sent again in the order of their
-serials.
+serials. So are commands that an overloaded leader has refused, but only some at a time (`SendWindow`).
 
 What must never happen: a command that the client has given up takes effect after a later one of this node. So
 members execute the requests of a session in the order of their serials only.
@@ -13,9 +13,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from casty.cluster.log_service import ACTOR, applied_of, index_of, message_of
+from casty.cluster.send_window import SendWindow
 from casty.cluster.state_machine import NOTHING
 from casty.errors import (
     ActorUnavailableError,
@@ -47,6 +48,10 @@ if TYPE_CHECKING:
 
 PAUSE_SECONDS = 0.05
 """Until the next attempt, if no leader becomes known before."""
+
+LAST_SHARE: Final = 0.1
+"""A command stops waiting for an overloaded leader when only this share of its timeout is left. A later attempt
+would often end as uncertain."""
 
 SENT_MAX = 1000
 """So many commands of a session may be sent, counted from the first one without a response; others wait. A
@@ -112,11 +117,13 @@ class _Session:
 class _Attempts:
     """What is known about the attempts to execute one command."""
 
-    __slots__ = ("deadline", "may_have_effect", "reason")
+    __slots__ = ("deadline", "is_held", "may_have_effect", "reason")
 
     def __init__(self, deadline: float | None = None) -> None:
         self.deadline = deadline
         """By the clock of the event loop; None for no limit."""
+        self.is_held = False
+        """The latest wait was for an overloaded leader."""
         self.may_have_effect = False
         """One of them may have been appended."""
         self.reason = ""
@@ -153,6 +160,7 @@ class LogClient:
         self._paused: dict[tuple[int, int], asyncio.Future[None]] = {}
         """The requests that wait for the next attempt, by session and serial."""
         self._timer: asyncio.TimerHandle | None = None
+        self._window = SendWindow()
         self._asked: dict[asyncio.Timeout, NodeId] = {}
         """The questions to leaders that have no answer yet."""
         self._ended: CastyError | None = None
@@ -161,6 +169,7 @@ class LogClient:
     def end(self, error: CastyError) -> None:
         """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
         self._ended = self._ended or error
+        self._window.is_limited = False
         self._go_on()
 
     # ------------------------------------------------------------------------------------------- commands
@@ -191,9 +200,9 @@ class LogClient:
             for call in calls:
                 call.cancel()
             raise
-        for result in results:
+        for place, result in enumerate(results):
             if isinstance(result, BaseException):
-                raise result
+                _raise_for_all(result, place, results)
         return results
 
     def encode(self, command: object) -> bytes:
@@ -225,9 +234,10 @@ class LogClient:
                 is_executed = False
                 try:
                     if self._paused:
-                        await self._pause(request, deadline)  # the others go first
+                        await self._wait_for_turn(request, attempts, seconds)  # the others go first
+                        request = session.again(request)
                     while (applied := await self._attempt(request, attempts)) is None:
-                        await self._pause(request, deadline)
+                        await self._wait_for_turn(request, attempts, seconds)
                         request = session.again(request)
                     if state_machine.last_applied < applied.index and self._host.gets_log:
                         async with asyncio.timeout_at(deadline):
@@ -258,7 +268,20 @@ class LogClient:
         reason = f"within {seconds:g} s: {why}" if late else f"before this node ended: {error}"
         if attempts.may_have_effect:
             return CommitUncertainError(f"the command may have taken effect, but there was no result {reason}")
+        if late and (attempts.is_held or self._window.is_limited):
+            why = attempts.reason or "earlier commands of this node wait; nothing was appended"
+            return OverloadedError(f"the leader has too much to do for a timeout of {seconds:g} s: {why}")
         return NotExecutedError(f"no leader took the command {reason}") if late else error
+
+    async def _wait_for_turn(self, request: ClientRequest, attempts: _Attempts, seconds: float) -> None:
+        """Waits until the next attempt. Raises TimeoutError if the command must be given up."""
+        end, attempts.is_held = attempts.deadline, self._window.is_limited
+        if end is not None and attempts.is_held and not attempts.may_have_effect:
+            end -= seconds * LAST_SHARE
+        try:
+            await self._pause(request, end)
+        finally:
+            self._paused.pop((request.session, request.serial), None)
 
     async def _wait_for_number(
         self, command: bytes, machine: str, deadline: float | None
@@ -303,13 +326,18 @@ class LogClient:
         Raises the error of a request that the leader refuses for good, and TimeoutError at the deadline.
         """
         before, attempts.may_have_effect = attempts.may_have_effect, True
-        deadline = attempts.deadline
-        seconds = deadline - self._node.loop.time() if deadline is not None else None
+        deadline, window = attempts.deadline, self._window
+        # The leader must not refuse a repeat by its timeout: only the response ends the uncertainty.
+        seconds = None if before or deadline is None else deadline - self._node.loop.time()
+        window.unanswered += 1
         try:
             if self._host.proposals.leads:
                 applied = await self._host.proposals.execute(request, deadline, seconds)
             else:
                 applied = await self._forward(message_of(request, seconds), deadline)
+        except OverloadedError as error:
+            attempts.may_have_effect, attempts.reason = before, str(error)
+            window.limit()
         except (NotExecutedError, *_REFUSALS) as error:
             attempts.may_have_effect, attempts.reason = before, str(error)
             if isinstance(error, _REFUSALS) and not before:
@@ -318,10 +346,15 @@ class LogClient:
             attempts.reason = str(error)
         else:
             if applied.response.status in _DONE:
+                window.executed += 1
                 return applied
             attempts.may_have_effect = before
             if applied.response.status is not Status.EARLY:
                 return applied
+        finally:
+            window.unanswered -= 1
+            if window.is_limited and window.executed and not window.unanswered:
+                self._node.loop.call_soon(self._go_on)  # the next round needs no pause
         return None
 
     async def _forward(self, message: object, deadline: float | None) -> Applied:
@@ -453,13 +486,17 @@ class LogClient:
             raise self._ended
 
     def _go_on(self) -> None:
-        """Continues with all paused requests, in the order of their serials: tasks run as they are woken."""
+        """Continues with paused requests, in the order of their serials: tasks run as they are woken."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        paused, self._paused = self._paused, {}
-        for place in sorted(paused):
-            paused[place].set_result(None)
+        paused = self._paused
+        if (shared := paused.pop((0, 0), None)) is not None:  # reads, and the request that opens a session
+            shared.set_result(None)
+        for place in sorted(paused)[: self._window.release(len(paused))]:
+            paused.pop(place).set_result(None)
+        if paused:
+            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._go_on)
 
     def _follow_leader(self) -> None:
         """Gives up what a former leader was asked, because it may never answer, and asks the new one."""
@@ -469,7 +506,20 @@ class LogClient:
         for scope, asked in self._asked.items():
             if asked != leader and not scope.expired():
                 scope.reschedule(self._node.loop.time())
+        self._window.is_limited = False
         self._go_on()
+
+
+def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoReturn:
+    """Raises the first error of `execute_many`, but never one that denies the effect of other commands."""
+    done = sum(isinstance(each, ApplyError) or not isinstance(each, BaseException) for each in results)
+    unknown = sum(isinstance(each, CommitUncertainError) for each in results)
+    text = f"{done:,} of {len(results):,} commands have taken effect, and {unknown:,} more may have"
+    text += f"; the first error is that of commands[{place}]"
+    if (done or unknown) and isinstance(error, NotExecutedError | OverloadedError):
+        raise CommitUncertainError(f"{text}, which has no effect ({type(error).__name__})") from error
+    error.add_note(text)
+    raise error
 
 
 async def _settle[T](future: asyncio.Future[T], work: Awaitable[T]) -> None:
@@ -488,7 +538,7 @@ async def _settle[T](future: asyncio.Future[T], work: Awaitable[T]) -> None:
 _OPEN: Final = ClientRequest(pack(None), Millis(0), SESSIONS)
 """Opens a session."""
 
-_REFUSALS: Final = (OverloadedError, SerializationError, MessageTooLargeError, ReentrancyError)
+_REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError)
 """The errors of a request that was certainly not appended, and that another attempt would get, too."""
 
 _DONE: Final = (Status.OK, Status.FAILED)

@@ -409,8 +409,8 @@ class LogReplicationMixin(ClusterSystem):
         - CommitUncertainError: the command may have taken effect, or may do so until this node executes a later
           one;
         - NotExecutedError: no leader took it in time. It has no effect, now or later;
-        - OverloadedError, SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it
-          has no effect;
+        - OverloadedError: the leader had too much to do for nine tenths of `timeout`. It has no effect;
+        - SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it has no effect;
         - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
         - TypeError or ValueError for an invalid argument;
         - RuntimeError before the start and outside the node's event loop.
@@ -420,11 +420,11 @@ class LogReplicationMixin(ClusterSystem):
     async def execute_many(
         self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0
     ) -> list[Any]:
-        """Executes commands in this order, and returns their results in this order.
+        """Executes commands together and in this order, within one `timeout`. Returns their results in order.
 
-        They travel together, so this is much faster than one `execute` after the other. It is no transaction:
-        commands of other nodes may take effect between them. If some fail, the others are executed all the
-        same, and the first error is raised. `timeout` holds for all together.
+        This is much faster than `execute`, but no transaction: commands of other nodes may come between them.
+        If some fail, the others are still executed, and the first error is raised. NotExecutedError and
+        OverloadedError mean that none has an effect; if some may, they become CommitUncertainError.
         """
         seconds = checked_seconds("timeout", timeout)
         return await self.log_client.execute_many(commands, _own_machine(to), seconds)

@@ -99,7 +99,7 @@ class Proposals:
     ) -> Coroutine[Any, Any, Applied]:
         """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
 
-        `seconds` is how long the client still waits.
+        `seconds` is how long the client still waits; None if the request must not be refused for that.
 
         This node must lead: see `leads`. Raises NotExecutedError if it does not, or if a member lacks the state
         machine; SerializationError, OverloadedError, MessageTooLargeError and CommitUncertainError; and

@@ -193,11 +193,13 @@ class StateMachineRunner:
         """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
         if not self.machines.is_active:
             return
+        if self._apply_time.is_slow and self._wake is not None:
+            self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
         wait = ahead * self._apply_time.seconds
         if ahead > AHEAD_MAX or self._waiting_bytes > AHEAD_BYTES_MAX:
             text = f"{ahead:,} commands, {self._waiting_bytes:,} bytes of them committed,"
             raise OverloadedError(f"{text} are not applied yet; nothing was appended")
-        if wait and seconds is not None and wait > seconds * WAIT_SHARE:
+        if wait and seconds is not None and wait + self._apply_time.seconds > seconds * WAIT_SHARE:
             text = f"{ahead:,} commands wait for the apply callback, about {wait:.1f} s by the last ones"
             raise OverloadedError(f"{text}; the timeout is {max(seconds, 0):.3g} s; nothing was appended")
 
@@ -360,8 +362,7 @@ class StateMachineRunner:
             self.last_applied = index
             if self._waiting:
                 self._note_applied(index)
-            size = len(entry.data)
-            schedule.bytes += size
+            schedule.bytes += (size := len(entry.data))
             self._waiting_bytes -= size
             self._in_a_row += 1
             if self._in_a_row >= YIELD_EVERY or time() >= self._yield_at:
