@@ -19,6 +19,7 @@ from pathlib import Path
 from plain_classes import BASE, rewrite
 
 from casty.raft.events import Role
+from casty_console import complain
 from tests.sim.run import Outcome, run_seed
 from tests.sim.states import Situation
 
@@ -47,10 +48,10 @@ def build() -> Path:
     key = sha256(repr((sorted(sources.items()), SETUP, sys.version, version("mypy"))).encode())
     directory = ROOT / "build" / "simulator" / key.hexdigest()[:16]
     (directory / PACKAGE).mkdir(parents=True, exist_ok=True)
-    with (directory / "lock").open("w") as lock:
+    with (directory / "lock").open("wb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # another run may be building the same sources
         if not (directory / "checked").exists():
-            print(f"compiling the simulator in {directory}; this takes minutes", file=sys.stderr)
+            complain(f"compiling the simulator in {directory}; this takes minutes")
             _compile(directory, sources)
             _check(directory)
             (directory / "checked").touch()
@@ -68,7 +69,7 @@ def run_compiled(directory: Path, seed: int) -> Outcome:
         failure = repr(error)
     outcome = run_seed(seed)
     if outcome.failure is None:
-        print(f"seed {seed} fails only in the compiled copy: {failure}", file=sys.stderr)
+        complain(f"seed {seed} fails only in the compiled copy: {failure}")
     return outcome
 
 
@@ -111,7 +112,7 @@ def _compile(directory: Path, sources: dict[str, str]) -> None:
     for module, source in sources.items():
         (directory / f"{_renamed(module).replace('.', '/')}.py").write_text(source, encoding="utf-8")
     command = [sys.executable, "-c", SETUP, "--quiet", "build_ext", "--inplace"]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, cwd=directory, capture_output=True, encoding="utf-8", check=False)
     if done.returncode != 0:
         raise SystemExit(f"{done.stdout}{done.stderr}mypyc could not compile the copy in {directory}")
     shutil.rmtree(directory / "build")  # the C sources are large
