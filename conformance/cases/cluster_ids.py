@@ -96,7 +96,7 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     expect_announced(scripted)
 
 
-@case("D-86", "PEER-20", capabilities=("snapshot",))
+@case("S-71", "PEER-20", capabilities=("snapshot",))
 async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
     """A server that learns its cluster id from a snapshot announces it before its first request.
 
