@@ -258,7 +258,8 @@ class Connection:
         self._write(data)
 
     async def drain(self) -> None:
-        """Waits until the write buffer is small."""
+        """Waits until the write buffer is small. Other tasks run meanwhile, also if it is small already."""
+        await asyncio.sleep(0)  # else a case that writes to a fast reader answers no pings
         with contextlib.suppress(OSError):
             await self._writer.drain()
 
