@@ -151,15 +151,15 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
     expect: the first gets ACTOR_NOT_FOUND, and its connection stays open; n1 closes the second connection
     why: with another limit, messages that one node may send are lost at another
     """
-    scripted = await env.scripted()
-    first, second = await scripted.client(), await scripted.client()
     rest = encode(message("ASK_REQ", "nobody", id=1, message=bytes(1 << 20))).size - (1 << 20)
     largest = encode(message("ASK_REQ", "nobody", id=1, message=bytes(FRAME_BYTES_MAX - rest)))
     assert largest.size == FRAME_BYTES_MAX
+    over = Frame(largest.type, largest.name + b"y", largest.payload).encode()
+    scripted = await env.scripted()  # only now: the suite answers no pings while it encodes
+    first, second = await scripted.client(), await scripted.client()
     first.connection.send(largest)
     answer = await first.connection.receive("ASK_RES", id=1, seconds=3 * env.patience)  # 16 MiB take a while
     answer.expect(code="ACTOR_NOT_FOUND")
-    over = Frame(largest.type, largest.name + b"y", largest.payload).encode()
     second.connection.send_bytes(over[: 1 << 16], "a frame one byte over the limit, up to 64 KiB")
     await second.connection.expect_closed()
     await first.connection.ping()
