@@ -98,7 +98,7 @@ class Process:
         self.inherited = 0
         """Where its log ended when it began to lead."""
         self.discovered: list[frozenset[ServerId]] = [frozenset({self.server})]
-        self.fresh_when_asked: dict[Request, set[frozenset[ServerId]]] = {}
+        self.fresh_when_asked: dict[tuple[ServerId, Request], set[frozenset[ServerId]]] = {}
         """Whom it had discovered when that request came (which may be more than once), if it was FRESH then."""
         self.invitations = 0
         """How many servers it has asked to take over the leadership."""
@@ -173,7 +173,7 @@ class Process:
                     self.heard[sender] = asked_at
             case VoteRequest() | PreVoteRequest():
                 if self.raft.membership_state is MembershipState.FRESH:
-                    self.fresh_when_asked.setdefault(message, set()).add(self.discovered[-1])
+                    self.fresh_when_asked.setdefault((sender, message), set()).add(self.discovered[-1])
             case VoteResponse() if message.vote_granted:
                 self.granted.setdefault(message.request_term, set()).add(sender)
             case PreVoteResponse() if message.vote_granted:

@@ -161,7 +161,7 @@ class Promises:
             raise Violation("only listed servers grant", f"{voter} grants {to}'s {request}")
         if not request.formation and process.raft.origin != request.members:
             raise Violation("votes stay in the cluster", f"{voter} grants {to}'s {request}")
-        discovered = process.fresh_when_asked.get(request)
+        discovered = process.fresh_when_asked.get((to, request))
         if discovered is not None and not (request.formation and frozenset(request.members) in discovered):
             raise Violation("fresh servers know their list", f"{voter} grants {request}, knowing {discovered}")
 
