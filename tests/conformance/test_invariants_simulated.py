@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import random
+from itertools import count, islice
 from typing import TYPE_CHECKING
 
 import pytest
 
 from conformance.trace.invariants import Checker
 from tests.conformance.simulated import simulate
+from tests.sim.plan import draw_plan
 from tests.support import seeds
 
 if TYPE_CHECKING:
     from conformance.trace.record import Record
 
-FIRST = random.randrange(1 << 20)
+
+def seed_with_messages(number: int) -> int:
+    """The seed at this place among those with more than one server. A single server may send nothing."""
+    several = (seed for seed in count() if draw_plan(seed).options.expected_size > 1)
+    return next(islice(several, number, None))
 
 
 @pytest.mark.slow
 @seeds(2, "number")
 def test_a_cluster_that_keeps_the_rules_raises_no_alarm(number: int) -> None:
     """Also if the messages are recorded when they arrive, and if the trace begins in the middle."""
-    seed = FIRST + number
+    seed = seed_with_messages(number)
     sent: list[Record] = []
     arrived: list[Record] = []
     simulate(seed, sent.append, arrived.append)
