@@ -55,10 +55,14 @@ FAULT_CHARS_MAX = 500
 
 
 def judge(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
-    """Why this node refuses the sender of that hello; None if it accepts it (spec HELLO-4 to HELLO-6)."""
+    """Why this node refuses the sender of that hello; None if it accepts it (spec HELLO-4 to HELLO-6).
+
+    Both nodes log the text, so it never says "this node".
+    """
     if hello.version != PROTOCOL_VERSION:
         text = (
-            f"node {hello.node_id} speaks version {hello.version} of the protocol, this node {PROTOCOL_VERSION}"
+            f"node {hello.node_id} speaks version {hello.version} of the protocol, "
+            f"node {me.node_id} version {PROTOCOL_VERSION}"
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
     if hello.expected_size == 0:
@@ -69,20 +73,20 @@ def judge(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolE
     except ValueError as error:
         return ProtocolError("BAD_PAYLOAD", "HELLO-5", f"the address of node {hello.node_id}: {error}")
     if hello.cluster != me.cluster:
-        text = f"node {hello.node_id} belongs to cluster {hello.cluster!r}, this node to {me.cluster!r}"
+        text = f"node {hello.node_id} belongs to cluster {hello.cluster!r}, node {me.node_id} to {me.cluster!r}"
         return ProtocolError("CLUSTER_MISMATCH", "HELLO-4", text)
     if (mismatch := cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")) is not None:
         return mismatch
     if hello.boot_id == me.boot_id:
         return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialled itself")
     if hello.node_id == me.node_id:
-        text = f"this node has the node id {me.node_id}, too"
+        text = f"both nodes have the node id {me.node_id}"
         return ProtocolError("NODE_ID_IN_USE", "HELLO-6", text)
     is_formation = hello.cluster_id is None and cluster_id is None
     if is_formation and hello.member and me.member and hello.expected_size != me.expected_size:
         text = (
             f"node {hello.node_id} expects a cluster of {hello.expected_size}, "
-            f"this node one of {me.expected_size}: give all the same expected_cluster_size"
+            f"node {me.node_id} one of {me.expected_size}: give all the same expected_cluster_size"
         )
         if JOIN_ONLY in (hello.expected_size, me.expected_size):
             joining, other = hello.node_id, me.node_id
@@ -99,7 +103,7 @@ def cluster_mismatch(
     """The error for a node that belongs to another cluster of the same name; None if its id shows nothing."""
     if theirs is None or mine is None or theirs == mine:
         return None
-    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, this node to {mine.hex()}"
+    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, its peer to {mine.hex()}"
     return ProtocolError("CLUSTER_MISMATCH", rule, text)
 
 

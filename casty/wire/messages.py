@@ -425,7 +425,7 @@ def _hello_payload(hello: Hello) -> bytes:
 def _check_version(payload: object) -> None:
     version = payload.get("version") if is_map(payload) else None
     if type(version) is int and version >= 0 and version != p.PROTOCOL_VERSION:
-        text = f"the hello is of version {version} of the protocol; this node speaks {p.PROTOCOL_VERSION}"
+        text = f"the hello is of version {version} of the protocol; its receiver speaks {p.PROTOCOL_VERSION}"
         raise ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
 
 

@@ -88,9 +88,9 @@ def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
 @pytest.mark.parametrize(
     ("told", "words"),
     [
-        ({"size": 5}, "expects a cluster of 5, this node one of 3: give all the same expected_cluster_size"),
-        ({"cluster": "other"}, "belongs to cluster 'other', this node to 'test "),
-        ({"node_id": "seed"}, "this node has the node id seed, too"),
+        ({"size": 5}, "expects a cluster of 5, node seed one of 3: give all the same expected_cluster_size"),
+        ({"cluster": "other"}, "belongs to cluster 'other', node seed to 'test "),
+        ({"node_id": "seed"}, "both nodes have the node id seed"),
     ],
     ids=["size", "cluster", "node id"],
 )
@@ -118,7 +118,7 @@ async def test_a_seed_that_this_node_refuses_ends_the_wait_too() -> None:
         peer = await listener.next()
         await peer.next()
         peer.send(peer.hello(cluster="other"))
-        with pytest.raises(HandshakeError, match="node peer belongs to cluster 'other', this node to 'test "):
+        with pytest.raises(HandshakeError, match="node peer belongs to cluster 'other', node n to 'test "):
             await within(waiting)
 
 
