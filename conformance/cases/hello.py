@@ -272,15 +272,18 @@ async def ended_connections_make_room(env: CaseEnv) -> None:
     """Connections that ended without a hello take no room from later ones.
 
     given: n1 runs
-    when: n3 opens a few more connections than may wait for a hello, each after the one before has ended. Then
-        n2 says hello
+    when: n3 opens and ends a few more connections than may wait for a hello, each after n1 has closed the one
+        before. Then n2 says hello
     expect: n1 answers n2 with a hello
     why: a port scan each night must not keep out the other nodes after a month
     """
     scripted = await env.scripted()
     n2, n3 = scripted.peers
     for _ in range(PENDING_HELLOS_MAX + 6):
-        await n3.disconnect(await n3.connect(scripted.node.address, "n1"))
+        connection = await n3.connect(scripted.node.address, "n1")
+        connection.finish()
+        # Otherwise a busy node would find all of them waiting at once, and may close the next one.
+        await connection.expect_closed("the connection to be closed after its stream ended")
     await n2.dial(scripted.node.address, "n1")
 
 
