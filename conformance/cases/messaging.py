@@ -331,8 +331,8 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
     """Replies to a client that does not read use limited memory, and other clients are served.
 
     given: n1 leads a cluster of one, and the value of k has 1 MiB
-    when: a client sends four hundred gets and reads nothing; another client sends asks
-    expect: the memory of n1 grows by less than 200 MiB; each ask of the other client is answered within two
+    when: a client sends eight hundred gets and reads nothing; another client sends asks
+    expect: the memory of n1 grows by less than 400 MiB; each ask of the other client is answered within two
         seconds
     why: one slow client must not use up the memory of the node
     """
@@ -342,7 +342,7 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
     await deaf.connection.ping()
     before = memory(scripted.node.process.pid)
     deaf.connection.pause()
-    for _ in range(400):
+    for _ in range(800):
         deaf.send_ask("$kv", {"op": "get", "key": "k"})
     most = before
     for _ in range(20):
@@ -351,9 +351,9 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
         most = max(most, memory(scripted.node.process.pid))
     deaf.connection.reset()
     await asyncio.wait_for(deaf.connection.closed.wait(), env.patience)
-    if most - before > 200 * MIB:
+    if most - before > 400 * MIB:
         raise ExpectationFailed(
-            "less than 200 MiB for 400 MiB of unread replies", f"{(most - before) // MIB} MiB"
+            "less than 400 MiB for 800 MiB of unread replies", f"{(most - before) // MIB} MiB"
         )
 
 
