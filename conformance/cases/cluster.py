@@ -319,8 +319,9 @@ async def _mixed(env: CaseEnv, *references: str) -> None:
     cluster = await env.cluster(commands=dict.fromkeys(references, reference))
     are_exact = all(set(EXACT_CAPS) <= set(node.description.caps) for node in cluster.nodes.values())
     async with cluster.run_clients(EXACT if are_exact else LOAD) as clients:
-        for _ in range(2):
+        for number in range(2):
             await clients.progress()
+            await cluster.put(f"plain-{number}", number)  # without a session, the entry has another form (KV-4)
             _, leader = await cluster.leader()
             await cluster.kill(leader)
             await cluster.leader()
