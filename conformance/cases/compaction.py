@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from zlib import crc32
 
 from conformance.case import Harm, Level, case
-from conformance.cases.snapshot import expect_values
+from conformance.cases.snapshot import expect_values, install
 from conformance.cases.steps import INSPECTION, append_with, follow_n2, lead, put
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command, entries
 from conformance.outcome import ExpectationFailed
@@ -79,6 +79,28 @@ async def own_snapshot_has_the_term_of_its_last_entry(env: CaseEnv) -> None:
     await scripted.expect_status(snapshot_index=4, snapshot_term=1)
     (await n3.ask(n3.append(6, (4, 6)))).expect(success=False)
     (await n3.ask(n3.append(6, (4, 1)))).expect(success=True, match_index=4)
+
+
+@case("S-15", "SNAP-9", "SNAP-4", harm=Harm.DURABILITY, capabilities=INSPECTION)
+async def own_snapshot_does_not_replace_a_newer_one(env: CaseEnv) -> None:
+    """A server that installs a snapshot while it saves an older one of its own keeps the newer one.
+
+    given: n1, a follower, has applied entry 2, which has a value of 4 MiB
+    when: it is told to compact its log, and n2 at once sends a small snapshot up to (20, 1). Then n1 restarts
+    expect: snapshot_index 20, before and after the restart
+    why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
+    """
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", command(value=bytes(4 << 20)))], commit=2)
+    await scripted.applied(2)
+    client = await scripted.client()
+    own = client.send_ask("$raft", {"op": "snapshot"})
+    await client.connection.ping()
+    await install(scripted, n2, (20, 1))
+    await client.connection.receive("ASK_RES", id=own)
+    await scripted.applied(20)
+    await scripted.expect_status(snapshot_index=20)
+    await scripted.restart()
+    await scripted.expect_status(snapshot_index=20)
 
 
 @case("R-14", "SNAP-9", "LEADER-3", capabilities=INSPECTION)

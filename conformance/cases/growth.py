@@ -18,7 +18,7 @@ from conformance._protocol import (
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.steps import INSPECTION
 from conformance.harness.node.disk import files
-from conformance.harness.proxy.faults import Fault, Hold, Throttle
+from conformance.harness.proxy.faults import Fault, Throttle
 from conformance.history.client import Client as Hand
 from conformance.outcome import ExpectationFailed
 
@@ -193,65 +193,6 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
         raise ExpectationFailed(
             "no 50,000,000 bytes more on the disk", f"{sizes[0]:,} bytes, then {sizes[1]:,}"
         )
-
-
-@case("S-15", "SNAP-7", "SNAP-9", layer=Layer.LIVE, capabilities=INSPECTION, seconds=180)
-async def snapshots_are_not_replaced_by_older_ones(env: CaseEnv) -> None:
-    """A node that takes its own snapshot while it receives one keeps the newer of the two.
-
-    given: one of three nodes is cut off while the others work and compact their logs
-    when: three times, that node receives a snapshot at the moment when it is told to take one itself
-    expect: its snapshot_index never falls, not even after a restart
-    why: the entries between an older snapshot and the log no longer exist (hashicorp/raft issue 248)
-    """
-    cluster = await env.cluster()
-    await cluster.put("before", 1)
-    _, leader = await cluster.leader()
-    behind = env.rng.choice(cluster.others(leader))
-    client = await cluster.client(behind)
-    last = highest = 0
-    async with cluster.run_clients() as clients:
-        for _ in range(3):
-            await clients.progress(10)
-            cluster.drop_raft(cluster.others(behind), [behind])
-            await clients.progress(10)
-            for name in cluster.others(behind):
-                await cluster.raft(name, "snapshot")
-            last = (await cluster.put("after", 2)).index or 0
-            held = Fault(Hold(), target=behind, kinds=frozenset({INSTALL_SNAPSHOT_REQ}))
-            cluster.network.heal()
-            cluster.network.add(held)
-            await cluster.observer.frame(
-                f"a snapshot to be sent to {behind} (SNAP-8)",
-                lambda seen: seen.target == behind,
-                INSTALL_SNAPSHOT_REQ,
-            )
-            own = client.send_ask("$raft", {"op": "snapshot"})
-            cluster.network.remove(held)
-            await client.connection.receive("ASK_RES", id=own)
-            highest = await wait_for_snapshot(cluster, behind, last, highest)
-        await cluster.restart(behind)
-        await wait_for_snapshot(cluster, behind, last, highest)
-    await cluster.expect_consistent(clients)
-
-
-async def wait_for_snapshot(cluster: Cluster, name: str, last: int, highest: int) -> int:
-    """Waits until the node has applied `last`, and returns its snapshot_index.
-
-    Raises `ExpectationFailed` if snapshot_index falls, or is below `highest`.
-    """
-    give_up = cluster.trace.now() + cluster.patience
-    while True:
-        status = await cluster.raft(name, "status")
-        if status["snapshot_index"] < highest:
-            raise ExpectationFailed(f"snapshot_index of {name} at {highest} or higher, as before", repr(status))
-        highest = int(status["snapshot_index"])
-        if status["last_applied"] >= last:
-            return highest
-        if cluster.trace.now() > give_up:
-            raise ExpectationFailed(
-                f"{name} to apply entry {last} within {cluster.patience:.1f} s", repr(status)
-            )
 
 
 @case("S-11", "SNAP-8", "SNAP-2", layer=Layer.LIVE, capabilities=INSPECTION, tags=NIGHTLY, seconds=900)
