@@ -5,12 +5,20 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from conformance.case import case
-from conformance.cases.requests import CAPS, INSPECTION, ask_log, log_request, open_session, sent_snapshot
+from conformance.cases.requests import (
+    CAPS,
+    INSPECTION,
+    ask_log,
+    expect_contents,
+    log_request,
+    open_session,
+    sent_snapshot,
+)
 from conformance.cases.snapshot import install
 from conformance.cases.steps import acknowledge_all, alone, follow_n2, state_bytes, tell_machines
 from conformance.cases.transfer import ask_to_campaign
 from conformance.outcome import ExpectationFailed, Unsupported
-from conformance.wire.header import split_header, value_of, with_header
+from conformance.wire.header import value_of, with_header
 from conformance.wire.message import Entry
 from conformance.wire.value import pack
 
@@ -129,7 +137,4 @@ async def sent_snapshot_has_the_leases(env: CaseEnv) -> None:
     await scripted.replicate(n2, (1, 1), log, commit=5)
     await scripted.applied(5)
     data = await sent_snapshot(scripted, 5)
-    state, held = state_bytes({}), pack([["job", "a", ID, ID, 2, 4, 1000]])
-    wanted = with_header([9, None, [["", len(state)], [LEASES, len(held)]]], state + held)
-    if data != wanted:
-        raise ExpectationFailed(f"{split_header(wanted)!r} (LEASE-2, REQUEST-5)", f"{split_header(data)!r}")
+    expect_contents(data, 9, None, {"": [], LEASES: [["job", "a", ID, ID, 2, 4, 1000]]})

@@ -25,6 +25,7 @@ from conformance.harness.peer.scripted_cluster import command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.header import split_header, value_of, with_header
 from conformance.wire.message import Entry
+from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import pack
 
 if TYPE_CHECKING:
@@ -111,7 +112,8 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
     given: n1 leads a cluster of one. A client has two sessions
     when: it adds 5 to n twice, appends to n, and sends copies of all; then it uses the other session, once
         with a timeout_ms of a minute
-    expect: 5, 10 and a map with bad_request, and the same for the copies; 11 and 0 in the other session
+    expect: 5, 10 and a map with bad_request, and the same for the copies; 11 and 0 in the other session. The 5
+        has one byte
     why: a client that gets no answer sends the command again, and would count twice
     """
     _, client = await alone(env)
@@ -125,6 +127,8 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
             raise ExpectationFailed("ok with 5, 10 and {code: bad_request, text}", repr(responses))
     for serial, data in ((3, append), (1, add), (2, add)):
         await one.expect(responses[serial - 1], serial, data)
+    if (five := (await ask_log(client, log_request(one.number, 1, add))).get("data")) != pack(5):
+        raise ExpectationFailed(f"the response 5 in the canonical form {pack(5)!r} (KV-7)", repr(five))
     await other.expect(("ok", 11), 1, command("incr", "n", value=1))
     await expect_kv(client, 11, "get", "n")
     await other.expect(("ok", 0), 2, command("incr", "n", value=-11), timeout_ms=60_000)
@@ -517,6 +521,28 @@ async def sent_snapshot(scripted: ScriptedCluster, last: int) -> bytes:
     return await take_snapshot(scripted, n2, last + 1)
 
 
+def expect_contents(data: bytes, at: int, sessions: object, states: dict[str, object]) -> None:
+    """Raises `ExpectationFailed` unless a snapshot has this time, these sessions and these states (REQUEST-5).
+
+    It compares values, because the formats are the node's choice.
+    """
+    wanted = f"a snapshot with the time, sessions and states {[at, sessions, list(states.items())]!r}"
+    try:
+        header, rest = split_header(data)
+        got_at, got_sessions, sizes = header or ()
+        got: list[tuple[str, object]] = []
+        for machine, size in sizes:
+            got.append((machine, value_of(rest[:size])))
+            rest = rest[size:]
+    except (ValueError, TypeError, PackedError) as error:
+        raise ExpectationFailed(wanted, f"{data!r}: {error}") from None
+    if rest:
+        raise ExpectationFailed(wanted, f"{len(rest)} bytes after the last state")
+    if (got_at, got_sessions, got) != (at, sessions, list(states.items())):
+        found = f"a snapshot with the time, sessions and states {[got_at, got_sessions, got]!r}"
+        raise ExpectationFailed(wanted, found)
+
+
 @case("Q-09", "REQUEST-5", "SESSION-6", "SESSION-5", "SNAP-8", capabilities=(*INSPECTION, "snapshot"))
 async def sent_snapshot_has_the_sessions(env: CaseEnv) -> None:
     """The snapshot of a leader has the time of the log and the table of all open sessions.
@@ -549,9 +575,7 @@ async def sent_snapshot_has_the_sessions(env: CaseEnv) -> None:
         [3, 4000, 3, 3, [[3, "ok", pack(7)]]],
         [11, 4000, 3, 1, []],
     ]
-    wanted = snapshot(4000, [later, rows], {"k": "x", "t": "x" * 7})
-    if data != wanted:
-        raise ExpectationFailed(f"{split_header(wanted)!r}", f"{split_header(data)!r}")
+    expect_contents(data, 4000, [later, rows], {"": [["k", "x"], ["t", "x" * 7]]})
 
 
 @case("Q-12", "REQUEST-5", "REQUEST-3", "SNAP-8", capabilities=(*INSPECTION, "snapshot"))
@@ -566,5 +590,4 @@ async def sent_snapshot_has_the_time(env: CaseEnv) -> None:
     """
     log = [Entry(1, "command", with_header([at, "", 0, 0, 0, 0], command(key="k"))) for at in (5000, 7)]
     data = await sent_snapshot(await follow_log(env, log), 3)
-    if data != (wanted := snapshot(5000, None, {"k": 1})):
-        raise ExpectationFailed(f"{split_header(wanted)!r} (REQUEST-5)", f"{split_header(data)!r}")
+    expect_contents(data, 5000, None, {"": [["k", 1]]})
