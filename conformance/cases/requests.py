@@ -529,7 +529,7 @@ def expect_contents(data: bytes, at: int, sessions: object, states: dict[str, ob
     wanted = f"a snapshot with the time, sessions and states {[at, sessions, list(states.items())]!r}"
     try:
         header, rest = split_header(data)
-        got_at, got_sessions, sizes = header or ()
+        got_at, got_sessions, sizes = header or []
         got: list[tuple[str, object]] = []
         for machine, size in sizes:
             got.append((machine, value_of(rest[:size])))
