@@ -9,13 +9,17 @@ from conformance.trace.record import Closed, Fate, Marked, Opened, Raw, Sent
 from conformance.wire.frame import Frame, FrameError, FrameReader
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from conformance.trace.record import Record
 
 FATES: Final[frozenset[str]] = frozenset(get_args(Fate.__value__))
+PART_BYTES: Final = 32 << 10
+"""The most bytes of a frame in one part of a line."""
 
 
-def to_line(record: Record) -> str:
-    """The line, without its end. Its `kind` is only for people who search the file; `from_line` ignores it."""
+def line_parts(record: Record) -> Iterator[str]:
+    """The line in parts, without its end. Its `kind` is only for people; `from_line` ignores it."""
     match record:
         case Opened(time, connection, dialler, listener, lane):
             fields = {
@@ -131,10 +135,16 @@ class _Fields:
         return frame
 
 
-def _line(time: float, fields: dict[str, Any], data: bytes | None = None) -> str:
+def _line(time: float, fields: dict[str, Any], data: bytes | None = None) -> Iterator[str]:
     line = json.dumps({"t": round(time, 6), **fields}, ensure_ascii=False)
-    # `json.dumps` would look at each of these digits, and a frame may have megabytes of them.
-    return line if data is None else f'{line[:-1]}, "bytes": "{data.hex()}"}}'
+    if data is None:
+        yield line
+        return
+    # A frame may have megabytes. `json.dumps` would look at each digit, and copies of the whole line take long.
+    yield f'{line[:-1]}, "bytes": "'
+    for at in range(0, len(data), PART_BYTES):
+        yield data[at : at + PART_BYTES].hex()
+    yield '"}'
 
 
 def _no_number(name: str) -> Any:

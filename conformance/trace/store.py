@@ -10,7 +10,7 @@ from pathlib import Path
 from time import monotonic
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self, overload
 
-from conformance.trace.json_lines import from_line, to_line
+from conformance.trace.json_lines import from_line, line_parts
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -85,7 +85,7 @@ class Trace:
         self._file: BinaryIO | None = None
         if path is not None:
             self._file = Path(path).open("wb")  # noqa: SIM115 - closed by `close`
-            self._write(self.header.to_line())
+            self._write([self.header.to_line()])
 
     def now(self) -> float:
         """Seconds since the trace began, on a monotonic clock."""
@@ -102,7 +102,7 @@ class Trace:
         if self._keep:
             self._records.append(record)
         if self._file is not None:
-            self._write(to_line(record))
+            self._write(line_parts(record))
         for watcher in tuple(self._watchers):
             watcher(record)
 
@@ -143,10 +143,11 @@ class Trace:
             self._file.close()
             self._file = None
 
-    def _write(self, line: str) -> None:
+    def _write(self, parts: Iterable[str]) -> None:
         assert self._file is not None
         # A lone surrogate has no UTF-8 form; it becomes its JSON escape.
-        self._file.write(line.encode(errors="backslashreplace") + b"\n")
+        self._file.writelines(part.encode(errors="backslashreplace") for part in parts)
+        self._file.write(b"\n")
         self._file.flush()
 
     def __len__(self) -> int:

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance.trace import store
-from conformance.trace.json_lines import from_line, to_line
+from conformance.trace.json_lines import from_line, line_parts
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header, Trace, TraceError, read_header, read_trace
 from conformance.wire.frame import Frame
@@ -63,7 +63,7 @@ def written(path: Path, records: list[Record] = RECORDS) -> Path:
 
 @given(ANY)
 def test_every_record_is_one_line_and_comes_back(record: Record) -> None:
-    line = to_line(record)
+    line = "".join(line_parts(record))
     assert "\n" not in line
     assert from_line(line) == record
 
