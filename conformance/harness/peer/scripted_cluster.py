@@ -110,7 +110,10 @@ class ScriptedCluster:
     async def meet(self, *peers: Peer, back: bool = False) -> None:
         """Connects these peers to the node, or all peers. With `back`, also waits until the node has dialled
         them."""
-        await asyncio.gather(*(self._meet(peer) for peer in peers or self.peers))
+        # The first peer's failure is reported, not the fastest one, so that each run gives the same report.
+        for error in await asyncio.gather(*map(self._meet, peers or self.peers), return_exceptions=True):
+            if error is not None:
+                raise error
         if back:
             await asyncio.gather(*(peer.dialled() for peer in peers or self.peers))
 
