@@ -113,11 +113,15 @@ class _Reader:
 
     def _next(self) -> Node:
         start = self._at
-        self._skip(1, "a value")
+        if start >= self._end:
+            raise self._ended("a value", start)
+        self._at += 1
         form = _FORMATS[self._data[start]]
         if form is None:
             raise self._error("FRAME-5", "a value", "byte c1, which no format begins with", start, start + 1)
         match form.kind:
+            case "str" | "bin" | "ext":
+                return self._bytes(form, start)
             case "int" | "float":
                 number = self._number(form)
                 return Node(form.kind, form.name, start, self._at, 0, number)
@@ -127,8 +131,6 @@ class _Reader:
                 return Node("bool", form.name, start, self._at, 0, bool(form.fixed))
             case "array" | "map":
                 return self._container(form, start)
-            case "str" | "bin" | "ext":
-                return self._bytes(form, start)
 
     def _number(self, form: _Format) -> int | float:
         if not form.length:
@@ -154,9 +156,14 @@ class _Reader:
         if form.kind == "ext":
             level = self._deeper(start)
             code = int.from_bytes(self._take(1, "the code of an extension value"), signed=True)
-            self._skip(length, f"a body of {length:,} bytes", since=start)
+            if length > self._end - self._at:
+                raise self._ended(f"a body of {length:,} bytes", start)
+            self._at += length
             return Node("ext", form.name, start, self._at, level, None, (), length, code)
-        body = self._take(length, f"a {form.kind} of {length:,} bytes", since=start)
+        if length > self._end - self._at:
+            raise self._ended(f"a {form.kind} of {length:,} bytes", start)
+        self._at += length
+        body = self._data[self._at - length : self._at]
         if form.kind == "bin":
             return Node("bin", form.name, start, self._at, 0, body, (), length)
         try:
@@ -178,18 +185,19 @@ class _Reader:
             raise self._error("PAYLOAD-6", expected, f"level {level}", start, start + 1, TooDeep)
         return level
 
-    def _take(self, length: int, what: str, since: int | None = None) -> bytes:
+    def _take(self, length: int, what: str) -> bytes:
         start = self._at
-        self._skip(length, what, since)
+        if length > self._end - start:
+            raise self._ended(what, start)
+        self._at += length
         return self._data[start : self._at]
 
-    def _skip(self, length: int, what: str, since: int | None = None) -> None:
+    def _ended(self, expected: str, since: int) -> PackedError:
         left = self._end - self._at
-        if length > left:
-            got = f"{left:,} bytes and the end" if left else "the end"
-            rule = "PAYLOAD-6" if self._at > self._start else "FRAME-5"
-            raise self._error(rule, what, got, self._at if since is None else since, self._end)
-        self._at += length
+        got = f"{left:,} bytes and the end" if left else "the end"
+        return self._error(
+            "PAYLOAD-6" if self._at > self._start else "FRAME-5", expected, got, since, self._end
+        )
 
     def _error(
         self, rule: str, expected: str, got: str, start: int, end: int, error: type[PackedError] = PackedError

@@ -51,6 +51,9 @@ def pack(value: Any, lower: Callable[[Any], Any] | None = None) -> bytes:
     todo: list[Any] = [value]
     while todo:
         item = todo.pop()
+        if (packed := _scalar(item)) is not None:
+            chunks.append(packed)
+            continue
         match item:
             case _Close(code, since):
                 body = b"".join(chunks[since:])
@@ -67,14 +70,10 @@ def pack(value: Any, lower: Callable[[Any], Any] | None = None) -> bytes:
             case Pairs(pairs):
                 chunks.append(_head(len(pairs), 0x80, 16, (None, 0xDE, 0xDF)))
                 todo.extend(part for pair in reversed(pairs) for part in reversed(pair))
+            case _ if lower:
+                todo.append(lower(item))
             case _:
-                packed = _scalar(item)
-                if packed is not None:
-                    chunks.append(packed)
-                elif lower:
-                    todo.append(lower(item))
-                else:
-                    raise TypeError(f"{type(item).__name__} is nothing that msgpack holds")
+                raise TypeError(f"{type(item).__name__} is nothing that msgpack holds")
     return b"".join(chunks)
 
 
