@@ -247,7 +247,7 @@ async def late_pre_vote_deposes_no_leader(env: CaseEnv) -> None:
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
 
 
-@case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS)
+@case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS, takes=3)
 async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
     """A pre-vote that comes after the server has voted for another one does not count.
 
@@ -385,7 +385,7 @@ async def refusals_are_answers(env: CaseEnv) -> None:
     await asyncio.gather(*map(refuse, peers))
 
 
-@case("E-45", "LEADER-4", harm=Harm.LIVENESS, capabilities=("introspect",), tags=("timing",))
+@case("E-45", "LEADER-4", harm=Harm.LIVENESS, capabilities=("introspect",), tags=("timing",), takes=3)
 async def new_connections_are_no_answers(env: CaseEnv) -> None:
     """A leader steps down if the others connect with it again and again, but never answer.
 

@@ -321,7 +321,7 @@ async def announced(connections: list[Connection], more_than: int, seconds: floa
     return int(received["revision"])
 
 
-@case("P-29", "HELLO-10", harm=Harm.DURABILITY)
+@case("P-29", "HELLO-10", harm=Harm.DURABILITY, takes=3)
 async def revisions_rise(env: CaseEnv) -> None:
     """At each start, a node's revision is higher than all it announced before, and its list of boots agrees.
 

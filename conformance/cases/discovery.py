@@ -531,7 +531,7 @@ async def pings_are_answered(env: CaseEnv) -> None:
     connection.inbox.expect_none("PING", pong=True)
 
 
-@case("D-42", "PEER-9", level=Level.STRICT, harm=Harm.LIVENESS)
+@case("D-42", "PEER-9", level=Level.STRICT, harm=Harm.LIVENESS, takes=3)
 async def silent_connection_is_pinged(env: CaseEnv) -> None:
     """A node pings a connection that is silent for a second, and keeps it if the peer answers.
 

@@ -208,7 +208,7 @@ def expect_denials(peer: Peer, denied: dict[int, tuple[Server, ...]]) -> None:
             raise received.failure(f"no vote for the list {members}", "a vote", "vote_granted")
 
 
-@case("D-14", "FORM-4", "FORM-11", harm=Harm.LIVENESS)
+@case("D-14", "FORM-4", "FORM-11", harm=Harm.LIVENESS, takes=3)
 async def fourth_server_blocks_formation(env: CaseEnv) -> None:
     """If there are more servers than expected, a fresh server grants no vote.
 
@@ -236,6 +236,7 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
             ):
                 asked.add(n2.request(n2.request_vote(0, (0, 0), scripted.members, formation=True, pre=True)))
                 await n2.raft.ping()
+                await asyncio.sleep(0.02)  # otherwise the three seconds take a whole core
     except TimeoutError:
         raise ExpectationFailed("a vote when n4 is gone for more than three seconds", "none") from None
     expect_denials(n2, denied)

@@ -106,7 +106,7 @@ async def only_the_advertised_address_is_announced(env: CaseEnv) -> None:
             raise received.failure(f"{node.node_id} at {address} or not at all", f"at {node.address}", "peers")
 
 
-@case("L-03", "LAUNCH-4", harm=Harm.HANG)
+@case("L-03", "LAUNCH-4", harm=Harm.HANG, takes=3)
 async def sigterm_ends_the_node(env: CaseEnv) -> None:
     """SIGTERM ends a node with status 0, also while it is busy.
 
@@ -311,7 +311,7 @@ async def environment_overrides_the_file(env: CaseEnv) -> None:
     await expect_refused(scripted, n3, n3.hello())
 
 
-@case("L-12", "LAUNCH-4", harm=Harm.HANG)
+@case("L-12", "LAUNCH-4", harm=Harm.HANG, takes=3)
 async def repeated_sigterm_ends_the_node(env: CaseEnv) -> None:
     """A node that gets SIGTERM again while it ends still ends with status 0.
 

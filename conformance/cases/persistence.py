@@ -73,7 +73,7 @@ async def vote_in_a_known_term_survives(env: CaseEnv) -> None:
     (await n3.ask(n3.request_vote(9, (2, 2), scripted.members))).expect(term=9, vote_granted=False)
 
 
-@case("P-39", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION)
+@case("P-39", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION, takes=3)
 async def compaction_keeps_many_later_entries(env: CaseEnv) -> None:
     """After a compaction, the later entries survive `kill -9`, also if they take many megabytes.
 

@@ -41,7 +41,7 @@ async def election_timeouts_are_random(env: CaseEnv) -> None:
             raise ExpectationFailed(expected, f"{spread:.0%}, from {waits[0]:.3f} to {waits[-1]:.3f} s")
 
 
-@case("E-40", "ELECT-2", harm=Harm.LIVENESS, tags=("timing",))
+@case("E-40", "ELECT-2", harm=Harm.LIVENESS, tags=("timing",), takes=3)
 async def requests_of_the_leader_restart_the_timer(env: CaseEnv) -> None:
     """A follower does not campaign while its leader sends requests, even if it must refuse them.
 
