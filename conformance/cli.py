@@ -161,6 +161,12 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         help="end with status 2 if a case does not run (SKIP, UNSUPPORTED) and is not under [skip] of --expect",
     )
     run.add_argument("--reference", metavar="CMD", help="command of another implementation, for mixed clusters")
+    run.add_argument(
+        "--preload",
+        metavar="MODULES",
+        help="for a node in Python: import these modules once, and fork the first process of each scripted "
+        "case (separated by commas; '' for none; default: none, except for `casty node`)",
+    )
     run.add_argument("-v", "--verbose", action="store_true", help="print a line for each case")
 
 
@@ -287,7 +293,7 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
     failures, skips = (_baseline(parsed.expect, table) for table in ("xfail", "skip"))
     _check_folder(parsed.out)
     _need_packages()
-    from conformance.suite.probe import CommandError, time_scale
+    from conformance.suite.probe import CommandError, default_preload, time_scale
     from conformance.suite.run import RunOptions, run_suite
     from conformance.suite.runner import choose_seed
     from conformance.suite.settings import Settings
@@ -301,6 +307,9 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         repeat=parsed.repeat,
         expected_failures=failures,
         reference=tuple(shlex.split(parsed.reference or "")),
+        preload=default_preload(command)
+        if parsed.preload is None
+        else (*parsed.preload.replace(",", " ").split(),),
         selection=_selection(parsed),
     )
     options = RunOptions(

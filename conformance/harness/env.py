@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from pathlib import Path
 
+    from conformance.harness.node.fork_server import ForkServer
     from conformance.suite.settings import Settings
     from conformance.trace.store import Trace
 
@@ -36,7 +37,9 @@ CLUSTER_PATIENCES: Final = 3
 class CaseEnv:
     """Everything that a case needs; `close` ends all of it."""
 
-    def __init__(self, settings: Settings, trace: Trace, folder: Path, seed: str) -> None:
+    def __init__(
+        self, settings: Settings, trace: Trace, folder: Path, seed: str, fork_server: ForkServer | None = None
+    ) -> None:
         self.settings = settings
         self.trace = trace
         self.folder = folder
@@ -45,6 +48,7 @@ class CaseEnv:
         self.nodes: list[Node] = []
         self.closing = AsyncExitStack()
         """Closes everything at the end, in reverse order."""
+        self._fork_server = fork_server
 
     @property
     def patience(self) -> float:
@@ -105,6 +109,7 @@ class CaseEnv:
             ready_seconds=self.scaled(READY_SECONDS),
             environment=environment or {},
             under=under,
+            fork_server=None if self.nodes else self._fork_server,  # a later node may be a restart
         )
         self.nodes.append(node)
         self.closing.push_async_callback(node.end)

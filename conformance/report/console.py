@@ -53,11 +53,14 @@ class Console:
         self._began = time.monotonic()
         self._is_heard = True
 
-    def begin(self, impl: str, command: Sequence[str], seed: str, workers: int) -> None:
+    def begin(
+        self, impl: str, command: Sequence[str], seed: str, workers: int, preload: Sequence[str] = ()
+    ) -> None:
         """Prints what the run tests."""
         cases = _counted(self._selected, "case")
         self._say(f"{printable(impl)}: {cases}, {_counted(workers, 'worker')}, seed {seed}")
-        self._say(f"  {printable(' '.join(command))}\n")
+        forked = f"  (--preload {','.join(preload)})" if preload else ""
+        self._say(f"  {printable(' '.join(command) + forked)}\n")
 
     def started(self, case_id: str) -> None:
         """A case has begun."""

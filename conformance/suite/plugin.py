@@ -8,14 +8,17 @@ import os
 import signal
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
 
 import pytest
 
 from conformance.case import Case, Layer, load
+from conformance.harness.env import READY_SECONDS
+from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import Outcome, State
 from conformance.report.text import failure
 from conformance.suite import interruption
-from conformance.suite.runner import run_case
+from conformance.suite.runner import may_fork, run_case
 from conformance.suite.settings import Settings
 
 if TYPE_CHECKING:
@@ -29,6 +32,7 @@ CATALOGUE_FILE: Final = Path(__file__).parent.with_name("case.py")
 """The file that pytest collects: it stands for all cases."""
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
+_FORK_SERVER: Final = pytest.StashKey[ForkServer]()
 _FAILED: Final = (State.FAIL, State.XPASS, State.HARNESS_ERROR)
 _SKIPPED: Final = (State.SKIP, State.UNSUPPORTED, State.INCONCLUSIVE, State.XFAIL)
 
@@ -82,9 +86,10 @@ class Catalogue(pytest.File):
                 )
 
 
-def _long_first(case: Case) -> tuple[bool, float, float]:
-    """The order of a run. A long case at the end would leave the other workers idle."""
-    return case.layer is Layer.SCRIPTED, -case.takes, -case.seconds
+def _long_first(case: Case) -> tuple[bool, float, float, int]:
+    """The order of a run. A long case at the end would leave the other workers idle. The other cases are mixed,
+    because those of one group all wait, or all need the CPU."""
+    return case.layer is Layer.SCRIPTED, -case.takes, -case.seconds, crc32(case.id.encode())
 
 
 class CaseItem(pytest.Item):
@@ -103,12 +108,25 @@ class CaseItem(pytest.Item):
 
     def runtest(self) -> None:
         """Runs the case. Raises an exception that makes pytest count it as failed or skipped."""
-        self.outcome = outcome = run_case(self.case, self.config.stash[_SETTINGS], self.repeat)
+        self.outcome = outcome = run_case(
+            self.case, self.config.stash[_SETTINGS], self.repeat, self._fork_server()
+        )
         self.user_properties.append((PROPERTY, json.dumps(outcome.as_dict())))
         if outcome.state in _SKIPPED:
             pytest.skip(f"{outcome.state}: {outcome.reason}")
         if outcome.state in _FAILED:
             raise NotPassed(outcome)
+
+    def _fork_server(self) -> ForkServer | None:
+        """The server of this worker. The first case that can use it starts it."""
+        stash = self.config.stash
+        settings = stash[_SETTINGS]
+        if not settings.preload or not may_fork(self.case):
+            return None
+        if _FORK_SERVER not in stash:
+            stash[_FORK_SERVER] = ForkServer(settings.command, settings.preload, READY_SECONDS * settings.scale)
+            self.config.add_cleanup(stash[_FORK_SERVER].close)
+        return stash[_FORK_SERVER]
 
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: Any = None) -> Any:
         """The text of a failure as on the console. pytest formats other exceptions."""

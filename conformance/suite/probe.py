@@ -16,8 +16,9 @@ from typing import IO, TYPE_CHECKING, Final, NamedTuple
 
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.contract import Launch, read_description
+from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, HarnessError
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 INVENTED: Final = "no-such-capability"
 UNSUPPORTED_STATUS: Final = 127
+REFERENCE_PRELOAD: Final = ("casty.cli.preload",)
 _SECONDS: Final = 10.0
 _OUTPUT_MAX: Final = 65536
 _LOOK_SECONDS: Final = 0.02
@@ -91,6 +93,22 @@ async def start(command: Sequence[str], scale: float) -> None:
             ready_seconds=READY_SECONDS * scale,
         )
         await process.end()
+
+
+def default_preload(command: Sequence[str]) -> tuple[str, ...]:
+    """The modules for `--preload` if the user names none. The suite knows them only for `casty node`."""
+    python = PythonCommand.of(command)
+    if python is None or Path(python.program[-1]).name != "casty" or "node" not in command:
+        return ()
+    return REFERENCE_PRELOAD
+
+
+def check_preload(command: Sequence[str], modules: Sequence[str], scale: float) -> None:
+    """Raises `CommandError` if no fork server can import the modules for the command."""
+    try:
+        ForkServer(command, modules, READY_SECONDS * scale).close()
+    except HarnessError as error:
+        raise CommandError(f"--preload: {error}") from None
 
 
 def time_scale() -> float:

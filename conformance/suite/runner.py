@@ -11,7 +11,7 @@ import traceback
 from random import Random
 from typing import TYPE_CHECKING, Final
 
-from conformance.case import Level
+from conformance.case import Layer, Level
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import missing
@@ -26,9 +26,9 @@ from conformance.wire.describe import hexdump, tree
 
 if TYPE_CHECKING:
     from collections.abc import Generator
-    from pathlib import Path
 
     from conformance.case import Case
+    from conformance.harness.node.fork_server import ForkServer
     from conformance.suite.settings import Settings
     from conformance.wire.frame import Frame
 
@@ -36,8 +36,11 @@ STRAY_SECONDS: Final = 1.0
 """How long child processes of a node may outlive it."""
 
 
-def run_case(case: Case, settings: Settings, repeat: int = 0) -> Outcome:
-    """Runs a case against the command in the settings. Errors of the node are in the outcome, not raised."""
+def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:
+    """Runs a case against the command in the settings. Errors of the node are in the outcome, not raised.
+
+    The fork server makes the first process of the case, if `may_fork` allows it.
+    """
     seed = f"{settings.seed}/{case.id}/{repeat}"
     began = time.monotonic()
     outcome = Outcome(case.id, State.PASS, 0.0, seed, repeat)
@@ -53,7 +56,8 @@ def run_case(case: Case, settings: Settings, repeat: int = 0) -> Outcome:
     folder.mkdir(parents=True)
     artifacts.begin(folder, case, settings, repeat)
     with contextlib.closing(Trace(folder / "wire.jsonl")) as trace, _marked(outcome) as mark:
-        interruption.run(_play(case, settings, folder, outcome, trace, mark))
+        env = CaseEnv(settings, trace, folder, seed, fork_server if may_fork(case) else None)
+        interruption.run(_play(case, env, outcome, mark))
         outcome.seconds = time.monotonic() - began
         _judge(case, settings, outcome)
         if settings.keep or outcome.state.has_evidence:
@@ -62,6 +66,11 @@ def run_case(case: Case, settings: Settings, repeat: int = 0) -> Outcome:
     if not outcome.artifacts:
         shutil.rmtree(folder, ignore_errors=True)
     return outcome
+
+
+def may_fork(case: Case) -> bool:
+    """False for cases about clusters, disks or the start itself: all their nodes start as users start them."""
+    return case.layer is Layer.SCRIPTED and case.group != "launch"
 
 
 @contextlib.contextmanager
@@ -79,11 +88,8 @@ def _marked(outcome: Outcome) -> Generator[str, None, None]:
             os.environ[reaper.MARK] = outer
 
 
-async def _play(
-    case: Case, settings: Settings, folder: Path, outcome: Outcome, trace: Trace, mark: str
-) -> None:
-    env = CaseEnv(settings, trace, folder, outcome.seed)
-    bound = case.seconds * settings.scale
+async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
+    bound = env.scaled(case.seconds)
     limit = asyncio.timeout(bound)
     strays: list[str] = []
     lag = LagMeter()
@@ -105,13 +111,13 @@ async def _play(
         else:
             _blame_harness(outcome, error)
     finally:
-        outcome.seen = len(trace)
+        outcome.seen = len(env.trace)
         try:
             await env.close()
         except Exception as error:
             _blame_harness(outcome, error)
         finally:
-            strays = await _end_strays(mark, settings.scale)
+            strays = await _end_strays(mark, env.settings.scale)
     _look_back(env, outcome, strays)
 
 

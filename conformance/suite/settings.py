@@ -34,13 +34,15 @@ class Settings:
     """The baseline: ids of cases that are expected to fail, with the reasons."""
     reference: tuple[str, ...] = ()
     """The command of another implementation, for mixed clusters."""
+    preload: tuple[str, ...] = ()
+    """Modules that a fork server imports for a node in Python; empty for no fork server."""
     selection: tuple[str, ...] = ()
     """The words of the command line that selected the cases; empty for all cases."""
 
     def as_dict(self) -> dict[str, Any]:
         """The settings as JSON values."""
         plain = {"command": [*self.command], "reference": [*self.reference], "caps": sorted(self.caps)}
-        plain["selection"] = [*self.selection]
+        plain |= {"preload": [*self.preload], "selection": [*self.selection]}
         return asdict(self) | plain | {"out": str(self.out)}
 
     @classmethod
@@ -51,6 +53,7 @@ class Settings:
             "command": tuple(given["command"]),
             "reference": tuple(given["reference"]),
             "caps": frozenset(given["caps"]),
+            "preload": tuple(given.get("preload", ())),
             "selection": tuple(given.get("selection", ())),
             "out": Path(given["out"]),
         }

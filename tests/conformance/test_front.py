@@ -40,6 +40,7 @@ FULL = Settings(
     first_repeat=1,
     expected_failures={"E-01": "because"},
     reference=("other", "node"),
+    preload=("asyncio", "theirs.raft"),
     selection=("E-*", "--layer", "disk"),
 )
 

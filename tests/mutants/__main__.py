@@ -24,7 +24,7 @@ import sys
 import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -32,8 +32,10 @@ from pathlib import Path
 from casty.cli.services import CAPABILITIES
 from casty_console import program
 from conformance.case import Layer, load
+from conformance.harness.env import READY_SECONDS
+from conformance.harness.node.fork_server import ForkServer
 from conformance.outcome import Outcome, State
-from conformance.suite.probe import time_scale
+from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.mutants.killed import Row, document, update
@@ -44,8 +46,10 @@ from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
 _NOT_PLAYED = (State.SKIP, State.UNSUPPORTED)
-NODE = ("-P", "-m", "casty", "node", "--event-loop", "asyncio")
-"""Arguments of Python. uvloop is not planted, and hides some bugs: it sets TCP_NODELAY itself."""
+PROGRAM = "from casty.__main__ import run\n\nraise SystemExit(run())\n"
+"""A script beside the changed library, where Python looks first."""
+NODE = ("node", "--event-loop", "asyncio")
+"""Its arguments. uvloop is not planted, and hides some bugs: it sets TCP_NODELAY itself."""
 
 REFERENCE = ("node", str(LIBRARY.parent / "conformance" / "javascript" / "node.mjs"))
 """The other implementation of mixed clusters, unless another is named."""
@@ -146,8 +150,10 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         folder = Path(tempfile.mkdtemp(prefix="conformance-mutant-"))
         cleanup.callback(shutil.rmtree, folder)
         mutant.plant(folder)
+        (folder / "node.py").write_text(PROGRAM, encoding="utf-8")
         settings = Settings(
-            command=("env", f"PYTHONPATH={folder}", sys.executable, *NODE),
+            command=(sys.executable, str(folder / "node.py"), *NODE),
+            preload=REFERENCE_PRELOAD,
             impl=f"casty with {mutant.name}",
             caps=frozenset(CAPABILITIES),
             out=folder / "results",
@@ -160,7 +166,8 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         ids = mutant.killed_by or [
             id for id, case in cases.items() if case.layer in layers and "nightly" not in case.tags
         ]
-        outcomes = tuple(run_case(cases[id], settings) for id in ids)
+        with closing(ForkServer(settings.command, settings.preload, READY_SECONDS * scale)) as fork_server:
+            outcomes = tuple(run_case(cases[id], settings, fork_server=fork_server) for id in ids)
         result = Result(mutant, outcomes, time.monotonic() - began)
         if any(outcome.artifacts for outcome in result.wrong):
             cleanup.pop_all()  # the library stays, too: repro.sh needs it

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 def test_a_case_that_did_not_pass_is_named(
     state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run_case(case: Case, settings: Settings) -> Outcome:
+    def run_case(case: Case, settings: Settings, **_: object) -> Outcome:
         if case.id != "E-01":
             return Outcome(case.id, State.PASS, 0.0, "")
         settings.out.mkdir()

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from conformance.harness.node.contract import Description, Launch
+    from conformance.harness.node.fork_server import ForkServer
     from conformance.trace.store import Trace
 
 
@@ -29,6 +30,7 @@ class Node:
         ready_seconds: float,
         environment: Mapping[str, str],
         under: Sequence[str] = (),
+        fork_server: ForkServer | None = None,
     ) -> None:
         self.launch = launch
         self.folder = folder
@@ -44,6 +46,7 @@ class Node:
         self._trace = trace
         self._ready_seconds = ready_seconds
         self._environment = dict(environment)
+        self._fork_server = fork_server
         self._process: NodeProcess | None = None
 
     @property
@@ -83,8 +86,18 @@ class Node:
         self.launch.write(config)
         command = [*(self.under if under is None else under), *self.launch.command(self._template, config)]
         self._trace.append(Marked(self._trace.now(), self.node_id, "start", " ".join(command)))
-        env = self.launch.environment(config, self._environment | dict(environment or {}))
-        self._process = await NodeProcess.start(command, env, self.folder, ready_seconds=self._ready_seconds)
+        extra = self._environment | dict(environment or {})
+        # A restart shares nothing with the first process, not even the seed of `hash`.
+        fork_server, self._fork_server = self._fork_server, None
+        if not all(name.startswith("CF_") for name in extra):
+            fork_server = None  # LD_PRELOAD and the like have no effect on a forked process
+        self._process = await NodeProcess.start(
+            command,
+            self.launch.environment(config, extra),
+            self.folder,
+            ready_seconds=self._ready_seconds,
+            fork_server=fork_server,
+        )
         self._trace.append(Marked(self._trace.now(), self.node_id, "ready", self.address))
 
     async def kill(self) -> None:

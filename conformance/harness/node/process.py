@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from conformance.harness.node.contract import Description
+    from conformance.harness.node.fork_server import ForkedProcess, ForkServer
+
+type Process = asyncio.subprocess.Process | ForkedProcess
 
 _UNKNOWN_STATUS: Final = 255
 STDOUT_MAX: Final = 65536
@@ -28,9 +31,7 @@ STDOUT_MAX: Final = 65536
 class NodeProcess:
     """A running command. Its standard error goes to a file."""
 
-    def __init__(
-        self, process: asyncio.subprocess.Process, pipes: Pipes, errors: Path, description: Description
-    ) -> None:
+    def __init__(self, process: Process, pipes: Pipes, errors: Path, description: Description) -> None:
         self.description = description
         self.errors = errors
         """The file with its standard error."""
@@ -42,27 +43,30 @@ class NodeProcess:
 
     @classmethod
     async def start(
-        cls, command: Sequence[str], environment: Mapping[str, str], folder: Path, *, ready_seconds: float
+        cls,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        folder: Path,
+        *,
+        ready_seconds: float,
+        fork_server: ForkServer | None = None,
     ) -> Self:
-        """Starts the command and waits for its READY line.
+        """Starts the command, through the fork server if that can start it, and waits for its READY line.
 
         Raises `ExpectationFailed` if READY does not come, and `HarnessError` if the command does not exist.
         """
         errors = folder / "stderr.txt"
         pipes = await Pipes.open(STDOUT_MAX)
         with _opened(errors) as stderr:
+            streams = (pipes.stdin, pipes.stdout, stderr.fileno())
             try:
-                process = await asyncio.create_subprocess_exec(
-                    *command,
-                    stdin=pipes.stdin,
-                    stdout=pipes.stdout,
-                    stderr=stderr,
-                    env=environment,
-                    start_new_session=True,
-                )
-            except OSError as error:
+                if fork_server is not None and fork_server.can_start(command):
+                    process: Process = fork_server.start(command, environment, streams)
+                else:
+                    process = await _execute(command, environment, streams)
+            except HarnessError:
                 pipes.close()
-                raise HarnessError(f"cannot start {command[0]!r}: {error.strerror}") from None
+                raise
         pipes.started()
         try:
             description = await _await_ready(process, pipes.output, errors, ready_seconds)
@@ -129,6 +133,16 @@ _CRASH: Final = re.compile(
 """How the report of a crash begins in Go, Rust, Java and JavaScript. In Python, the error comes last."""
 
 
+async def _execute(command: Sequence[str], environment: Mapping[str, str], streams: Sequence[int]) -> Process:
+    stdin, stdout, stderr = streams
+    try:
+        return await asyncio.create_subprocess_exec(
+            *command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, start_new_session=True
+        )
+    except OSError as error:
+        raise HarnessError(f"cannot start {command[0]!r}: {error.strerror}") from None
+
+
 def _opened(errors: Path) -> BinaryIO:
     errors.parent.mkdir(parents=True, exist_ok=True)
     return errors.open("ab")
@@ -147,7 +161,7 @@ def last_words(errors: Path, lines: int = 8) -> list[str]:
 
 
 async def _await_ready(
-    process: asyncio.subprocess.Process, output: asyncio.StreamReader, errors: Path, seconds: float
+    process: Process, output: asyncio.StreamReader, errors: Path, seconds: float
 ) -> Description:
     try:
         async with asyncio.timeout(seconds):
@@ -186,7 +200,7 @@ def _said(errors: Path) -> str:
     return f"; its last words: {words[0][:200]}" if words else ""
 
 
-async def _end_group(process: asyncio.subprocess.Process) -> bool:
+async def _end_group(process: Process) -> bool:
     """Kills the group. Returns true if other processes of the group ran after its leader had ended."""
     orphans = process.returncode is not None and _group_lives(process.pid)
     with contextlib.suppress(ProcessLookupError, PermissionError):

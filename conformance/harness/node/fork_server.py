@@ -1,0 +1,163 @@
+"""`ForkServer` starts a node in Python without the time for its imports (`conformance run --preload`).
+
+Imports take most of the CPU time of a short case. The server is a subprocess that imports the modules once.
+Each node is a fork of it, with its own session, streams and environment, and runs the whole program.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from conformance.harness.node import fork_loop
+from conformance.harness.node.fork_loop import NUMBER
+from conformance.outcome import HarnessError
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+_PYTHON: Final = re.compile(r"(.*/)?python[\d.]*t?")
+
+
+class PythonCommand(NamedTuple):
+    """The parts of a command that runs a program in Python."""
+
+    interpreter: tuple[str, ...]
+    """With its options."""
+    program: tuple[str, ...]
+    """A script, or `-m` and a module."""
+    words: tuple[str, ...]
+    """The words of the command before the program's arguments."""
+
+    @classmethod
+    def of(cls, command: Sequence[str]) -> Self | None:
+        """Reads `python [OPTIONS] (SCRIPT | -m MODULE) …`, or a script whose first line names Python. Returns
+        None for any other command."""
+        words = tuple(command)
+        if not _PYTHON.fullmatch(words[0]):
+            script = shutil.which(words[0]) or words[0]
+            interpreter = _interpreter_of(script)
+            return cls(interpreter, (script,), words[:1]) if any(map(_PYTHON.fullmatch, interpreter)) else None
+        at = 1
+        while at < len(words) and re.fullmatch(r"-[bBEIOPqsSuv]+|-[WX].*", words[at]):
+            at += 2 if words[at] in ("-W", "-X") else 1
+        end = at + (2 if words[at : at + 1] == ("-m",) else 1)
+        if end > len(words) or words[end - 1].startswith("-"):
+            return None
+        return cls(words[:at], words[at:end], words[:end])
+
+
+def _interpreter_of(script: str) -> tuple[str, ...]:
+    with contextlib.suppress(OSError), Path(script).open("rb") as file:
+        if file.read(2) == b"#!":
+            return tuple(file.readline(4096).decode(errors="surrogateescape").split())
+    return ()
+
+
+class ForkedProcess:
+    """A child of the fork server, with the names of `asyncio.subprocess.Process`."""
+
+    def __init__(self, pid: int, server: socket.socket) -> None:
+        self.pid = pid
+        self.returncode: int | None = None
+        self._server = server
+        self._ended = asyncio.Event()
+        asyncio.get_running_loop().add_reader(server, self._read_status)
+
+    async def wait(self) -> int:
+        """The exit status, negative for a signal. Raises `HarnessError` if the server has ended first."""
+        await self._ended.wait()
+        if self.returncode is None:
+            raise HarnessError(f"the fork server has ended before its node (process {self.pid})")
+        return self.returncode
+
+    def _read_status(self) -> None:
+        asyncio.get_running_loop().remove_reader(self._server)
+        with contextlib.suppress(OSError):
+            self.returncode = _receive(self._server)
+        self._ended.set()
+
+
+class ForkServer:
+    """The running server for one command. It runs one node at a time, and may outlive event loops."""
+
+    def __init__(self, command: Sequence[str], modules: Sequence[str], seconds: float) -> None:
+        """Starts the server and blocks until it has imported the modules. `seconds` limits each wait for it.
+
+        Raises `HarnessError` if the command is no program in Python, or if the imports fail.
+        """
+        python = PythonCommand.of(command)
+        if python is None:
+            raise HarnessError(
+                f"{command[0]!r} is no program in Python: expected `python SCRIPT`, `python -m MODULE`, "
+                "or a script whose first line names Python"
+            )
+        self._words = python.words
+        self._node: ForkedProcess | None = None
+        self._socket, theirs = socket.socketpair()
+        self._socket.settimeout(seconds)
+        with tempfile.TemporaryFile() as errors:
+            with theirs:
+                self._process = subprocess.Popen(
+                    [
+                        *(*python.interpreter, fork_loop.__file__),
+                        *(str(theirs.fileno()), ",".join(modules), *python.program),
+                    ],
+                    stdin=subprocess.PIPE,  # as for a node: Python remembers whether a stream can seek
+                    stdout=subprocess.PIPE,
+                    stderr=errors,
+                    pass_fds=[theirs.fileno()],
+                    start_new_session=True,
+                )
+            try:
+                _receive(self._socket)
+            except OSError as error:
+                self.close()
+                errors.seek(0)
+                said = errors.read().decode(errors="replace").strip().splitlines() or [str(error)]
+                raise HarnessError(f"cannot import {', '.join(modules)}: {said[-1][:200]}") from None
+
+    def can_start(self, command: Sequence[str]) -> bool:
+        """Whether the command runs the server's program, and the server waits for a request."""
+        is_free = self._process.poll() is None and (self._node is None or self._node.returncode is not None)
+        return is_free and tuple(command[: len(self._words)]) == self._words
+
+    def start(
+        self, command: Sequence[str], environment: Mapping[str, str], streams: Sequence[int]
+    ) -> ForkedProcess:
+        """Forks a node with these descriptors as its standard input, output and error.
+
+        Raises `HarnessError` if the server does not answer.
+        """
+        assert self.can_start(command), command
+        request = json.dumps([command[len(self._words) :], dict(environment)]).encode()
+        try:
+            socket.send_fds(self._socket, [NUMBER.pack(len(request))], streams)
+            self._socket.sendall(request)
+            self._node = ForkedProcess(_receive(self._socket), self._socket)
+        except OSError as error:
+            self.close()  # a late answer would be taken for that of the next request
+            raise HarnessError(f"the fork server has not started a node: {error}") from None
+        return self._node
+
+    def close(self) -> None:
+        """Ends the server, but not its node."""
+        with self._process, self._socket:
+            self._process.kill()
+
+
+def _receive(server: socket.socket) -> int:
+    """The next number. Raises `OSError` if none comes."""
+    data = server.recv(NUMBER.size)
+    if len(data) < NUMBER.size:
+        raise ConnectionResetError("it has ended")
+    number: int = NUMBER.unpack(data)[0]
+    return number

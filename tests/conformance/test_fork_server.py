@@ -1,0 +1,242 @@
+"""A forked node is like a new process, and only the first process of a scripted case is forked."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from contextlib import closing
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import pytest
+
+from conformance.case import Layer, load
+from conformance.harness.node.fork_server import ForkServer, PythonCommand
+from conformance.harness.node.process import NodeProcess
+from conformance.outcome import ExpectationFailed, HarnessError, State
+from conformance.suite.probe import default_preload
+from conformance.suite.runner import run_case
+from conformance.suite.settings import Settings
+from tests.conformance.nodes import casty, conformance_run
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+    from pathlib import Path
+
+    from conformance.harness.env import CaseEnv
+
+pytestmark = pytest.mark.processes
+
+SECONDS: Final = 60.0
+NODE: Final = """\
+import json, os, sys
+import early
+
+if "--fail" in sys.argv:
+    sys.exit("cannot do this today")
+facts = {
+    "name": __name__,
+    "arguments": sys.argv,
+    "path": sys.path,
+    "directory": os.getcwd(),
+    "environment": {name: value for name, value in os.environ.items() if name != "LC_CTYPE"},
+    "leads its session": os.getsid(0) == os.getpgid(0) == os.getpid(),
+    "descriptors": sorted(os.listdir("/dev/fd")),
+    "can seek": [stream.seekable() for stream in (sys.stdin, sys.stdout, sys.stderr)],
+    "is forked": early.PROCESS != os.getpid(),
+    "parent": os.getppid(),
+}
+print(json.dumps(facts), file=sys.stderr, flush=True)
+ready = {"listen": "127.0.0.1:1", "node_id": "n1", "protocol": 2, "impl": "facts", "caps": []}
+print("READY", json.dumps(ready), flush=True)
+sys.stdin.read()
+sys.exit(7)
+"""
+
+
+@pytest.fixture
+def script(tmp_path: Path) -> Path:
+    """A node that writes facts about its process to standard error."""
+    (tmp_path / "early.py").write_text("import os\nPROCESS = os.getpid()\n")
+    script = tmp_path / "facts.py"
+    script.write_text(f"#!{sys.executable}\n{NODE}")
+    script.chmod(0o755)
+    return script
+
+
+@pytest.fixture
+def command(script: Path) -> list[str]:
+    return [sys.executable, str(script)]
+
+
+@pytest.fixture
+def server(command: list[str]) -> Iterator[ForkServer]:
+    with closing(ForkServer(command, ["early"], SECONDS)) as server:
+        yield server
+
+
+async def start(command: Sequence[str], folder: Path, server: ForkServer | None) -> NodeProcess:
+    environment = {"CF_NODE_ID": "nø\udcff", "CF_LONG": "x" * 100_000, "PYTHONUTF8": "1"}
+    return await NodeProcess.start(command, environment, folder, ready_seconds=SECONDS, fork_server=server)
+
+
+def facts_of(process: NodeProcess) -> Any:
+    with process.errors.open(encoding="utf-8") as lines:
+        return json.loads([*lines][-1])
+
+
+@pytest.mark.parametrize("form", ["python SCRIPT", "python -u -X utf8 SCRIPT", "python -m facts", "SCRIPT"])
+def test_a_forked_process_is_like_a_new_one(form: str, script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(script.parent if "-m" in form else "/")
+    monkeypatch.delenv("PYTHONPATH", raising=False)
+    command = [{"python": sys.executable, "SCRIPT": str(script)}.get(word, word) for word in form.split()]
+
+    async def facts(server: ForkServer | None) -> Any:
+        process = await start([*command, "--id", "n 1"], script.parent, server)
+        process.close_input()
+        return facts_of(process) | {
+            "parent": 0,
+            "status": await process.exited(SECONDS),
+            "left": await process.end(),
+        }
+
+    new = asyncio.run(facts(None))
+    assert (new["is forked"], new["status"], new["leads its session"]) == (False, 7, True)
+    with closing(ForkServer([*command, "--id", "{node_id}"], ["early"], SECONDS)) as server:
+        for _ in range(2):  # the server outlives an event loop
+            assert asyncio.run(facts(server)) == new | {"is forked": True}
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_signal_ends_only_the_node(
+    number: signal.Signals, command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    async def play() -> None:
+        for _ in range(2):
+            process = await start(command, tmp_path, server)
+            process.signal(signal.SIGSTOP)
+            process.signal(number)
+            process.signal(signal.SIGCONT)
+            assert (await process.exited(SECONDS), await process.end()) == (-number, [])
+            assert facts_of(process)["is forked"]
+
+    asyncio.run(play())
+
+
+def test_a_node_that_fails_has_its_status_and_its_last_words(
+    command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    with pytest.raises(ExpectationFailed, match="exit status 1; its last words: cannot do this today"):
+        asyncio.run(start([*command, "--fail"], tmp_path, server))
+    assert server.can_start(command)
+
+
+def test_a_second_node_at_the_same_time_is_not_forked(
+    command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    async def play() -> list[bool]:
+        processes = [await start(command, tmp_path / name, server) for name in ("n1", "n2")]
+        for process in processes:
+            await process.end()
+        return [facts_of(process)["is forked"] for process in processes]
+
+    assert asyncio.run(play()) == [True, False]
+
+
+def test_the_end_of_the_server_is_no_fault_of_the_node(
+    command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    async def play() -> None:
+        process = await start(command, tmp_path, server)
+        os.kill(facts_of(process)["parent"], signal.SIGKILL)
+        with pytest.raises(HarnessError, match="the fork server has ended before its node"):
+            await process.end()
+        process = await start(command, tmp_path, server)
+        await process.end()
+        assert not facts_of(process)["is forked"]
+
+    asyncio.run(play())
+
+
+@pytest.mark.parametrize(
+    ("id", "layer", "options", "is_forked"),
+    [
+        ("E-01", Layer.SCRIPTED, {}, True),
+        ("E-01", Layer.SCRIPTED, {"environment": {"CF_TLS_CA": "file"}}, True),
+        ("E-01", Layer.SCRIPTED, {"environment": {"TZ": "UTC"}}, False),
+        ("E-01", Layer.SCRIPTED, {"under": ["env"]}, False),
+        ("E-01", Layer.LIVE, {}, False),
+        ("E-01", Layer.DISK, {}, False),
+        ("L-01", Layer.SCRIPTED, {}, False),
+    ],
+)
+def test_only_the_first_plain_start_of_a_scripted_case_is_forked(
+    id: str, layer: Layer, options: Any, is_forked: bool, command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    seen: list[bool] = []
+
+    async def run(env: CaseEnv) -> None:
+        first, second = (env.node(env.launch(), **options) for _ in range(2))
+        for node in (first, first, second):
+            await node.start()
+            seen.append(facts_of(node.process)["is forked"])
+            await node.kill()
+
+    settings = Settings(command=tuple(command), out=tmp_path, expected_failures={})
+    outcome = run_case(replace(load()[id], layer=layer, run=run), settings, fork_server=server)
+    assert (outcome.state, seen) == (State.PASS, [is_forked, False, False])
+
+
+@pytest.mark.parametrize(
+    ("source", "said"),
+    [
+        ("import nothing", "cannot import early: ModuleNotFoundError: No module named 'nothing'"),
+        ("from threading import *\nThread(target=Event().wait).start()", "an import has started a thread"),
+    ],
+)
+def test_modules_that_cannot_be_preloaded_are_refused(source: str, said: str, script: Path) -> None:
+    script.with_name("early.py").write_text(source)
+    with pytest.raises(HarnessError, match=said):
+        ForkServer([str(script)], ["early"], SECONDS)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "sh -c true",
+        "env python node.py",
+        "python",
+        "python -m",
+        "python -c pass",
+        "python -X",
+        "./no-such-file",
+    ],
+)
+def test_other_commands_are_no_programs_in_python(command: str) -> None:
+    assert PythonCommand.of(command.split()) is None
+    with pytest.raises(HarnessError, match="is no program in Python: expected `python SCRIPT`"):
+        ForkServer(command.split(), ["json"], SECONDS)
+
+
+def test_only_the_reference_node_is_preloaded_by_default(script: Path) -> None:
+    named = script.rename(script.with_name("casty"))
+    assert default_preload(casty()) == default_preload([str(named), "node"]) == ("casty.cli.preload",)
+    assert default_preload(["env", *casty()]) == default_preload([sys.executable, "other.py", "node"]) == ()
+
+
+@pytest.mark.needs("proc")
+@pytest.mark.parametrize(
+    ("options", "status", "said"),
+    [
+        ([], 0, "casty node  (--preload casty.cli.preload)\n"),
+        (["--preload", "asyncio, json"], 0, "casty node  (--preload asyncio,json)\n"),
+        (["--preload", ""], 0, "casty node\n"),
+        (["--preload", "nothing"], 64, "conformance: --preload: cannot import nothing: ModuleNotFoundError"),
+    ],
+)
+def test_a_run_says_what_it_preloads(options: list[str], status: int, said: str, tmp_path: Path) -> None:
+    ended = conformance_run(tmp_path, ["E-01"], casty(), *options)
+    assert (ended.status, said in ended.out + ended.err) == (status, True), ended
