@@ -524,22 +524,24 @@ async def sent_snapshot(scripted: ScriptedCluster, last: int) -> bytes:
 def expect_contents(data: bytes, at: int, sessions: object, states: dict[str, object]) -> None:
     """Raises `ExpectationFailed` unless a snapshot has this time, these sessions and these states (REQUEST-5).
 
-    It compares values, because the formats are the node's choice.
+    The formats are the node's choice, except in the state of `$kv` (KV-5).
     """
-    wanted = f"a snapshot with the time, sessions and states {[at, sessions, list(states.items())]!r}"
+    words = "a snapshot with the time, sessions and states"
+    wanted = f"{words} {[at, sessions, list(states.items())]!r}"
     try:
         header, rest = split_header(data)
         got_at, got_sessions, sizes = header or []
         got: list[tuple[str, object]] = []
         for machine, size in sizes:
-            got.append((machine, value_of(rest[:size])))
+            got.append((machine, state := value_of(rest[:size])))
+            if machine == "" and rest[:size] != pack(state):
+                raise ValueError("the state of $kv does not have the canonical form (KV-5)")
             rest = rest[size:]
     except (ValueError, TypeError, PackedError) as error:
         raise ExpectationFailed(wanted, f"{data!r}: {error}") from None
     if rest:
         raise ExpectationFailed(wanted, f"{len(rest)} bytes after the last state")
-    if (got_at, got_sessions, got) != (at, sessions, list(states.items())):
-        found = f"a snapshot with the time, sessions and states {[got_at, got_sessions, got]!r}"
+    if (found := f"{words} {[got_at, got_sessions, got]!r}") != wanted:  # as texts, 1, 1.0 and true differ
         raise ExpectationFailed(wanted, found)
 
 
