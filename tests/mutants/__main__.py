@@ -34,7 +34,7 @@ from casty_console import program
 from conformance.case import Layer, load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
-from conformance.outcome import Outcome, State
+from conformance.outcome import HarnessError, Outcome, State
 from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
@@ -76,7 +76,8 @@ class Result:
     @property
     def remarks(self) -> list[str]:
         """A line for each case that was not played, and for the evidence of each wrong outcome."""
-        lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in _NOT_PLAYED]
+        unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
+        lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in unplayed]
         return lines + [f"{it.case} {it.state}: see {it.artifacts}" for it in self.wrong if it.artifacts]
 
     def _is_right(self, outcome: Outcome) -> bool:
@@ -166,8 +167,13 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         ids = mutant.killed_by or [
             id for id, case in cases.items() if case.layer in layers and "nightly" not in case.tags
         ]
-        with closing(ForkServer(settings.command, settings.preload, READY_SECONDS * scale)) as fork_server:
-            outcomes = tuple(run_case(cases[id], settings, fork_server=fork_server) for id in ids)
+        try:
+            fork_server = ForkServer(settings.command, settings.preload, READY_SECONDS * scale)
+        except HarnessError as error:  # every case would fail, and none because of the bug
+            outcomes = tuple(Outcome(id, State.HARNESS_ERROR, 0.0, "", reason=str(error)) for id in ids)
+        else:
+            with closing(fork_server):
+                outcomes = tuple(run_case(cases[id], settings, fork_server=fork_server) for id in ids)
         result = Result(mutant, outcomes, time.monotonic() - began)
         if any(outcome.artifacts for outcome in result.wrong):
             cleanup.pop_all()  # the library stays, too: repro.sh needs it

@@ -35,3 +35,10 @@ def test_a_case_that_did_not_pass_is_named(
         assert remarks == [f"E-01 FAIL: see {kept[0]}"]
     else:
         assert (remarks, kept) == ([f"E-01 {state}: why"], [])
+
+
+def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Mutant, "changed", lambda _: {"errors.py": "1 / 0"})
+    result = run(Mutant("broken", (), killed_by=("E-01",)), 4.0)
+    assert (result.killers, len(result.wrong)) == ((), 1)
+    assert "ZeroDivisionError" in result.remarks[0]
