@@ -8,6 +8,7 @@ import shlex
 import sys
 import tomllib
 import traceback
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
@@ -293,7 +294,7 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
     failures, skips = (_baseline(parsed.expect, table) for table in ("xfail", "skip"))
     _check_folder(parsed.out)
     _need_packages()
-    from conformance.suite.probe import CommandError, default_preload, time_scale
+    from conformance.suite.probe import CommandError, preload, time_scale
     from conformance.suite.run import RunOptions, run_suite
     from conformance.suite.runner import choose_seed
     from conformance.suite.settings import Settings
@@ -307,9 +308,6 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         repeat=parsed.repeat,
         expected_failures=failures,
         reference=tuple(shlex.split(parsed.reference or "")),
-        preload=default_preload(command)
-        if parsed.preload is None
-        else (*parsed.preload.replace(",", " ").split(),),
         selection=_selection(parsed),
     )
     options = RunOptions(
@@ -319,7 +317,8 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         may_skip=frozenset(skips) if parsed.no_unexpected_skips else None,
     )
     try:
-        return run_suite(settings, cases, options)[0]
+        modules = preload(command, parsed.preload, settings.scale)
+        return run_suite(replace(settings, preload=modules), cases, options)[0]
     except CommandError as error:
         _die(str(error))
 

@@ -48,7 +48,7 @@ class CaseEnv:
         self.nodes: list[Node] = []
         self.closing = AsyncExitStack()
         """Closes everything at the end, in reverse order."""
-        self._fork_server = fork_server
+        self.fork_server = fork_server
 
     @property
     def patience(self) -> float:
@@ -109,7 +109,7 @@ class CaseEnv:
             ready_seconds=self.scaled(READY_SECONDS),
             environment=environment or {},
             under=under,
-            fork_server=None if self.nodes else self._fork_server,  # a later node may be a restart
+            fork_server=None if self.nodes else self.fork_server,  # a later node may be a restart
         )
         self.nodes.append(node)
         self.closing.push_async_callback(node.end)

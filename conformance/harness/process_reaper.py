@@ -33,24 +33,25 @@ class Stray(NamedTuple):
     command: str
 
 
-def marked(mark: str) -> Iterator[Stray]:
-    """The processes that started with this mark in their environment, without the calling process."""
-    wanted = f"\0{MARK}={mark}".encode()
+def marked(*marks: str, but: int | None = None) -> Iterator[Stray]:
+    """The processes that started with one of these marks in their environment, without the calling process and
+    the process `but`."""
+    wanted = [f"\0{MARK}={mark}{end}".encode() for mark in marks for end in ("\0", "/")]
     for pid in filter(str.isdecimal, _listed()):
-        if int(pid) == os.getpid():
+        if int(pid) in (os.getpid(), but):
             continue
         with contextlib.suppress(OSError):
             environment = b"\0" + _read(pid, "environ") + b"\0"
-            if wanted + b"\0" in environment or wanted + b"/" in environment:
+            if any(each in environment for each in wanted):
                 words = _read(pid, "cmdline").replace(b"\0", b" ").decode(errors="replace")
                 yield Stray(int(pid), words.strip())
 
 
-def end(mark: str) -> list[Stray]:
+def end(*marks: str, but: int | None = None) -> list[Stray]:
     """Kills all marked processes, also those that start meanwhile, and returns them."""
     found: dict[int, Stray] = {}
     for _ in range(_ROUNDS):
-        strays = list(marked(mark))
+        strays = list(marked(*marks, but=but))
         if not strays:
             break
         for stray in strays:

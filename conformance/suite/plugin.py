@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import json
 import os
@@ -15,7 +16,7 @@ import pytest
 from conformance.case import Case, Layer, load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer
-from conformance.outcome import Outcome, State
+from conformance.outcome import HarnessError, Outcome, State
 from conformance.report.text import failure
 from conformance.suite import interruption
 from conformance.suite.runner import may_fork, run_case
@@ -32,7 +33,7 @@ CATALOGUE_FILE: Final = Path(__file__).parent.with_name("case.py")
 """The file that pytest collects: it stands for all cases."""
 
 _SETTINGS: Final = pytest.StashKey[Settings]()
-_FORK_SERVER: Final = pytest.StashKey[ForkServer]()
+_FORK_SERVER: Final = pytest.StashKey[ForkServer | None]()
 _FAILED: Final = (State.FAIL, State.XPASS, State.HARNESS_ERROR)
 _SKIPPED: Final = (State.SKIP, State.UNSUPPORTED, State.INCONCLUSIVE, State.XFAIL)
 
@@ -118,14 +119,17 @@ class CaseItem(pytest.Item):
             raise NotPassed(outcome)
 
     def _fork_server(self) -> ForkServer | None:
-        """The server of this worker. The first case that can use it starts it."""
+        """The server of this worker, which the first case starts. Without one, cases only take longer."""
         stash = self.config.stash
         settings = stash[_SETTINGS]
         if not settings.preload or not may_fork(self.case):
             return None
         if _FORK_SERVER not in stash:
-            stash[_FORK_SERVER] = ForkServer(settings.command, settings.preload, READY_SECONDS * settings.scale)
-            self.config.add_cleanup(stash[_FORK_SERVER].close)
+            stash[_FORK_SERVER] = None
+            with contextlib.suppress(HarnessError):  # the main process has checked the modules
+                server = ForkServer(settings.command, settings.preload, READY_SECONDS * settings.scale)
+                stash[_FORK_SERVER] = server
+                self.config.add_cleanup(server.close)
         return stash[_FORK_SERVER]
 
     def repr_failure(self, excinfo: pytest.ExceptionInfo[BaseException], style: Any = None) -> Any:

@@ -95,20 +95,28 @@ async def start(command: Sequence[str], scale: float) -> None:
         await process.end()
 
 
-def default_preload(command: Sequence[str]) -> tuple[str, ...]:
-    """The modules for `--preload` if the user names none. The suite knows them only for `casty node`."""
-    python = PythonCommand.of(command)
-    if python is None or Path(python.program[-1]).name != "casty" or "node" not in command:
+def preload(command: Sequence[str], option: str | None, scale: float) -> tuple[str, ...]:
+    """The modules that the option `--preload` names. Raises `CommandError` if no fork server can import them.
+
+    Without the option, the suite knows the modules of `casty node`. It uses them on Linux only, because some
+    system libraries of macOS do not work in a forked process.
+    """
+    if option is not None:
+        modules = tuple(option.replace(",", " ").split())
+    else:
+        python = PythonCommand.of(command)
+        is_reference = python is not None and Path(python.program[-1]).name == "casty"
+        modules = REFERENCE_PRELOAD if is_reference and sys.platform == "linux" else ()
+    if not modules:
         return ()
-    return REFERENCE_PRELOAD
-
-
-def check_preload(command: Sequence[str], modules: Sequence[str], scale: float) -> None:
-    """Raises `CommandError` if no fork server can import the modules for the command."""
+    check_program(command[0])
     try:
         ForkServer(command, modules, READY_SECONDS * scale).close()
     except HarnessError as error:
+        if option is None:
+            return ()  # another version of casty
         raise CommandError(f"--preload: {error}") from None
+    return modules
 
 
 def time_scale() -> float:

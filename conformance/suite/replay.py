@@ -66,7 +66,7 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
         first_repeat=kept.repeat,
         selection=(kept.case,),
         command=command or kept.settings.command,
-        preload=() if command else kept.settings.preload,
+        preload=kept.settings.preload if command in ((), kept.settings.command) else (),
     )
     status, run = run_suite(settings, [catalogue[kept.case]], RunOptions(is_verbose=True))
     if run is not None and run.outcomes and kept.outcome is not None:

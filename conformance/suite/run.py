@@ -40,7 +40,7 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     """Checks the command, runs the cases and writes the reports. Returns no `Run` if the command cannot be
     tested.
 
-    Raises `CommandError` if there is no such program, or if it cannot import the modules of `--preload`.
+    Raises `CommandError` if there is no such program.
     """
     if settings.reference:
         probe.check_program(settings.reference[0])
@@ -55,8 +55,6 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
         rules = broken([], failure.expected) or ["LAUNCH-2"]
         say(f"no case ran; `{program()} explain {rules[0]}` describes the rule")
         return Exit.FAILED, None
-    if settings.preload:
-        probe.check_preload(settings.command, settings.preload, settings.scale)
     settings = replace(settings, impl=described.impl, caps=described.caps)
     settings.out.mkdir(parents=True, exist_ok=True)
     catalogue = load()

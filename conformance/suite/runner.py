@@ -117,20 +117,22 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         except Exception as error:
             _blame_harness(outcome, error)
         finally:
-            strays = await _end_strays(mark, env.settings.scale)
+            strays = await _end_strays(env, mark)
     _look_back(env, outcome, strays)
 
 
-async def _end_strays(mark: str, scale: float) -> list[str]:
+async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
     """Kills processes that the nodes left behind outside of their groups, unless they end soon by
     themselves."""
-    if not any(reaper.marked(mark)):
+    server = env.fork_server
+    marks, but = ([mark], None) if server is None else ([mark, server.mark], server.pid)
+    if not any(reaper.marked(*marks, but=but)):
         return []  # the usual result; each search reads a file for every process of the machine
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(STRAY_SECONDS * scale):
-            while any(reaper.marked(mark)):
+        async with asyncio.timeout(env.scaled(STRAY_SECONDS)):
+            while any(reaper.marked(*marks, but=but)):
                 await asyncio.sleep(0.02)
-    return [f"it left a process behind: {stray.command[:120]}" for stray in reaper.end(mark)]
+    return [f"it left a process behind: {stray.command[:120]}" for stray in reaper.end(*marks, but=but)]
 
 
 def _look_back(env: CaseEnv, outcome: Outcome, strays: list[str]) -> None:

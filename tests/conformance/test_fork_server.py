@@ -17,7 +17,7 @@ from conformance.case import Layer, load
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
 from conformance.outcome import ExpectationFailed, HarnessError, State
-from conformance.suite.probe import default_preload
+from conformance.suite.probe import preload
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.conformance.nodes import casty, conformance_run
@@ -32,12 +32,19 @@ pytestmark = pytest.mark.processes
 
 SECONDS: Final = 60.0
 NODE: Final = """\
-import json, os, sys
+import json, os, sys, threading
 import early
 
 if "--fail" in sys.argv:
     sys.exit("cannot do this today")
+if "--stray" in sys.argv:
+    if (stray := os.fork()) == 0:
+        threading.Event().wait(60)
+        os._exit(0)
+    os.setpgid(stray, stray)
 facts = {
+    "file": __file__,
+    "package": __package__,
     "name": __name__,
     "arguments": sys.argv,
     "path": sys.path,
@@ -52,8 +59,15 @@ facts = {
 print(json.dumps(facts), file=sys.stderr, flush=True)
 ready = {"listen": "127.0.0.1:1", "node_id": "n1", "protocol": 2, "impl": "facts", "caps": []}
 print("READY", json.dumps(ready), flush=True)
-sys.stdin.read()
-sys.exit(7)
+
+
+def serve():
+    threading.main_thread().join()
+    sys.stdin.read()
+    os._exit(7 if vars(sys.modules["__main__"]) is globals() else 8)
+
+
+threading.Thread(target=serve).start()
 """
 
 
@@ -88,9 +102,11 @@ def facts_of(process: NodeProcess) -> Any:
         return json.loads([*lines][-1])
 
 
-@pytest.mark.parametrize("form", ["python SCRIPT", "python -u -X utf8 SCRIPT", "python -m facts", "SCRIPT"])
+@pytest.mark.parametrize(
+    "form", ["python SCRIPT", "python -u -X utf8 SCRIPT", "python facts.py", "python -m facts", "SCRIPT"]
+)
 def test_a_forked_process_is_like_a_new_one(form: str, script: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(script.parent if "-m" in form else "/")
+    monkeypatch.chdir(script.parent if "facts" in form else "/")
     monkeypatch.delenv("PYTHONPATH", raising=False)
     command = [{"python": sys.executable, "SCRIPT": str(script)}.get(word, word) for word in form.split()]
 
@@ -161,6 +177,34 @@ def test_the_end_of_the_server_is_no_fault_of_the_node(
     asyncio.run(play())
 
 
+@pytest.mark.parametrize("status", [0, 1, 9])
+def test_the_status_of_a_fork_that_ends_at_once_is_no_process_id(status: int, script: Path) -> None:
+    """A signal to the group 1 reaches all processes of the user. So this test does not use `NodeProcess`."""
+    script.with_name("early.py").write_text(
+        f"import os\nos.register_at_fork(after_in_child=lambda: os._exit({status}))"
+    )
+    with closing(ForkServer([str(script)], ["early"], SECONDS)) as server, script.open() as stream:
+        with pytest.raises(HarnessError, match=f"not started a node: the fork has ended with status {status}"):
+            server.start([str(script)], {}, [stream.fileno()] * 3)
+        assert not server.can_start([str(script)])
+
+
+@pytest.mark.needs("proc")
+def test_a_fork_that_the_node_leaves_behind_fails_the_case(
+    command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    async def run(env: CaseEnv) -> None:
+        node = env.node(env.launch())
+        await node.start()
+        assert facts_of(node.process)["is forked"]
+
+    case = replace(load()["E-01"], run=run)
+    settings = Settings(command=(*command, "--stray"), out=tmp_path, expected_failures={})
+    outcome = run_case(case, settings, fork_server=server)
+    assert (outcome.state, outcome.got.partition(":")[0]) == (State.FAIL, "it left a process behind")
+    assert run_case(case, replace(settings, command=tuple(command)), fork_server=server).state is State.PASS
+
+
 @pytest.mark.parametrize(
     ("id", "layer", "options", "is_forked"),
     [
@@ -221,10 +265,13 @@ def test_other_commands_are_no_programs_in_python(command: str) -> None:
         ForkServer(command.split(), ["json"], SECONDS)
 
 
-def test_only_the_reference_node_is_preloaded_by_default(script: Path) -> None:
-    named = script.rename(script.with_name("casty"))
-    assert default_preload(casty()) == default_preload([str(named), "node"]) == ("casty.cli.preload",)
-    assert default_preload(["env", *casty()]) == default_preload([sys.executable, "other.py", "node"]) == ()
+def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp_path: Path) -> None:
+    assert preload(casty(), None, 4.0) == (("casty.cli.preload",) if sys.platform == "linux" else ())
+    older = tmp_path / "casty"
+    older.mkdir()
+    (older / "__init__.py").touch()
+    for other in (command, ["env", *casty()], [sys.executable, str(older)]):
+        assert preload(other, None, 4.0) == ()
 
 
 @pytest.mark.needs("proc")

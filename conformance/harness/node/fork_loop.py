@@ -1,15 +1,16 @@
 """The program of a fork server: imports modules once, then forks a process that runs a node's program.
 
-`fork_server.py` runs this file with the Python of the node, so it imports only the standard library:
+`fork_server.py` runs this file with the Python of the node, so it uses only the standard library of 3.9:
 
     python fork_loop.py SOCKET MODULES (SCRIPT | -m MODULE)
 
-The descriptor SOCKET carries numbers of 4 bytes, and one node runs at a time:
+The descriptor SOCKET carries messages of a kind and a number, and one node runs at a time:
 
-1. The server sends 0 when it has imported the MODULES.
-2. The suite sends a size, with the descriptors of the three standard streams. So many bytes of JSON follow:
-   the arguments and the environment.
-3. The node sends its process id. Later, the server sends its exit status, and 2 may follow again.
+1. The server sends IMPORTED.
+2. The suite sends START and a size, with the descriptors of the three standard streams. So many bytes of JSON
+   follow: the arguments and the environment.
+3. The node sends STARTED and its process id, unless it fails before.
+4. The server sends ENDED and the node's exit status. Then 2 may follow again.
 """
 
 from __future__ import annotations
@@ -17,21 +18,24 @@ from __future__ import annotations
 import gc
 import json
 import os
-import runpy
-import socket
 import struct
 import sys
 import threading
 from importlib import import_module
+from importlib.abc import InspectLoader
+from importlib.util import find_spec
+from socket import MSG_WAITALL, recv_fds, socket
+from types import ModuleType
 
-NUMBER = struct.Struct("!i")
+MESSAGE = struct.Struct("!Bi")
+IMPORTED, START, STARTED, ENDED = range(4)
 
 
 def main() -> None:
     """Serves until the suite closes the socket. In a forked process, runs the node's program instead."""
     descriptor, modules, *program = sys.argv[1:]
     is_module = program[0] == "-m"
-    if not sys.flags.safe_path:
+    if not getattr(sys.flags, "safe_path", sys.flags.isolated):
         sys.path[0] = os.getcwd() if is_module else os.path.dirname(os.path.realpath(program[0]))
     for module in modules.split(","):
         import_module(module)
@@ -39,35 +43,30 @@ def main() -> None:
         print("an import has started a thread, which a forked process would lack", file=sys.stderr, flush=True)
         os._exit(1)  # `sys.exit` would wait for the thread
     gc.freeze()  # otherwise a collection in a node would copy the pages of all modules
-    with socket.socket(fileno=int(descriptor)) as suite:
+    with socket(fileno=int(descriptor)) as suite:
         arguments = _serve(suite)
-    if arguments is None:
-        return
-    sys.argv[:] = [program[-1], *arguments]
-    if is_module:
-        runpy.run_module(program[-1], run_name="__main__", alter_sys=True)
-    else:
-        runpy.run_path(program[-1], run_name="__main__")
+    if arguments is not None:
+        _run(program[-1], arguments, is_module=is_module)
 
 
-def _serve(suite: socket.socket) -> list[str] | None:
+def _serve(suite: socket) -> list[str] | None:
     """Returns the node's arguments in each forked process, and None in the server."""
-    suite.sendall(NUMBER.pack(0))
+    suite.sendall(MESSAGE.pack(IMPORTED, 0))
     while True:
-        size, streams, _, _ = socket.recv_fds(suite, NUMBER.size, 3)
-        if not size:
+        start, streams, _, _ = recv_fds(suite, MESSAGE.size, 3)
+        if not start:
             return None
         request: tuple[list[str], dict[str, str]] = json.loads(
-            suite.recv(NUMBER.unpack(size)[0], socket.MSG_WAITALL)
+            suite.recv(MESSAGE.unpack(start)[1], MSG_WAITALL)
         )
         arguments, environment = request
         if (pid := os.fork()) == 0:
             _become_node(streams, environment)
-            suite.sendall(NUMBER.pack(os.getpid()))  # only now, because the suite signals its group
+            suite.sendall(MESSAGE.pack(STARTED, os.getpid()))  # only now, because the suite signals its group
             return arguments
         for stream in streams:
             os.close(stream)
-        suite.sendall(NUMBER.pack(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+        suite.sendall(MESSAGE.pack(ENDED, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
 
 
 def _become_node(streams: list[int], environment: dict[str, str]) -> None:
@@ -75,8 +74,30 @@ def _become_node(streams: list[int], environment: dict[str, str]) -> None:
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
         os.close(stream)
-    os.environ.clear()
-    os.environ.update(environment)
+    for name in os.environ.keys() - environment.keys():
+        del os.environ[name]
+    os.environ.update(environment.items() - os.environ.items())  # a variable without a name cannot be set
+
+
+def _run(program: str, arguments: list[str], *, is_module: bool) -> None:
+    """Runs the program as `__main__`. `runpy` would put this module back while threads still run."""
+    main = sys.modules["__main__"] = ModuleType("__main__")
+    if is_module:
+        spec = find_spec(program)
+        if spec is not None and spec.submodule_search_locations is not None:
+            spec = find_spec(f"{program}.__main__")
+        if spec is None or not isinstance(spec.loader, InspectLoader):
+            sys.exit(f"no module named {program}")
+        code = spec.loader.get_code(spec.name)
+        main.__spec__, main.__package__, main.__file__ = spec, spec.parent, spec.origin
+        program = str(spec.origin)
+    else:
+        main.__file__ = os.path.join(os.getcwd(), program)
+        with open(program, "rb") as file:
+            code = compile(file.read(), main.__file__, "exec", dont_inherit=True)
+    assert code is not None, f"{program} has no code"
+    sys.argv[:] = [program, *arguments]
+    exec(code, vars(main))
 
 
 if __name__ == "__main__":

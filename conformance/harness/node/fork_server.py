@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import re
 import shutil
 import socket
@@ -18,7 +19,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from conformance.harness.node import fork_loop
-from conformance.harness.node.fork_loop import NUMBER
+from conformance.harness.node.fork_loop import ENDED, IMPORTED, MESSAGE, START, STARTED
+from conformance.harness.process_reaper import MARK
 from conformance.outcome import HarnessError
 
 if TYPE_CHECKING:
@@ -66,6 +68,7 @@ class ForkedProcess:
     """A child of the fork server, with the names of `asyncio.subprocess.Process`."""
 
     def __init__(self, pid: int, server: socket.socket) -> None:
+        assert pid > 1, f"a signal to the group {pid} would reach other processes"
         self.pid = pid
         self.returncode: int | None = None
         self._server = server
@@ -82,7 +85,7 @@ class ForkedProcess:
     def _read_status(self) -> None:
         asyncio.get_running_loop().remove_reader(self._server)
         with contextlib.suppress(OSError):
-            self.returncode = _receive(self._server)
+            self.returncode = _receive(self._server, ENDED)
         self._ended.set()
 
 
@@ -100,6 +103,8 @@ class ForkServer:
                 f"{command[0]!r} is no program in Python: expected `python SCRIPT`, `python -m MODULE`, "
                 "or a script whose first line names Python"
             )
+        self.mark = f"{os.environ.get(MARK, '')}/fork-{os.urandom(8).hex()}"
+        """The mark of the server. The system shows it for all forks, too, whatever environment they set."""
         self._words = python.words
         self._node: ForkedProcess | None = None
         self._socket, theirs = socket.socketpair()
@@ -114,16 +119,22 @@ class ForkServer:
                     stdin=subprocess.PIPE,  # as for a node: Python remembers whether a stream can seek
                     stdout=subprocess.PIPE,
                     stderr=errors,
+                    env=os.environ | {MARK: self.mark},
                     pass_fds=[theirs.fileno()],
                     start_new_session=True,
                 )
             try:
-                _receive(self._socket)
+                _receive(self._socket, IMPORTED)
             except OSError as error:
                 self.close()
                 errors.seek(0)
                 said = errors.read().decode(errors="replace").strip().splitlines() or [str(error)]
                 raise HarnessError(f"cannot import {', '.join(modules)}: {said[-1][:200]}") from None
+
+    @property
+    def pid(self) -> int:
+        """The id of the server's process."""
+        return self._process.pid
 
     def can_start(self, command: Sequence[str]) -> bool:
         """Whether the command runs the server's program, and the server waits for a request."""
@@ -135,14 +146,14 @@ class ForkServer:
     ) -> ForkedProcess:
         """Forks a node with these descriptors as its standard input, output and error.
 
-        Raises `HarnessError` if the server does not answer.
+        Raises `HarnessError` if the server does not answer, or if the fork ends before it runs the program.
         """
         assert self.can_start(command), command
         request = json.dumps([command[len(self._words) :], dict(environment)]).encode()
         try:
-            socket.send_fds(self._socket, [NUMBER.pack(len(request))], streams)
+            socket.send_fds(self._socket, [MESSAGE.pack(START, len(request))], streams)
             self._socket.sendall(request)
-            self._node = ForkedProcess(_receive(self._socket), self._socket)
+            self._node = ForkedProcess(_receive(self._socket, STARTED), self._socket)
         except OSError as error:
             self.close()  # a late answer would be taken for that of the next request
             raise HarnessError(f"the fork server has not started a node: {error}") from None
@@ -154,10 +165,12 @@ class ForkServer:
             self._process.kill()
 
 
-def _receive(server: socket.socket) -> int:
-    """The next number. Raises `OSError` if none comes."""
-    data = server.recv(NUMBER.size)
-    if len(data) < NUMBER.size:
+def _receive(server: socket.socket, wanted: int) -> int:
+    """The number in the next message. Raises `OSError` if no message comes, or one of another kind."""
+    data = server.recv(MESSAGE.size)
+    if len(data) < MESSAGE.size:
         raise ConnectionResetError("it has ended")
-    number: int = NUMBER.unpack(data)[0]
-    return number
+    kind, number = MESSAGE.unpack(data)
+    if kind != wanted:
+        raise ChildProcessError(f"the fork has ended with status {number}")
+    return int(number)
