@@ -25,7 +25,7 @@ import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -173,11 +173,22 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
             outcomes = tuple(Outcome(id, State.HARNESS_ERROR, 0.0, "", reason=str(error)) for id in ids)
         else:
             with closing(fork_server):
-                outcomes = tuple(run_case(cases[id], settings, fork_server=fork_server) for id in ids)
+                outcomes = tuple(
+                    _checked(mutant, run_case(cases[id], settings, fork_server=fork_server)) for id in ids
+                )
         result = Result(mutant, outcomes, time.monotonic() - began)
         if any(outcome.artifacts for outcome in result.wrong):
             cleanup.pop_all()  # the library stays, too: repro.sh needs it
     return result
+
+
+def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
+    """The outcome, or an error if a node has failed because the mutant no longer fits the library."""
+    logs = Path(outcome.artifacts).glob("nodes/*/stderr.txt") if outcome.artifacts else ()
+    error = mutant.stale_error("\n".join(log.read_text(encoding="utf-8", errors="replace") for log in logs))
+    if error is None:
+        return outcome
+    return replace(outcome, state=State.HARNESS_ERROR, reason=f"the mutant no longer fits: {error}")
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:

@@ -71,4 +71,6 @@ def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOL
     if run.returncode not in (0, 1) or run.stderr:
         raise AssertionError(f"{mutant.name}: {run.stderr[-2000:]}")
     seed, _, invariant = run.stdout.strip().partition(" ")
+    if error := mutant.stale_error(invariant):
+        return Result(mutant, None, f"the mutant no longer fits: {error}")
     return Result(mutant, int(seed) if run.returncode else None, invariant)

@@ -3,6 +3,7 @@ the simulators of the core and of whole nodes."""
 
 from __future__ import annotations
 
+import re
 import shutil
 import tomllib
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 NODES: Final = Path(__file__).with_name("nodes.toml")
+STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,17 @@ class Mutant:
     """The layers whose cases a benign change must pass; by default, the scripted one."""
     seeds: int | None = None
     """In the simulators' tables: how many seeds the last run needed to find it."""
+    raises: str = ""
+    """One of `STALE_ERRORS` that is the effect of the bug, as when the bug removes a check of types."""
+
+    def stale_error(self, output: str) -> str | None:
+        """The line of the output which shows that the planted code no longer fits the code around it, if any.
+
+        A test then fails because of this error, and may be unable to find the bug itself.
+        """
+        names = "|".join(name for name in STALE_ERRORS if name != self.raises)
+        found = re.search(rf"^.*\b({names})\b.*$", output, re.MULTILINE)
+        return found[0].strip()[:200] if found else None
 
     def changed(self) -> dict[Path, str]:
         """The source of each changed module, by its path below `casty/`. Raises `DriftError`."""
@@ -64,6 +77,7 @@ def load(path: Path) -> list[Mutant]:
             nonstrict=tuple(row.get("nonstrict", ())),
             layers=tuple(row.get("layers", ())),
             seeds=row.get("seeds"),
+            raises=row.get("raises", ""),
         )
         for name, row in rows.items()
     ]

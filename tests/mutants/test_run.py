@@ -1,4 +1,4 @@
-"""A run of a benign change tells which cases were not played, and keeps the evidence of failures."""
+"""A run of a mutant tells which cases were not played, keeps the evidence, and notices a stale mutant."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 
 from conformance.outcome import Outcome, State
 from tests.mutants.__main__ import run
+from tests.mutants.planting import Edit
 from tests.mutants.table import Mutant
 
 if TYPE_CHECKING:
@@ -42,3 +43,17 @@ def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.Monke
     result = run(Mutant("broken", (), killed_by=("E-01",)), 4.0)
     assert (result.killers, len(result.wrong)) == ((), 1)
     assert "ZeroDivisionError" in result.remarks[0]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize(("raises", "killers"), [("", ()), ("NameError", ("E-01",))])
+def test_a_mutant_that_no_longer_fits_is_not_found(
+    raises: str, killers: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    edit = Edit("stale", "cli.node:_live", "await offer(system)", "before", "renamed_since()")
+    result = run(Mutant("stale", (edit,), killed_by=("E-01",), raises=raises), 4.0)
+    assert result.killers == killers
+    assert any("no longer fits: NameError: name 'renamed_since'" in line for line in result.remarks) != bool(
+        raises
+    )
