@@ -451,21 +451,22 @@ async def denied_requests_do_not_restart_the_timer(env: CaseEnv) -> None:
     given: n1, a member in term 2 whose log ends at (2, 2), restarts with an election timeout of 200 ms
     when: n3 keeps asking for votes with an older log, each time in the next term, and for pre-votes with an
         older and with an equal log. It also sends AppendEntries of term 1
-    expect: n1 campaigns. It grants at most the pre-votes for the equal log
+    expect: n1 campaigns three times. It grants at most the pre-votes for the equal log
     why: otherwise a server that cannot win keeps the others from trying
     """
     scripted, n2, n3 = await follow_n2(env, entries(2))
     await scripted.restart_eager()
-    campaign = asyncio.create_task(n2.requests.receive("PRE_VOTE_REQUEST"))
-    env.closing.callback(campaign.cancel)
     term = 2
-    while not campaign.done():
-        term += 1
-        (await n3.ask(n3.request_vote(term, (1, 1), scripted.members))).expect(vote_granted=False)
-        (await n3.ask(n3.request_vote(term, (1, 1), scripted.members, pre=True))).expect(vote_granted=False)
-        await n3.ask(n3.request_vote(term, (2, 2), scripted.members, pre=True))
-        (await n3.ask(n3.append(1, (1, 1)))).expect(success=False, term=term)
-    campaign.result()
+    for _ in range(3):  # on a busy machine, even a restarted timer may expire once
+        campaign = asyncio.create_task(n2.requests.receive("PRE_VOTE_REQUEST"))
+        env.closing.callback(campaign.cancel)
+        while not campaign.done():
+            term += 1
+            (await n3.ask(n3.request_vote(term, (1, 1), scripted.members))).expect(vote_granted=False)
+            (await n3.ask(n3.request_vote(term, (1, 1), scripted.members, pre=True))).expect(vote_granted=False)
+            await n3.ask(n3.request_vote(term, (2, 2), scripted.members, pre=True))
+            (await n3.ask(n3.append(1, (1, 1)))).expect(success=False, term=term)
+        campaign.result()
 
 
 @case("E-35", "LEADER-1", harm=Harm.LIVENESS)

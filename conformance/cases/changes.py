@@ -272,7 +272,7 @@ async def returning_server_learns_of_its_removal(env: CaseEnv) -> None:
         await n4.restart()
 
 
-@case("J-74", "MEMBERS-6", harm=Harm.LIVENESS)
+@case("J-74", "MEMBERS-6", harm=Harm.LIVENESS, takes=3)
 async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     """A removed server that has not acknowledged all that it was sent gets the rest on the next connection.
 
@@ -281,7 +281,9 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     expect: on the next connection, n1 repeats what it has sent, and its leader_commit includes that
     why: n3 may have the entry. Its log would extend beyond its commit index, and n3 would campaign for ever
     """
-    scripted, (n2, n3) = await follow_with(env)
+    # A leader may forget a removed server at a heartbeat. The next connection should come before one.
+    launch = env.launch(election_ms=round(env.scaled(1200)), heartbeat_ms=round(env.scaled(400)))
+    scripted, (n2, n3) = await follow_with(env, launch=launch)
     n3.acks_heartbeats, n3.stored = True, 2
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2")], commit=2)
     await scripted.elect(n2)

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
     from conformance.harness.connection import Connection, Received
     from conformance.harness.env import CaseEnv
+    from conformance.harness.node.contract import Launch
     from conformance.harness.peer.client import Client
     from conformance.harness.peer.peer import Peer
     from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -38,13 +39,15 @@ async def follow_n2(
     return scripted, n2, n3
 
 
-async def follow_with(env: CaseEnv, *newer: str) -> tuple[ScriptedCluster, list[Peer]]:
-    """Starts n1 as a follower of n2 that campaigns when it hears nothing for 400 to 800 ms.
+async def follow_with(
+    env: CaseEnv, *newer: str, launch: Launch | None = None
+) -> tuple[ScriptedCluster, list[Peer]]:
+    """Starts n1 as a follower of n2 that campaigns after 400 to 800 ms of silence, or as `launch` says.
 
     Returns the cluster and its peers: n2, n3, and one for each node id in `newer`, which are connected but not
     yet in the configuration.
     """
-    scripted = await env.scripted(eager=True)
+    scripted = await env.scripted(eager=True, launch=launch)
     await scripted.meet(back=True)
     await scripted.form(scripted.peers[0])
     scripted.announce()
