@@ -280,7 +280,8 @@ async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
     client = await scripted.client()  # its ids begin again, and so have the size of the one below
     request = {"op": "put", "key": "k", "value": b""}
     rest = encode(message("ASK_REQ", "$kv", id=100, message={**request, "value": bytes(1 << 20)})).size
-    received = await client.ask("$kv", {**request, "value": bytes(FRAME_BYTES_MAX - rest + (1 << 20))})
+    request["value"] = bytes(FRAME_BYTES_MAX - rest + (1 << 20))
+    received = await client.ask("$kv", request, seconds=3 * env.patience)  # 16 MiB take a while
     if (answer := received.get("value")) is not None and answer["ok"]:
         raise received.failure("no success for a command that fits into no AppendEntries", "ok true", "value")
     await expect_kv(client, None, "get", "k")

@@ -219,24 +219,25 @@ async def lost_log_confirms_no_read(env: CaseEnv) -> None:
     await client.connection.receive("ASK_RES", id=read)
 
 
-@case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",))
+@case("Q-23", "READ-4", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",), takes=3)
 async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
     """A leader sends requests for reads at once, and reads that come together share them.
 
     given: n1 leads
     when: a client sends three gets one after the other, and then a hundred at once
-    expect: answers to the three within one heartbeat interval, and fewer than 50 requests to n2 for the others
+    expect: answers to the three within 1.5 heartbeat intervals; fewer than 50 requests to n2 for the others
     why: a read should take one round trip, and many should cost little more than one
     """
-    election, interval = (round(ms * env.settings.scale) for ms in (2 * LEADER_MS, 1.75 * LEADER_MS))
+    election, interval = (round(ms * env.settings.scale) for ms in (4 * LEADER_MS, 3.5 * LEADER_MS))
     scripted = await env.scripted(launch=env.launch(election_ms=election, heartbeat_ms=interval))
     await scripted.lead()
     client = await scripted.client()
+    limit = round(1.5 * interval)  # reads that wait for heartbeats take two intervals or more
     began = env.trace.now()
     for _ in range(3):
         await expect_kv(client, None, "get", "k")
-    if (took := env.trace.now() - began) >= interval / 1000:
-        raise ExpectationFailed(f"three reads within {interval} ms", f"{took * 1000:.0f} ms")
+    if (took := env.trace.now() - began) >= limit / 1000:
+        raise ExpectationFailed(f"three reads within {limit} ms", f"{took * 1000:.0f} ms")
     before = len(scripted.peers[0].requests.all)
     reads = [client.send_ask("$kv", GET) for _ in range(100)]
     for read in reads:
