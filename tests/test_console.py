@@ -30,6 +30,7 @@ FRAME = "08 0002 6e31 00000028 84a47465726d05ac726571756573745f7465726d05a373657
 PLACES = ("casty", "conformance", "tools", "spec")
 OUR_OWN = {
     "conformance/harness/process_reaper.py": "writes nothing",
+    "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
     "conformance/fake_nodes.py": "its nodes break the rules on purpose",
     "casty/__main__.py": "calls casty.cli.main",
     "conformance/minimal/node.py": "uses nothing of this project",
