@@ -4,19 +4,15 @@ it)."""
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self, overload
 
-from casty.errors import ActorFailedError, ActorUnavailableError, AskTimeoutError
+from casty.errors import ActorFailedError, ActorUnavailableError, AskTimeoutError, CastyError
+from casty.mailbox import Mailbox
 from casty.runtime.arguments import SECONDS_MAX, checked_timeout
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from contextlib import AbstractContextManager
-
-    from casty.errors import CastyError
-    from casty.mailbox import Mailbox
-    from casty.supervision import Supervision
+from casty.supervision import Supervision
 
 
 class Actor[M](ABC):

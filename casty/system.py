@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Coroutine, Iterable
+from contextvars import ContextVar
+from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Spawner
+from casty.actor import Actor, ActorRef, Group, Interceptor, Spawner
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.mailbox import Mailbox
@@ -22,17 +25,11 @@ from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
 from casty.runtime.registry import Registry, check_name
 from casty.runtime.tracing import tracing_of
-from casty.supervision import checked_strategy
+from casty.supervision import Supervision, checked_strategy
 from casty.wire.types import ADVICE_ON_SCRIPTS
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-    from contextvars import ContextVar
-    from types import TracebackType
-
-    from casty.actor import Group, Interceptor
     from casty.cluster.system import DistributedActorSystem
-    from casty.supervision import Supervision
 
 logger = logging.getLogger(__name__)
 

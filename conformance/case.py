@@ -17,19 +17,16 @@ An id is never used again for another case. Ids of removed cases stay in `RETIRE
 from __future__ import annotations
 
 import re
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from importlib import import_module
 from inspect import getdoc
 from pkgutil import iter_modules
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._rules import RULES
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from conformance.harness.env import CaseEnv
+from conformance.harness.env import CaseEnv
 
 type CaseFunction = Callable[[CaseEnv], Awaitable[None]]
 

@@ -8,17 +8,13 @@ import shlex
 import sys
 import tomllib
 import traceback
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, cast
+from typing import Any, NoReturn, cast
 
 from casty_console import complain, is_lost, program
-from conformance.case import GROUPS, Layer, load
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.case import Case
+from conformance.case import GROUPS, Case, Layer, load
 
 FAILED = 1
 USAGE = 64

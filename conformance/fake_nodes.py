@@ -13,13 +13,11 @@ import socket
 import subprocess
 import sys
 import threading
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable
+from typing import Final
 
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, PayloadError, decode, encode, message
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 type Handler = Callable[[socket.socket], None]
 type Decision = Callable[[Message], bool]

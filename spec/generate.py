@@ -6,17 +6,14 @@ from __future__ import annotations
 import argparse
 import difflib
 import sys
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 SPEC = Path(__file__).resolve().parent
 sys.path[:0] = [str(SPEC.parent), str(SPEC.parent / "tools")]  # so that it runs from any directory
 
 from casty_console import complain, program  # noqa: E402
 from spec.tools import constants, dissector, pitfalls, protocol, schemas, semantics, tables, vectors  # noqa: E402
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
 
 DIFF_LINES_MAX = 12
 

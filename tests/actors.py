@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from casty.actor import Actor, ActorRef, Context, Request
-
-if TYPE_CHECKING:
-    from casty.system import ActorSystem
+from casty.system import ActorSystem
 
 
 @dataclass(frozen=True)

@@ -7,16 +7,13 @@ import inspect
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import support
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
 
 pytest_plugins = ["tests.skips"]
 

@@ -11,13 +11,15 @@ import sys
 import threading
 import tomllib
 from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from statistics import median_low
-from typing import TYPE_CHECKING, Any, Final
+from types import FrameType
+from typing import Any, Final
 
 import casty
-from casty import Actor, ActorSystem, Context
+from casty import Actor, ActorSystem, Context, DistributedActorSystem
 from casty.runtime import platform
 from casty.testing import Cluster, run
 from casty.testing.files import SimulatedDisk
@@ -26,12 +28,6 @@ from casty.testing.process import Process
 from casty.testing.threads import SimulatedQueue
 from casty.testing.transport import SimulatedTransport
 from casty.wire.frames import FrameDecoder
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-    from types import FrameType
-
-    from casty import DistributedActorSystem
 
 FILE: Final = Path(__file__).with_name("costs.toml")
 RENEW: Final = "./tools/dev run python -m tests.costs"

@@ -13,14 +13,12 @@ import shutil
 import socket
 import subprocess
 import sys
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache, partial
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from conformance.harness.node import prerequisites as means
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
 
 NODE_JS_MIN: Final = 20
 """The first version of Node.js that has all that the node in JavaScript uses."""

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
+from casty.actor import Context
 from tests.actors import Noted
 from tests.support import UnspeakableError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.actor import Context
 
 
 class OutcomeError(BaseException):

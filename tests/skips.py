@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import tomllib
 from collections import defaultdict
+from collections.abc import Generator, Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import pytest
 
 from tests import needs
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Mapping
 
 FILE: Final = Path(__file__).with_suffix(".toml")
 OPTION: Final = "--no-unexpected-skips"

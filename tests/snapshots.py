@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from zlib import crc32
 
-if TYPE_CHECKING:
-    from casty.raft.types import Snapshot
-    from casty.storage.api import Store
+from casty.raft.types import Snapshot
+from casty.storage.api import Store
 
 DATA: dict[Snapshot, bytes] = {}
 

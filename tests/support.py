@@ -8,14 +8,12 @@ import functools
 import inspect
 import logging
 import os
+from collections.abc import Callable, Coroutine, Iterable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable
-    from pathlib import Path
 
 
 def _uvloop() -> asyncio.AbstractEventLoop:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from casty.actor import ActorRef, Context
 from casty.errors import ActorStartError, ActorStoppedError
 from casty.system import ActorSystem
 from tests.actors import Gated, Noted, Sturdy, spawn_child
 from tests.support import logged, settle
-
-if TYPE_CHECKING:
-    from casty.actor import ActorRef, Context
 
 
 async def test_children_stop_before_their_parent_the_youngest_first() -> None:

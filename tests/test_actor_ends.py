@@ -5,23 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from casty.actor import Actor, Context
+from casty.actor import Actor, ActorRef, Context
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.runtime import cell
 from casty.system import ActorSystem
 from tests.actors import Gated, Noted, spawn_child
 from tests.raising import EXCEPTIONS, Raising
 from tests.support import UnspeakableError, logged, settle, until_it_waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from casty.actor import ActorRef
 
 NOTHING = "messages discarded: 0, asks refused: 0"
 

@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 import pytest
 
+from casty.actor import Actor, ActorRef, Context
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.system import ActorSystem
 from tests.actors import Gated, Noted, spawn_child
 from tests.raising import EXCEPTIONS, WAYS, ClosedError, OutcomeError, Raising, do_raise
 from tests.support import run, settle, until_it_waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from casty.actor import Actor, ActorRef, Context
 
 
 @pytest.fixture(params=EXCEPTIONS)

@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
+from casty.actor import ActorRef
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.system import ActorSystem
 from tests.actors import Noted, Sturdy
 from tests.support import UnspeakableError, logged, run, settle
-
-if TYPE_CHECKING:
-    from casty.actor import ActorRef
 
 
 async def test_an_actor_stops_at_its_first_failure_by_default(caplog: pytest.LogCaptureFixture) -> None:

@@ -4,19 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from casty.actor import Actor, ActorRef, Context
+from casty.dead_letters import DeadLetter
 from casty.errors import MailboxFullError
 from casty.mailbox import Mailbox
 from casty.system import ActorSystem
 from tests.actors import Pause, Recorder, make_busy
 from tests.support import logged
-
-if TYPE_CHECKING:
-    from casty.dead_letters import DeadLetter
 
 
 async def test_a_bounded_mailbox_makes_senders_wait_in_order() -> None:

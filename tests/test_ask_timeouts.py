@@ -7,7 +7,8 @@ import contextlib
 import gc
 import logging
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -16,9 +17,6 @@ from casty.errors import ActorFailedError, AskTimeoutError
 from casty.system import ActorSystem
 from tests.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
 from tests.support import logged, run, until_it_waits
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 async def test_an_ask_waits_five_seconds_by_default() -> None:

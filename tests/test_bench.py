@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from xml.etree import ElementTree
 
 import pytest
@@ -18,9 +18,7 @@ from bench.chart import chart_of
 from bench.cli import main, parse
 from bench.results import Quartiles, Result
 from bench.table import factor, shown, table_of
-
-if TYPE_CHECKING:
-    from bench.worker import Sample
+from bench.worker import Sample
 
 ROOT = Path(__file__).resolve().parent.parent
 COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import TYPE_CHECKING
+from pathlib import Path
 from zlib import crc32
 
 import pytest
@@ -13,9 +13,6 @@ from churn_machines import Banks
 from churn_plan import draw_plan
 
 from conformance.history.operation import Operation, write_history
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def test_a_seed_gives_always_the_same_plan() -> None:

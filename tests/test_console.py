@@ -10,8 +10,8 @@ import re
 import subprocess
 import sys
 import tomllib
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,9 +19,6 @@ from casty.cli.demo.view import LiveView, PlainView, Row, Tally, open_view
 from casty_console import PLAIN, argument, complain, is_coloured, json_text, program
 from tests.in_forks import run_in_forks
 from tests.support import syntax_tree
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
 
 ROOT = Path(__file__).resolve().parent.parent
 DATA = ROOT / "tests" / "wire_dump" / "data"

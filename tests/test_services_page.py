@@ -5,20 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from hashlib import pbkdf2_hmac
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from casty import Actor, ActorStoppedError, ActorSystem, Context, MailboxFullError, Request
 from tests.test_docs import BLOCK, ROOT, blocks, namespace
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator
 
 PAGE = (ROOT / "spec" / "services.md").read_text()
 TESTS: dict[str, Callable[[], Awaitable[None]]] = {}

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from soak import Node, given_up
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 LOG = """\
 90.000 INFO n1: leading in term 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 import pytest
 
@@ -22,10 +22,8 @@ from casty import (
     Stop,
     Supervision,
 )
+from casty.dead_letters import DeadLetter
 from tests.support import logged
-
-if TYPE_CHECKING:
-    from casty.dead_letters import DeadLetter
 
 AT_ONCE = Restart(times=3, pause=0.0)
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable, Coroutine
 from copy import deepcopy
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -16,9 +17,6 @@ from casty.runtime.registry import NAME_BYTES_MAX, check_name
 from casty.system import ActorSystem, check_class
 from casty.wire import _protocol
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
 
 
 class Echo(Actor[Any]):

@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 import sys
 import types
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from casty.actor import Actor, Context
+from casty.actor import Actor, Context, Progress
 from casty.dead_letters import DeadLetter
 from casty.errors import ActorFailedError, ActorNotFoundError, ActorStoppedError, CastyError, MailboxFullError
+from casty.runtime.registry import Registry
 from casty.system import ActorSystem
-
-if TYPE_CHECKING:
-    from casty.actor import Progress
-    from casty.runtime.registry import Registry
 
 
 class Asker:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -14,9 +15,6 @@ from casty import Actor, ActorSystem, Context, DistributedActorSystem
 from casty.runtime.arguments import SECONDS_MAX, checked_count, checked_flag, checked_seconds, checked_timeout
 from casty.testing import Probe
 from conformance import cli
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 NO_TIMES: dict[str, Any] = {
     "NaN": math.nan,

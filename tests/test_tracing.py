@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from casty.actor import Actor, ActorRef
+from casty.actor import Actor, ActorRef, Interceptor
 from casty.actor import Context as ActorContext
 from casty.errors import ActorFailedError
 from casty.mailbox import Mailbox
 from casty.supervision import Restart
 from casty.system import ActorSystem
 from tests.actors import Recorder, make_busy
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from casty.actor import Interceptor
 
 request_id: ContextVar[str] = ContextVar("request_id")
 tenant: ContextVar[str] = ContextVar("tenant", default="none")

@@ -12,11 +12,9 @@ import json
 import os
 import re
 import sys
+from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, TextIO
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from typing import Any, Final, TextIO
 
 EXIT_IO: Final = 74
 

@@ -26,15 +26,11 @@ import time
 from collections import Counter
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from chaos_node import Report, Settings
-from child import start
+from child import Child, start
 
 from casty_console import program
-
-if TYPE_CHECKING:
-    from child import Child
 
 NODES = ["n1", "n2", "n3"]
 STEADY = "n1"

@@ -16,11 +16,22 @@ from collections import Counter
 from dataclasses import asdict, dataclass
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from child import read_line
 
-from casty import Actor, Context, DistributedActorSystem, Escalate, Restart, Resume, Stop, Terminated
+from casty import (
+    Actor,
+    ActorRef,
+    Context,
+    DistributedActorSystem,
+    Escalate,
+    Restart,
+    Resume,
+    Stop,
+    Supervision,
+    Terminated,
+)
 from casty.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -30,9 +41,6 @@ from casty.errors import (
     NodeUnreachableError,
 )
 from casty_console import program
-
-if TYPE_CHECKING:
-    from casty import ActorRef, Supervision
 
 WORKERS: Final = 67
 """The workers of each node."""

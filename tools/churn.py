@@ -31,32 +31,26 @@ import signal
 import sys
 import tempfile
 import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from dataclasses import asdict
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from child import start
+from child import Child, start
 from churn_clients import CLIENTS, id_of
 from churn_history import History, longest_pause, summary
 from churn_journals import Journals
 from churn_node import Settings
-from churn_plan import FIRST, NAMES, Fault, draw_plan, rolling_restart
+from churn_plan import FIRST, NAMES, Fault, Round, draw_plan, rolling_restart
 
 from casty import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
 from casty_console import program
 from conformance.harness.proxy import faults
 from conformance.harness.proxy.network import Network
+from conformance.history.operation import Operation
 from conformance.trace.store import Trace
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-
-    from child import Child
-    from churn_plan import Round
-
-    from conformance.history.operation import Operation
 
 OUTSIDER = "outsider"
 """A node that is no member, and has clients."""

@@ -4,22 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Mapping
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from churn_machines import Banks
+from churn_machines import Banks, Journaled
 
+from casty import DistributedActorSystem
 from casty.errors import CommitUncertainError, NotExecutedError, OverloadedError, SystemStoppedError
 from conformance.history.operation import Operation, request_of, to_line
 from conformance.history.plan import Plan
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from churn_machines import Journaled
-
-    from casty import DistributedActorSystem
 
 CLIENTS: Final = 2
 """On each node."""

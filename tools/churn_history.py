@@ -3,21 +3,16 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from churn_clients import id_of
 from churn_journals import Lines
 
 from conformance.history import Result, check
-from conformance.history.operation import from_line
+from conformance.history.operation import Operation, from_line
 from conformance.history.timeline import text
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from pathlib import Path
-
-    from conformance.history.operation import Operation
 
 
 class History:

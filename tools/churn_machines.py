@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import json
 import struct
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from pathlib import Path
+from typing import Any, Final, Protocol
 from zlib import crc32
 
-from casty import StateMachine
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import LogPosition
+from casty import LogPosition, StateMachine
 
 
 class Journal:

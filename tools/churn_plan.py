@@ -5,13 +5,11 @@ The same seed always gives the same plan, and the first rounds do not depend on 
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from enum import StrEnum
 from itertools import count, cycle
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 NAMES = ("n1", "n2", "n3", "n4", "n5", "n6")
 FIRST = frozenset(NAMES[:3])

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Callable, Iterator, Mapping
 from multiprocessing import Pool
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
 
 
 def add_options(parser: argparse.ArgumentParser, *, jobs: int) -> None:

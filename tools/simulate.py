@@ -21,10 +21,12 @@ from collections import Counter, deque
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, override
+from typing import override
 
 # At the end, so that `PYTHONPATH` can select another core, as the planted bugs do.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
+
+from collections.abc import Callable
 
 from compiled_simulator import build, run_compiled
 from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
@@ -33,9 +35,6 @@ from casty_console import program
 from tests.sim.plan import VARIATION
 from tests.sim.run import Outcome, run_seed
 from tests.sim.states import POSSIBLE, Situation
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 LAST_LINES = 40
 VARIATIONS = 4

@@ -35,17 +35,14 @@ import tempfile
 import time
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from child import start
+from child import Child, start
 from soak_node import Settings, StallMonitor, sequence_of
 
 from casty import DistributedActorSystem
 from casty.errors import CastyError
 from casty_console import program
-
-if TYPE_CHECKING:
-    from child import Child
 
 NAMES = ("n1", "n2", "n3")
 NODE_COLUMNS = ("stall_ms", "queued_ms", "memory_mb", "snapshot_s", "applied", "term")

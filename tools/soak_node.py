@@ -14,11 +14,12 @@ import os
 import struct
 import sys
 import time
+from collections.abc import Callable
 from contextlib import redirect_stderr
 from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 from child import read_line
@@ -27,9 +28,6 @@ from casty import Actor, Context, DistributedActorSystem
 from casty.errors import CastyError, CommitUncertainError, OverloadedError
 from casty.storage.disk import Disk
 from casty_console import program
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 logger = logging.getLogger(__name__)
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cli.status import look_at_one_cluster
 from casty.cluster.leader_calls import ACTOR
 from casty.cluster.options import checked_node_id
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import UnusableStoreError
 from casty.raft.configuration import decode_configuration
-from casty.raft.types import Index, Snapshot, Term, base_after
+from casty.raft.types import Entry, Index, Snapshot, Term, base_after
 from casty.replication.snapshot_data import read_chunks
 from casty.runtime.platform import absolute
 from casty.runtime.threads import run_in_thread
@@ -19,15 +23,6 @@ from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty.storage.new_cluster import begin_new_cluster
 from casty_console import complain
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from casty.cluster.system import DistributedActorSystem
-    from casty.raft.types import Entry
-
 
 PART_BYTES = 1 << 20
 """How much of a log is in memory at a time."""

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import time
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Mapping
 
+from casty.cli.report import Listed
 from casty.cli.status import look, look_at_one_cluster, shown
 from casty.cluster.leader_calls import PAUSE_SECONDS
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Mapping
-
-    from casty.cli.report import Listed
-    from casty.cluster.system import DistributedActorSystem
 
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:

@@ -6,11 +6,9 @@ Only the program chooses. A system in another program runs on the loop of that p
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
+from typing import Final
 
 CHOICES: Final = ("auto", "uvloop", "asyncio")
 

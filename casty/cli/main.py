@@ -5,14 +5,12 @@ from __future__ import annotations
 import argparse
 import gc
 import sys
-from typing import TYPE_CHECKING, NoReturn
+from collections.abc import Callable, Sequence
+from typing import NoReturn
 
 from casty import __version__
 from casty.cli.exit_status import EXIT_INTERRUPTED, EXIT_USAGE
 from casty_console import program
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
 
 
 @program

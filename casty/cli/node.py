@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import logging
 import os
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from casty import __version__
 from casty.cli import event_loop, signals
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.services import CAPABILITIES, offer
-from casty.cli.settings import settings_from
+from casty.cli.settings import Settings, settings_from
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import StorageError, UnusableStoreError
 from casty.wire import _protocol as p
 from casty_console import complain
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Awaitable, Callable
-
-    from casty.cli.settings import Settings
-
 
 logger = logging.getLogger(__name__)
 

@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import logging
 import os
 import shlex
 import time
-from typing import TYPE_CHECKING
 
 from casty.cli.backup import back_up
 from casty.cli.changes import change_members, transfer
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
-from casty.cli.settings import settings_from
+from casty.cli.settings import Settings, settings_from
 from casty.cli.status import ANSWER_SECONDS, show_status
 from casty.cluster.leader_calls import ACTOR, PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
 from casty.runtime import platform
 from casty_console import complain
-
-if TYPE_CHECKING:
-    import argparse
-
-    from casty.cli.settings import Settings
-
 
 FIND_ATTEMPTS = 5
 """How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""

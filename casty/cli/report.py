@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import starmap
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from casty.raft.quorum import majority
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.operations.status`)."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from casty.actor import Actor, Context
-from casty.cli.kv import BadRequestError, KeyValue, checked
+from casty.cli.kv import BadRequestError, KeyValue, Scalar, checked
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import (
     ApplyError,
     CommitUncertainError,
@@ -18,14 +19,9 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.raft.types import Index
+from casty.raft.types import Index, ServerId, Term
 from casty.runtime.threads import run_in_thread
 from casty.wire.error_text import shown
-
-if TYPE_CHECKING:
-    from casty.cli.kv import Scalar
-    from casty.cluster.system import DistributedActorSystem
-    from casty.raft.types import ServerId, Term
 
 CAPABILITIES = (
     "introspect",

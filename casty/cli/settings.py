@@ -3,10 +3,13 @@ LAUNCH-1)."""
 
 from __future__ import annotations
 
+import argparse
 import json
 import re
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from pathlib import Path
+from typing import Any, NamedTuple, cast
 
 from casty.cli.event_loop import checked_choice
 from casty.cluster.address import parse_address
@@ -16,11 +19,6 @@ from casty.cluster.snapshot_schedule import SNAPSHOT_ENTRIES
 from casty.cluster.tls import TLS
 from casty.runtime.platform import absolute
 from casty.wire._protocol import MEMBERS_MAX
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Mapping, Sequence
-    from pathlib import Path
 
 MILLIS_MAX = 3_600_000
 """An hour. A longer time is probably in the wrong unit."""

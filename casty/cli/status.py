@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
 import time
-from typing import TYPE_CHECKING
 
-from casty.cli.report import Report, conclusions, several_clusters, table
+from casty.cli.report import Report, Status, conclusions, several_clusters, table
 from casty.cluster.leader_calls import ACTOR, PAUSE_SECONDS
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import CastyError, ChangeRefusedError
 from casty_console import is_coloured, is_live
-
-if TYPE_CHECKING:
-    import argparse
-
-    from casty.cli.report import Status
-    from casty.cluster.system import DistributedActorSystem
 
 ANSWER_SECONDS = 2.0
 """How long a node has to answer. A node that takes longer counts as one that does not answer."""

@@ -4,20 +4,16 @@ WATCH-1, GROUP-1, SPAWN-1)."""
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Coroutine
+from typing import Any, Final, cast
 
-from casty.actor import Actor
+from casty.actor import Actor, Context
+from casty.cluster.placement import Placement
 from casty.cluster.remote_watches import ACTOR
 from casty.errors import OverloadedError
+from casty.runtime.context import MessageContext
+from casty.runtime.registry import Registry
 from casty.wire.error_text import shown
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from casty.actor import Context
-    from casty.cluster.placement import Placement
-    from casty.runtime.context import MessageContext
-    from casty.runtime.registry import Registry
 
 OPEN_MAX: Final = 100_000
 """The most asks that wait for an answer. They are long, so a peer could otherwise fill the memory."""

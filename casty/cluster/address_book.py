@@ -7,15 +7,15 @@ attempts with growing pauses, and never gives up seeds and members (spec PEER-2)
 
 from __future__ import annotations
 
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
-    from random import Random
+from casty.cluster.address import Address
+from casty.raft.types import NodeId, ServerId
 
-    from casty.cluster.address import Address
-    from casty.raft.types import NodeId, ServerId
+if TYPE_CHECKING:
+    from random import Random
 
 PEERS_MAX = 1024
 """Limit of remembered nodes (spec limit peers_max)."""

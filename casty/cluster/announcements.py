@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from casty.cluster.connections import Connections
+from casty.cluster.node import Node
+from casty.cluster.revisions import Revisions
+from casty.raft.types import ClusterId, NodeId
 from casty.wire.messages import Peers
-
-if TYPE_CHECKING:
-    from casty.cluster.connections import Connections
-    from casty.cluster.node import Node
-    from casty.cluster.revisions import Revisions
-    from casty.raft.types import ClusterId, NodeId
 
 
 class Host(Protocol):

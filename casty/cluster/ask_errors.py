@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
 
 from casty.errors import (
     ActorFailedError,
@@ -16,10 +15,8 @@ from casty.errors import (
     SerializationError,
     UnknownTypeError,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import NodeId
-    from casty.wire.messages import AskResponse
+from casty.raft.types import NodeId
+from casty.wire.messages import AskResponse
 
 
 def code_of(error: CastyError) -> tuple[str, str, str]:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from casty.errors import ReentrancyError
 from casty.runtime.deadlocks import awaited_by, circle_to_caller
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
 
 CALLBACK_SECONDS = 1.0
 """How long a task that a callback has started waits for that callback to return before it appends."""

@@ -8,14 +8,12 @@ the new key is not written yet, the last usable ones stay.
 from __future__ import annotations
 
 import os
+import ssl
 import time
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Callable
-
-    from casty.cluster.tls import TLS
+from casty.cluster.tls import TLS
 
 SETTLED_AFTER = 2.0
 """Seconds after which every change of a file shows in its times. Younger files are read each time."""

@@ -25,32 +25,27 @@ from __future__ import annotations
 import logging
 import os
 import ssl
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
 
 from casty.cluster.address import Address, parse_address
-from casty.cluster.address_book import LANES, AddressBook
+from casty.cluster.address_book import LANES, AddressBook, Dial
 from casty.cluster.certificates import Certificates
 from casty.cluster.dialler import Dialler, hand_over
-from casty.cluster.handshake import FAULT_CHARS_MAX, Handshakes, Refusals, level_of, shown_error
+from casty.cluster.handshake import FAULT_CHARS_MAX, ClusterView, Handshakes, Refusals, level_of, shown_error
 from casty.cluster.link import Link
 from casty.cluster.links import Links, address_of, remove_link
 from casty.cluster.listener import Listener
+from casty.cluster.node import Node
 from casty.cluster.options import JOIN_ONLY, is_loopback, random_from
 from casty.cluster.timer import Timer
+from casty.cluster.tls import TLS
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.raft.types import NodeId, ServerId, StoreId
 from casty.wire import _protocol as p
+from casty.wire.frames import Frame
 from casty.wire.messages import NODE_NAMED, AskResponse, ErrorFrame, Hello, Peer, Peers, Ping
 from casty.wire.schema import is_node_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from casty.cluster.address_book import Dial
-    from casty.cluster.handshake import ClusterView
-    from casty.cluster.node import Node
-    from casty.cluster.tls import TLS
-    from casty.wire.frames import Frame
 
 logger = logging.getLogger(__name__)
 

@@ -14,17 +14,14 @@ import asyncio
 import socket
 import ssl
 from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from ipaddress import ip_address
 from itertools import chain, count, zip_longest
-from typing import TYPE_CHECKING, cast
+from typing import Any, cast
 
 from casty.cluster.address import Address
 from casty.runtime.threads import run_in_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterable, Sequence
-    from typing import Any
 
 NEXT_AFTER = 0.25
 """Seconds until the next address is tried as well (RFC 8305 section 5)."""

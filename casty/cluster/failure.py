@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 from casty.errors import StorageError
 from casty.wire.error_text import text_of
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 class Failure:

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import logging
 import math
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable
+from typing import Protocol
 
-from casty.cluster.address import parse_address
+from casty.cluster.address import Address, parse_address
+from casty.cluster.link import Link
+from casty.cluster.links import Links
+from casty.cluster.node import Identity, Node
 from casty.cluster.options import JOIN_ONLY
-from casty.cluster.tls import certificate_names
+from casty.cluster.tls import TLS, certificate_names
 from casty.errors import HandshakeError, ProtocolError
+from casty.raft.types import ClusterId, NodeId
 from casty.wire._protocol import PROTOCOL_VERSION
+from casty.wire.frames import Frame
 from casty.wire.messages import ErrorFrame, Hello, Ping
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from casty.cluster.address import Address
-    from casty.cluster.link import Link
-    from casty.cluster.links import Links
-    from casty.cluster.node import Identity, Node
-    from casty.cluster.tls import TLS
-    from casty.raft.types import ClusterId, NodeId
-    from casty.wire.frames import Frame
 
 logger = logging.getLogger(__name__)
 

@@ -7,8 +7,13 @@ repeated, because a change that is already true changes nothing.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
+from casty.cluster.connections import Connections
+from casty.cluster.node import Node
+from casty.cluster.raft_host import RaftHost
+from casty.cluster.remote import RemoteMessaging
 from casty.errors import (
     ActorUnavailableError,
     AskTimeoutError,
@@ -20,14 +25,6 @@ from casty.errors import (
 from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
 from casty.raft.types import Millis, NodeId
 from casty.wire.error_text import shown
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.node import Node
-    from casty.cluster.raft_host import RaftHost
-    from casty.cluster.remote import RemoteMessaging
 
 ACTOR: Final = "$cluster"
 

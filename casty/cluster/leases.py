@@ -12,25 +12,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncGenerator, Callable
+from typing import Final
 
-from casty.cluster.connections import ConnectionObserver
+from casty.cluster.connections import ConnectionObserver, Connections
 from casty.cluster.lease_times import Tenure, free_at
+from casty.cluster.log_client import LogClient
+from casty.cluster.node import Node
+from casty.cluster.raft_host import RaftHost
 from casty.errors import CastyError, LeaseLostError
 from casty.raft.events import Role
-from casty.replication.lease_table import LEASES
+from casty.replication.lease_table import LEASES, Grant
 from casty.runtime import platform
 from casty.runtime.arguments import SECONDS_MAX
 from casty.runtime.containers import OrderedSet
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Callable
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.log_client import LogClient
-    from casty.cluster.node import Node
-    from casty.cluster.raft_host import RaftHost
-    from casty.replication.lease_table import Grant
 
 logger = logging.getLogger(__name__)
 

@@ -22,20 +22,16 @@ import asyncio
 import logging
 import re
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Callable
+from typing import Any, Protocol, cast
 
+from casty.cluster.address import Address
+from casty.cluster.address_book import Dial
 from casty.errors import NodeUnreachableError, ProtocolError
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.runtime import descriptors
-from casty.wire.frames import FrameDecoder
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.address import Address
-    from casty.cluster.address_book import Dial
-    from casty.wire.frames import Frame
-    from casty.wire.messages import Hello
+from casty.wire.frames import Frame, FrameDecoder
+from casty.wire.messages import Hello
 
 logger = logging.getLogger(__name__)
 

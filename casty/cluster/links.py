@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from casty.cluster.address import Address, parse_address
 from casty.cluster.link import LINGER_SECONDS, Link
+from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.runtime.containers import OrderedSet
-
-if TYPE_CHECKING:
-    from casty.raft.types import ClusterId, NodeId, ServerId
-    from casty.wire.messages import Hello
+from casty.wire.messages import Hello
 
 
 @dataclass(slots=True)

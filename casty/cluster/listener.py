@@ -12,17 +12,14 @@ import logging
 import resource
 import socket
 import ssl
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from casty.cluster.address import Address
+from casty.cluster.link import Link
 from casty.runtime import descriptors, platform
 from casty.runtime.containers import OrderedSet
 from casty.runtime.threads import run_in_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.link import Link
 
 logger = logging.getLogger(__name__)
 

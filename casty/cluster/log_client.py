@@ -13,11 +13,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from collections.abc import Awaitable, Iterable
+from typing import Any, Final, NoReturn
 
 from casty.cluster.log_service import ACTOR, applied_of, index_of, message_of
+from casty.cluster.node import Node
+from casty.cluster.raft_host import RaftHost
+from casty.cluster.remote import RemoteMessaging
 from casty.cluster.send_window import SendWindow
-from casty.cluster.state_machine import NOTHING
+from casty.cluster.state_machine import NOTHING, Applied
 from casty.errors import (
     ActorUnavailableError,
     ApplyError,
@@ -31,20 +35,11 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.raft.types import Index, Millis
+from casty.raft.types import Index, Millis, NodeId
 from casty.replication.requests import SESSIONS, ClientRequest
 from casty.replication.sessions import Response, Status
 from casty.wire.packing import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Iterable
-
-    from casty.cluster.node import Node
-    from casty.cluster.raft_host import RaftHost
-    from casty.cluster.remote import RemoteMessaging
-    from casty.cluster.state_machine import Applied
-    from casty.raft.types import NodeId
-    from casty.wire.value_codec import ValueCodec
+from casty.wire.value_codec import ValueCodec
 
 PAUSE_SECONDS = 0.05
 """Until the next attempt, if no leader becomes known before."""

@@ -3,19 +3,16 @@ machine."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from casty.cluster.node import Node
 from casty.errors import StorageError
-from casty.raft.events import EntriesLoaded
+from casty.raft.events import EntriesLoaded, Event, LoadEntries
+from casty.raft.node import Raft
+from casty.raft.types import Entry, Index
 from casty.runtime.threads import run_in_thread
+from casty.storage.api import Store
 from casty.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from casty.cluster.node import Node
-    from casty.raft.events import Event, LoadEntries
-    from casty.raft.node import Raft
-    from casty.raft.types import Entry, Index
-    from casty.storage.api import Store
 
 
 class Host(Protocol):

@@ -4,9 +4,10 @@ SESSION-7)."""
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from casty.actor import Actor
+from casty.actor import Actor, Context
+from casty.cluster.raft_host import RaftHost
 from casty.cluster.state_machine import Applied
 from casty.errors import (
     CastyError,
@@ -21,10 +22,6 @@ from casty.raft.types import Index, Millis
 from casty.replication.requests import SESSIONS, ClientRequest, are_counts
 from casty.replication.sessions import Response, Status
 from casty.wire.error_text import shown
-
-if TYPE_CHECKING:
-    from casty.actor import Context
-    from casty.cluster.raft_host import RaftHost
 
 ACTOR: Final = "$log"
 

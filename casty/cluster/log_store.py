@@ -20,23 +20,19 @@ What must never happen:
 from __future__ import annotations
 
 import asyncio
-from queue import Empty
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
 
 from casty.errors import StorageError
 from casty.raft.log import UNLIMITED
+from casty.raft.types import NodeId, Recovered, Write
 from casty.runtime import platform
 from casty.runtime.threads import run_in_thread
+from casty.storage.api import Store
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-    from queue import SimpleQueue
-
-    from casty.raft.types import NodeId, Recovered, Write
-    from casty.storage.api import Store
 
 CLOSE_SECONDS = 5.0
 """How long the disk has to finish its writes when the node ends. None of them was acknowledged."""

@@ -4,25 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from itertools import chain, repeat
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from casty.cluster.connections import ConnectionObserver
+from casty.cluster.connections import ConnectionObserver, Connections
+from casty.cluster.link import Link
+from casty.cluster.node import Node
 from casty.cluster.open_requests import OpenRequests
-from casty.errors import ActorNotFoundError, SystemStoppedError
+from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
+from casty.raft.types import NodeId
 from casty.runtime.containers import OrderedSet
 from casty.runtime.message_types import class_name
 from casty.wire import _protocol as p
 from casty.wire.messages import LookupRequest, LookupResponse
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
-    from casty.errors import CastyError
-    from casty.raft.types import NodeId
 
 logger = logging.getLogger(__name__)
 

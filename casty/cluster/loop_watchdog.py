@@ -3,20 +3,18 @@ leadership."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 import threading
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple
+from types import FrameType
+from typing import Final, NamedTuple
 
 from casty.cluster.repeats import Repeats
 from casty.cluster.state_machine import StateMachineRunner
 from casty.runtime import platform
 from casty.runtime.cell import Cell
-
-if TYPE_CHECKING:
-    import asyncio
-    from types import FrameType
 
 logger = logging.getLogger(__name__)
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
-if TYPE_CHECKING:
-    from casty.cluster.connections import Connections
-    from casty.cluster.node import Node
-    from casty.raft.node import Raft
-    from casty.raft.types import ServerId
+from casty.cluster.connections import Connections
+from casty.cluster.node import Node
+from casty.raft.node import Raft
+from casty.raft.types import ServerId
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 

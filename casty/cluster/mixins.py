@@ -8,15 +8,32 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, cast, get_origin, overload
+from typing import Any, cast, get_origin, overload
 
-from casty.cluster.members import members_of
+from casty.actor import Actor, ActorRef, Request
+from casty.cluster.address import Address
+from casty.cluster.connections import Connections
+from casty.cluster.event_source import Events
+from casty.cluster.events import ClusterEvent
+from casty.cluster.leader_calls import LeaderCalls
+from casty.cluster.leases import Lease, LeaseClient
+from casty.cluster.log_client import LogClient
+from casty.cluster.members import Member, members_of
+from casty.cluster.node import Node
 from casty.cluster.options import checked_node_id
+from casty.cluster.placement import Placement
+from casty.cluster.raft_host import RaftHost
+from casty.cluster.remote import RemoteMessaging
+from casty.cluster.replicas import Replicas
+from casty.cluster.singletons import Singletons
 from casty.raft.events import Role
 from casty.raft.types import Index, NodeId
 from casty.replication.actors import ReplicatedActor
-from casty.replication.machines import StateMachine
+from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
 from casty.runtime.arguments import (
     checked_callable,
     checked_count,
@@ -28,33 +45,9 @@ from casty.runtime.arguments import (
 )
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
-from casty.supervision import checked_strategy
+from casty.supervision import Supervision, checked_strategy
 from casty.system import ActorSystem, check_class
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-
-    from casty.actor import Actor, ActorRef, Request
-    from casty.cluster.address import Address
-    from casty.cluster.connections import Connections
-    from casty.cluster.event_source import Events
-    from casty.cluster.events import ClusterEvent
-    from casty.cluster.leader_calls import LeaderCalls
-    from casty.cluster.leases import Lease, LeaseClient
-    from casty.cluster.log_client import LogClient
-    from casty.cluster.members import Member
-    from casty.cluster.node import Node
-    from casty.cluster.placement import Placement
-    from casty.cluster.raft_host import RaftHost
-    from casty.cluster.remote import RemoteMessaging
-    from casty.cluster.replicas import Replicas
-    from casty.cluster.singletons import Singletons
-    from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot
-    from casty.supervision import Supervision
-    from casty.wire.types import TypeRegistry
-
+from casty.wire.types import TypeRegistry
 
 DURATION_MIN = 0.1
 """Seconds. A shorter lease would end while it is renewed."""

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Coroutine
+from typing import Any, NamedTuple
 
+from casty.cluster.address import Address
 from casty.cluster.failure import Failure
-from casty.cluster.repeats import Repeats
+from casty.cluster.repeats import Repeats, Subject
 from casty.errors import SystemStoppedError
-from casty.raft.types import ServerId
+from casty.raft.types import Boot, NodeId, ServerId, StoreId
 from casty.runtime.containers import OrderedSet
 from casty.runtime.exceptions import for_log
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from casty.cluster.address import Address
-    from casty.cluster.repeats import Subject
-    from casty.raft.types import Boot, NodeId, StoreId
-    from casty.runtime.registry import Registry
-    from casty.wire.messages import MessageCodec
+from casty.runtime.registry import Registry
+from casty.wire.messages import MessageCodec
 
 logger = logging.getLogger(__name__)
 

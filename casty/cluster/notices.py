@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Final, NamedTuple, assert_never
+from collections.abc import Iterable
+from typing import Final, NamedTuple, assert_never
 
 from casty.raft.messages import Refusal
 from casty.raft.notices import (
@@ -16,6 +17,7 @@ from casty.raft.notices import (
     Leading,
     MemberReplaced,
     MembersChanged,
+    Notice,
     RequestRefused,
     SendingSnapshot,
     StepDownReason,
@@ -24,12 +26,7 @@ from casty.raft.notices import (
     UnexpectedSize,
     WaitingToBeAdded,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from casty.raft.notices import Notice
-    from casty.raft.types import ServerId
+from casty.raft.types import ServerId
 
 _REASONS: Final = {
     StepDownReason.NO_MAJORITY: "no majority answers",

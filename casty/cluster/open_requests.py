@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from itertools import count
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
 
 SWEEP_SIZE_MIN = 64
 """With fewer deadlines than this, those of answered requests are not removed."""

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable
+from typing import Any
 
-from casty.actor import Actor
+from casty.actor import Actor, Context
+from casty.cluster.leader_calls import LeaderCalls
 from casty.cluster.members import members_of
+from casty.cluster.raft_host import RaftHost
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration
 from casty.runtime.threads import run_in_thread
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
-
-    from casty.actor import Context
-    from casty.cluster.leader_calls import LeaderCalls
-    from casty.cluster.raft_host import RaftHost
 
 PART_BYTES = 1 << 20
 """The most data in one answer."""

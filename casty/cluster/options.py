@@ -5,17 +5,15 @@ from __future__ import annotations
 import re
 from ipaddress import ip_address
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from casty.cluster.address import Address
 from casty.raft.options import Options
 from casty.raft.types import NodeId
 from casty.runtime import platform
 from casty.runtime.arguments import checked_count, checked_seconds
 from casty.wire import _protocol as p
 from casty.wire.schema import is_node_id
-
-if TYPE_CHECKING:
-    from casty.cluster.address import Address
 
 FRAME_BYTES_MIN = 64 << 10
 """The smallest allowed frame size limit: an entry, an answer or an error's text must fit."""

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
 
+from casty.cluster.link import Link
+from casty.cluster.node import Node
 from casty.cluster.open_requests import OpenRequests
 from casty.wire.messages import Ping
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
 
 
 class Pings:

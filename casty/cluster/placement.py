@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, get_origin
+from typing import Any, Final, get_origin
 
-from casty.actor import Actor
+from casty.actor import Actor, ActorRef
+from casty.cluster.node import Node
+from casty.cluster.remote import RemoteMessaging
 from casty.cluster.remote_watches import ACTOR
 from casty.errors import (
     ActorStartError,
@@ -16,16 +18,11 @@ from casty.errors import (
     SystemStoppedError,
     UnknownTypeError,
 )
+from casty.raft.types import NodeId
 from casty.runtime.arguments import shown_value
 from casty.runtime.exceptions import text_of
 from casty.wire.error_text import shown
 from casty.wire.types import is_local, wire_name
-
-if TYPE_CHECKING:
-    from casty.actor import ActorRef
-    from casty.cluster.node import Node
-    from casty.cluster.remote import RemoteMessaging
-    from casty.raft.types import NodeId
 
 ERRORS: Final[dict[str, type[CastyError]]] = {
     "name_taken": NameTakenError,

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Coroutine, Iterable
+from typing import Any, Protocol, cast
 
+from casty.cluster.node import Node
 from casty.cluster.open_requests import OpenRequests
+from casty.cluster.state_machine import Applied, StateMachineRunner
 from casty.cluster.timer import Timer
 from casty.errors import (
     CastyError,
@@ -16,23 +19,16 @@ from casty.errors import (
     OverloadedError,
     ReentrancyError,
 )
-from casty.raft.events import Proposed, Role
+from casty.raft.events import Event, Proposed, Ready, Role
+from casty.raft.node import Raft
+from casty.raft.options import Options
 from casty.raft.types import Millis
+from casty.replication.admission import Admission
 from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
 from casty.replication.sessions import Limits
 from casty.runtime import platform
 from casty.wire.packing import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterable
-
-    from casty.cluster.node import Node
-    from casty.cluster.state_machine import Applied, StateMachineRunner
-    from casty.raft.events import Event, Ready
-    from casty.raft.node import Raft
-    from casty.raft.options import Options
-    from casty.replication.admission import Admission
-    from casty.wire.value_codec import ValueCodec
+from casty.wire.value_codec import ValueCodec
 
 COMMAND_OVERHEAD = 1024
 """Bytes that an AppendEntries request with one entry needs besides the command, its header included."""

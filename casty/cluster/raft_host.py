@@ -18,15 +18,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from pathlib import Path
+from typing import Any, cast
 
 from casty.cluster.announcements import Announcements
-from casty.cluster.connections import ConnectionObserver
+from casty.cluster.connections import ConnectionObserver, Connections
 from casty.cluster.handshake import cluster_mismatch
+from casty.cluster.link import Link
 from casty.cluster.log_reader import LogReader
 from casty.cluster.log_store import CLOSE_SECONDS, LogWriter, close_store, open_store
-from casty.cluster.node import Identity
+from casty.cluster.node import Identity, Node
 from casty.cluster.notices import log_line
 from casty.cluster.options import random_from
 from casty.cluster.pings import Pings
@@ -34,6 +37,7 @@ from casty.cluster.proposals import Proposals
 from casty.cluster.raft_loop import RaftLoop, millis
 from casty.cluster.readiness import Readiness
 from casty.cluster.revisions import Revisions
+from casty.cluster.skips import Skips
 from casty.cluster.snapshot_files import SnapshotFiles
 from casty.cluster.state_machine import StateMachineRunner
 from casty.errors import (
@@ -47,10 +51,14 @@ from casty.raft.events import (
     Connected,
     Disconnected,
     Discovered,
+    Event,
     LoadChunk,
+    LostData,
     Outcome,
+    Outgoing,
     Persisted,
     ReadRequested,
+    Ready,
     Received,
     Result,
     Role,
@@ -58,31 +66,19 @@ from casty.raft.events import (
 )
 from casty.raft.messages import Refusal
 from casty.raft.node import Raft
-from casty.raft.types import ServerId, StoreId, Write
+from casty.raft.notices import Notice
+from casty.raft.options import Options
+from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, StoreId, Write
 from casty.replication.admission import Admission
+from casty.replication.divergence import Difference
 from casty.runtime.containers import OrderedSet
 from casty.runtime.exceptions import is_cancelled
+from casty.storage.api import Store
 from casty.storage.files import FileStore
 from casty.wire import _protocol as p
-from casty.wire.messages import ErrorFrame
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from pathlib import Path
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
-    from casty.cluster.skips import Skips
-    from casty.raft.events import Event, LostData, Outgoing, Ready
-    from casty.raft.notices import Notice
-    from casty.raft.options import Options
-    from casty.raft.types import ClusterId, Configuration, Index, NodeId
-    from casty.replication.divergence import Difference
-    from casty.storage.api import Store
-    from casty.wire.messages import Hello, Peers
-    from casty.wire.types import TypeRegistry
-    from casty.wire.value_codec import ValueCodec
+from casty.wire.messages import ErrorFrame, Hello, Peers
+from casty.wire.types import TypeRegistry
+from casty.wire.value_codec import ValueCodec
 
 logger = logging.getLogger(__name__)
 

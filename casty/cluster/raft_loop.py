@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from casty.cluster.timer import Timer
-from casty.raft.events import Ticked
+from casty.raft.events import Event, Ready, Ticked
+from casty.raft.node import Raft
 from casty.raft.types import Millis
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    from casty.raft.events import Event, Ready
-    from casty.raft.node import Raft
 
 
 def millis(loop: asyncio.AbstractEventLoop) -> Millis:

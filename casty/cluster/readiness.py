@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
+from casty.cluster.connections import Connections
+from casty.cluster.link import Link
+from casty.cluster.node import Node
 from casty.cluster.options import JOIN_ONLY
-from casty.raft.events import BarrierLifted, BarrierSet
+from casty.cluster.pings import Pings
+from casty.cluster.state_machine import StateMachineRunner
+from casty.errors import CastyError, HandshakeError
+from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
+from casty.raft.node import Raft
+from casty.raft.options import Options
 from casty.raft.quorum import quorum_of
+from casty.raft.types import Configuration, Index, Members, ServerId
 from casty.runtime.containers import OrderedSet
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
-    from casty.cluster.pings import Pings
-    from casty.cluster.state_machine import StateMachineRunner
-    from casty.errors import CastyError, HandshakeError
-    from casty.raft.events import Event, Passed
-    from casty.raft.node import Raft
-    from casty.raft.options import Options
-    from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 class Host(Protocol):

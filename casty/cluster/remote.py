@@ -10,12 +10,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from typing import TYPE_CHECKING, Any
+from collections.abc import Coroutine
+from typing import Any
 
-from casty.actor import ActorRef
+from casty.actor import ActorRef, Progress, Terminated
 from casty.cluster.ask_errors import code_of, error_of, named
-from casty.cluster.connections import ConnectionObserver
+from casty.cluster.connections import ConnectionObserver, Connections
+from casty.cluster.link import Link
 from casty.cluster.lookup import Lookups
+from casty.cluster.node import Node
 from casty.cluster.open_requests import OpenRequests
 from casty.cluster.remote_context import RemoteContext
 from casty.cluster.remote_watches import RemoteWatches
@@ -30,6 +33,7 @@ from casty.errors import (
     SerializationError,
     SystemStoppedError,
 )
+from casty.raft.types import NodeId
 from casty.runtime.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
 from casty.wire import _protocol as p
 from casty.wire.messages import (
@@ -38,15 +42,6 @@ from casty.wire.messages import (
     AskResponse,
     Undecodable,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine
-
-    from casty.actor import Progress, Terminated
-    from casty.cluster.connections import Connections
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
-    from casty.raft.types import NodeId
 
 logger = logging.getLogger(__name__)
 

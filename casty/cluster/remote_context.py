@@ -7,21 +7,17 @@ out: a trace must never cost a message.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty.cluster.connections import ConnectionObserver
+from casty.cluster.connections import ConnectionObserver, Connections
+from casty.cluster.link import Link
+from casty.cluster.node import Node
 from casty.errors import SerializationError
+from casty.runtime.tracing import Tracing
 from casty.wire import _protocol as p
 from casty.wire.messages import SenderContext
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.connections import Connections
-    from casty.cluster.link import Link
-    from casty.cluster.node import Node
-    from casty.runtime.tracing import Tracing
 
 logger = logging.getLogger(__name__)
 

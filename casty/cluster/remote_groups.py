@@ -9,21 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from casty.cluster.connections import ConnectionObserver
+from casty.cluster.link import Link
+from casty.cluster.remote import RemoteMessaging
 from casty.cluster.remote_watches import ACTOR
 from casty.errors import ActorUnavailableError, CastyError, NodeUnreachableError, SystemStoppedError
-from casty.runtime.groups import MEMBERS_MAX
+from casty.raft.types import NodeId
+from casty.runtime.groups import MEMBERS_MAX, SharedGroup
 from casty.runtime.registry import check_name
 from casty.wire.error_text import shown
-
-if TYPE_CHECKING:
-    from casty.cluster.link import Link
-    from casty.cluster.remote import RemoteMessaging
-    from casty.raft.types import NodeId
-    from casty.runtime.groups import SharedGroup
-    from casty.wire.messages import Peers
+from casty.wire.messages import Peers
 
 logger = logging.getLogger(__name__)
 

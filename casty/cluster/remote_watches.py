@@ -7,17 +7,13 @@ An ask ends with its connection, so the watcher also learns that the node is gon
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final
 
-from casty.actor import Terminated
+from casty.actor import ActorRef, Terminated
+from casty.cluster.node import Node
 from casty.errors import CastyError, NodeUnreachableError
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from casty.actor import ActorRef
-    from casty.cluster.node import Node
-    from casty.raft.types import NodeId
+from casty.raft.types import NodeId
 
 ACTOR: Final = "$actors"
 """It answers on every node; see `ActorService`."""

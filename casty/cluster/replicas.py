@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty.actor import ActorRef
+from casty.actor import ActorRef, Asker, Envelope, Terminated
+from casty.cluster.log_client import LogClient
+from casty.cluster.node import Node
+from casty.cluster.raft_host import RaftHost
+from casty.cluster.remote import RemoteMessaging
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorFailedError,
@@ -26,20 +30,11 @@ from casty.errors import (
     OverloadedError,
     StorageError,
 )
-from casty.replication.actors import ActorFamily, ReplicatedActor, address_of, is_query
-from casty.replication.sessions import Status
+from casty.replication.actors import ActorFamily, Query, ReplicatedActor, address_of, is_query
+from casty.replication.sessions import Response, Status
 from casty.runtime.arguments import SECONDS_MAX
 from casty.runtime.message_types import class_name
-
-if TYPE_CHECKING:
-    from casty.actor import Asker, Envelope, Terminated
-    from casty.cluster.log_client import LogClient
-    from casty.cluster.node import Node
-    from casty.cluster.raft_host import RaftHost
-    from casty.cluster.remote import RemoteMessaging
-    from casty.replication.actors import Query
-    from casty.replication.sessions import Response
-    from casty.wire.value_codec import ValueCodec
+from casty.wire.value_codec import ValueCodec
 
 SEND_SECONDS = 30.0
 """How long a message that was sent may take until it is a dead letter."""

@@ -12,17 +12,13 @@ all that it wrote, and must not contain a boot that was refused.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from casty.raft.types import PeerRevision
+from casty.raft.events import LostData
+from casty.raft.types import Boot, NodeId, PeerRevision, ServerId
 from casty.wire._protocol import BOOTS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from casty.raft.events import LostData
-    from casty.raft.types import Boot, NodeId, ServerId
 
 PEERS_MAX: Final = 64
 """Limit of remembered peers: the length of the longest member list. The oldest non-member is dropped first."""

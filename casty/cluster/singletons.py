@@ -9,11 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
-from casty.actor import ActorRef, Terminated
+from casty.actor import Actor, ActorRef, Terminated
+from casty.cluster.leases import Lease, LeaseClient
+from casty.cluster.node import Node
+from casty.cluster.remote import RemoteMessaging
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorNotFoundError,
@@ -25,18 +29,10 @@ from casty.errors import (
     SystemStoppedError,
 )
 from casty.raft.types import NodeId
+from casty.runtime.cell import Cell
 from casty.runtime.exceptions import text_of
 from casty.runtime.local_ref import LocalRef
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.actor import Actor
-    from casty.cluster.leases import Lease, LeaseClient
-    from casty.cluster.node import Node
-    from casty.cluster.remote import RemoteMessaging
-    from casty.runtime.cell import Cell
-    from casty.supervision import Supervision
+from casty.supervision import Supervision
 
 logger = logging.getLogger(__name__)
 

@@ -7,16 +7,11 @@ same state afterwards.
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 from zlib import crc32
 
-from casty.raft.types import EntryKind, Index
+from casty.raft.types import Entry, EntryKind, Index
 from casty.runtime.arguments import checked_texts
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from casty.raft.types import Entry
 
 _NAME = re.compile(r"([1-9][0-9]{0,18}):([1-9][0-9]{0,18}):([0-9a-f]{8})", re.ASCII)
 

@@ -5,26 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Iterator
+from typing import Protocol
 from zlib import crc32
 
+from casty.cluster.node import Node
+from casty.cluster.state_machine import StateMachineRunner
 from casty.errors import StorageError
-from casty.raft.events import ChunkLoaded, SnapshotTaken
-from casty.raft.types import Snapshot
+from casty.raft.events import ChunkLoaded, Event, LoadChunk, SnapshotTaken
+from casty.raft.node import Raft
+from casty.raft.options import Options
+from casty.raft.types import Index, ServerId, Snapshot
+from casty.replication.snapshot_data import SnapshotData
 from casty.runtime.threads import run_in_thread
+from casty.storage.api import Store
 from casty.wire.error_text import text_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from casty.cluster.node import Node
-    from casty.cluster.state_machine import StateMachineRunner
-    from casty.raft.events import Event, LoadChunk
-    from casty.raft.node import Raft
-    from casty.raft.options import Options
-    from casty.raft.types import Index, ServerId
-    from casty.replication.snapshot_data import SnapshotData
-    from casty.storage.api import Store
 
 logger = logging.getLogger(__name__)
 

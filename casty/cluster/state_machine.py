@@ -10,22 +10,37 @@ import asyncio
 import inspect
 import logging
 from collections import deque
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from random import Random
+from typing import Any, Final, cast
 
 from casty.cluster.apply_time import WAIT_SHARE, ApplyTime
 from casty.cluster.callback_calls import CallbackCalls
 from casty.cluster.repeats import Repeats
 from casty.cluster.skips import Skips, name_of, unreadable
 from casty.cluster.snapshot_schedule import SnapshotSchedule
-from casty.errors import ApplyError, CommitUncertainError, OverloadedError, StorageError, SystemStoppedError
+from casty.errors import (
+    ApplyError,
+    CastyError,
+    CommitUncertainError,
+    OverloadedError,
+    StorageError,
+    SystemStoppedError,
+)
 from casty.raft.events import Committed, Restored, Stored
-from casty.raft.types import EntryKind, Index
-from casty.replication.machines import StateMachines
-from casty.replication.requests import decode_request
+from casty.raft.types import Entry, EntryKind, Index, Snapshot
+from casty.replication.machines import (
+    ApplyCallback,
+    CreateSnapshot,
+    RestoreSnapshot,
+    StateMachine,
+    StateMachines,
+)
+from casty.replication.requests import ClientRequest, decode_request
 from casty.replication.sessions import Response, Status
-from casty.replication.snapshot_data import as_failure, read_contents
+from casty.replication.snapshot_data import SnapshotData, as_failure, read_contents
 from casty.runtime.exceptions import (
     ENDS_PROGRAM,
     for_log,
@@ -38,16 +53,6 @@ from casty.runtime.exceptions import (
 )
 from casty.runtime.threads import run_in_thread
 from casty.wire._protocol import FRAME_BYTES_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from random import Random
-
-    from casty.errors import CastyError
-    from casty.raft.types import Entry, Snapshot
-    from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
-    from casty.replication.requests import ClientRequest
-    from casty.replication.snapshot_data import SnapshotData
 
 logger = logging.getLogger(__name__)
 

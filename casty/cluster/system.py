@@ -7,8 +7,11 @@ import asyncio
 import contextlib
 import itertools
 import logging
+import os
 import socket
-from typing import TYPE_CHECKING, Any, Self, cast, get_origin
+from collections.abc import Iterable
+from types import TracebackType
+from typing import Any, Self, cast, get_origin
 
 from casty.actor import ActorRef
 from casty.cluster.actor_service import ActorService
@@ -51,7 +54,7 @@ from casty.cluster.singletons import Singletons
 from casty.cluster.skips import Skips
 from casty.cluster.snapshot_schedule import SNAPSHOT_ENTRIES
 from casty.cluster.tls import TLS
-from casty.errors import CommitUncertainError, SerializationError, SystemStoppedError
+from casty.errors import CommitUncertainError, SerializationError, StorageError, SystemStoppedError
 from casty.raft.types import NodeId
 from casty.replication.actors import ReplicatedActor
 from casty.runtime import platform
@@ -63,13 +66,6 @@ from casty.wire import _protocol as p
 from casty.wire.messages import MessageCodec
 from casty.wire.types import CommonTypes, TypeRegistry
 from casty.wire.value_codec import ValueCodec
-
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Iterable
-    from types import TracebackType
-
-    from casty.errors import StorageError
 
 logger = logging.getLogger(__name__)
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
 
 
 class Timer:

@@ -18,17 +18,12 @@ and one more restart could cost the majority.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Hashable
 
 from casty.raft.events import Passed
-from casty.raft.state import Barrier
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable
-
-    from casty.raft.messages import AppendEntriesRequest
-    from casty.raft.state import State
-    from casty.raft.types import Term
+from casty.raft.messages import AppendEntriesRequest
+from casty.raft.state import Barrier, State
+from casty.raft.types import Term
 
 
 def set_barrier(state: State, key: Hashable, via: Hashable | None) -> None:

@@ -11,20 +11,13 @@ Any later leader can continue from the configuration that it finds: it undoes st
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.configuration import MEMBERS_MAX, encode_configuration, sorted_members
-from casty.raft.events import Outcome, Result
+from casty.raft.events import ChangeRequested, Outcome, Result
 from casty.raft.followers import answered_after, refresh_followers
 from casty.raft.notices import ChangeBegun, ChangeUndone
 from casty.raft.quorum import quorum_of
-from casty.raft.state import Change, Round
-from casty.raft.types import Configuration, EntryKind, Millis
-
-if TYPE_CHECKING:
-    from casty.raft.events import ChangeRequested
-    from casty.raft.state import Leadership, State
-    from casty.raft.types import Members, ServerId
+from casty.raft.state import Change, Leadership, Round, State
+from casty.raft.types import Configuration, EntryKind, Members, Millis, ServerId
 
 ABSENT_TIMEOUTS = 5
 """A server counts as lost if it was away for so many election timeouts, while another one had its node id."""

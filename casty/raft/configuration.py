@@ -5,17 +5,25 @@ Entries of kind `members` are the only ones whose data the core itself writes an
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 
-from casty.raft.types import ClusterId, Configuration, EntryKind, Index, NodeId, ServerId, StoreId
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from casty.raft.types import Entry, Members, OlderEntries, Snapshot
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    Index,
+    Members,
+    NodeId,
+    OlderEntries,
+    ServerId,
+    Snapshot,
+    StoreId,
+)
 
 MEMBERS_MAX = 64
 """The longest member list (spec limit members_max)."""

@@ -8,14 +8,10 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from casty.raft.types import HardState, Index, LogBase, Millis, Term, Write
-
-if TYPE_CHECKING:
-    from casty.raft.events import Outgoing
-    from casty.raft.log import Log
-    from casty.raft.types import Snapshot, SnapshotChunk
+from casty.raft.events import Outgoing
+from casty.raft.log import Log
+from casty.raft.types import HardState, Index, LogBase, Millis, Snapshot, SnapshotChunk, Term, Write
 
 
 @dataclass(slots=True)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.events import Role
 from casty.raft.leader import become_leader
 from casty.raft.membership import (
+    Electorate,
     MembershipState,
     electorate,
     may_vote,
@@ -23,14 +22,8 @@ from casty.raft.messages import (
 )
 from casty.raft.notices import Campaigning
 from casty.raft.roles import adopt_term, has_leader_contact, restart_election_timer
-from casty.raft.state import VoteRound
-from casty.raft.types import Term
-
-if TYPE_CHECKING:
-    from casty.raft.membership import Electorate
-    from casty.raft.state import State
-    from casty.raft.types import ServerId
-
+from casty.raft.state import State, VoteRound
+from casty.raft.types import ServerId, Term
 
 TERM_MAX = (1 << 63) - 1
 """The protocol's number_max. A server that has reached this term can follow, but not campaign."""

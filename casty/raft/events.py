@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from casty.raft.types import Millis
-
-if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
-
-    from casty.raft.messages import Message, Refusal
-    from casty.raft.notices import Notice
-    from casty.raft.types import ClusterId, Entry, Index, NodeId, ServerId, Snapshot, Term, Write
+from casty.raft.messages import Message, Refusal
+from casty.raft.notices import Notice
+from casty.raft.types import ClusterId, Entry, Index, Millis, NodeId, ServerId, Snapshot, Term, Write
 
 
 class Role(StrEnum):

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from casty.raft.barrier import hear_commit
 from casty.raft.configuration import configurations_in, decode_configuration
 from casty.raft.install_snapshot import flaw_in_snapshot_request, on_snapshot_request
 from casty.raft.membership import MembershipState, membership_state, misfit, why_unread
-from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest
 from casty.raft.roles import accept_leader, adopt_term, restart_election_timer
-from casty.raft.types import EntryKind, Index
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.raft.messages import InstallSnapshotRequest
-    from casty.raft.state import State
-    from casty.raft.types import Entry, ServerId
+from casty.raft.state import State
+from casty.raft.types import Entry, EntryKind, Index, ServerId
 
 
 def on_leader_request(

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.progress import Progress
-from casty.raft.types import Index
-
-if TYPE_CHECKING:
-    from casty.raft.state import Leadership, State
-    from casty.raft.types import ServerId
+from casty.raft.state import Leadership, State
+from casty.raft.types import Index, ServerId
 
 
 def refresh_followers(state: State, leadership: Leadership, first: Index) -> None:

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.configuration import Configurations
 from casty.raft.membership import misfit
-from casty.raft.messages import InstallSnapshotResponse
+from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import InstallingSnapshot
 from casty.raft.roles import accept_leader, restart_election_timer
-from casty.raft.state import Incoming
-from casty.raft.types import Index, Snapshot, SnapshotChunk
-
-if TYPE_CHECKING:
-    from casty.raft.messages import InstallSnapshotRequest
-    from casty.raft.state import State
-    from casty.raft.types import ServerId
+from casty.raft.state import Incoming, State
+from casty.raft.types import Index, ServerId, Snapshot, SnapshotChunk
 
 
 def flaw_in_snapshot_request(request: InstallSnapshotRequest) -> tuple[str, str] | None:

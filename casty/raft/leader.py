@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.change import advance_change, replace_lost_servers
 from casty.raft.configuration import configurations_in, encode_configuration
-from casty.raft.events import LostData, Role
+from casty.raft.events import LostData, Proposed, Role
 from casty.raft.followers import refresh_followers
 from casty.raft.log import size_of
-from casty.raft.messages import AppendEntriesRequest
+from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.notices import Leading, StepDownReason, SteppedDown
 from casty.raft.old_entries import next_old_entries
 from casty.raft.progress import InflightRequest, Mode, Progress
@@ -17,22 +15,18 @@ from casty.raft.quorum import quorum_of
 from casty.raft.read_index import advance_reads
 from casty.raft.roles import step_down
 from casty.raft.snapshot import begin_transfer, send_chunk
-from casty.raft.state import Leadership
+from casty.raft.state import Leadership, State
 from casty.raft.transfer import advance_transfer
 from casty.raft.types import (
     ClusterId,
     Configuration,
+    Entry,
     EntryKind,
     Index,
     Millis,
+    ServerId,
     Term,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.events import Proposed
-    from casty.raft.messages import AppendEntriesResponse
-    from casty.raft.state import State
-    from casty.raft.types import Entry, ServerId
 
 
 def become_leader(state: State) -> None:

@@ -13,15 +13,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
-from casty.raft.types import Index, OlderEntries, Term
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.raft.types import Entry
+from casty.raft.types import Entry, Index, OlderEntries, Term
 
 ENTRY_OVERHEAD = 48
 """The most bytes that an entry takes on the wire beside its data."""

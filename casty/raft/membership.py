@@ -6,22 +6,18 @@ FRESH ──unanimous pre-vote, then a formation vote──▶ LOCKED ──entr
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from enum import StrEnum
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from casty.raft.configuration import is_member_list, sorted_members
 from casty.raft.events import Role
+from casty.raft.messages import PreVoteRequest, VoteRequest
 from casty.raft.notices import CannotForm, MemberReplaced, UnexpectedSize, WaitingToBeAdded
-from casty.raft.quorum import all_of, quorum_of
+from casty.raft.quorum import Quorum, all_of, quorum_of
 from casty.raft.roles import restart_election_timer
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from casty.raft.messages import PreVoteRequest, VoteRequest
-    from casty.raft.quorum import Quorum
-    from casty.raft.state import State
-    from casty.raft.types import ClusterId, Configuration, Members, ServerId
+from casty.raft.state import State
+from casty.raft.types import ClusterId, Configuration, Members, ServerId
 
 
 class MembershipState(StrEnum):

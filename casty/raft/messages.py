@@ -8,11 +8,9 @@ reply belongs to exactly one request.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from casty.raft.types import Configuration, Entry, Index, Members, Term
-
+from casty.raft.types import Configuration, Entry, Index, Members, Term
 
 # These four are dataclasses, because two messages with equal fields must not be equal. The others are tuples,
 # which cost less.

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, assert_never
 
 from casty.raft.barrier import awaits_its_place, lift_barrier, pass_barriers, set_barrier, would_pass
 from casty.raft.change import on_change_requested
-from casty.raft.configuration import configurations_in
+from casty.raft.configuration import Configurations, configurations_in
 from casty.raft.durable import Durable
 from casty.raft.election import (
     has_durable_vote,
@@ -28,6 +28,7 @@ from casty.raft.events import (
     Disconnected,
     Discovered,
     EntriesLoaded,
+    Event,
     FollowerStatus,
     Persisted,
     Proposed,
@@ -67,6 +68,7 @@ from casty.raft.messages import (
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     TimeoutNow,
@@ -75,21 +77,27 @@ from casty.raft.messages import (
 )
 from casty.raft.notices import MembersChanged
 from casty.raft.old_entries import on_entries_loaded
+from casty.raft.options import Options
 from casty.raft.read_index import on_read_requested
 from casty.raft.roles import adopt_term, restart_election_timer
 from casty.raft.snapshot import on_chunk_loaded, on_snapshot_response, on_snapshot_taken
 from casty.raft.state import State
 from casty.raft.transfer import on_transfer_requested
-from casty.raft.types import Index, Millis, Term, base_after
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Index,
+    Members,
+    Millis,
+    Recovered,
+    ServerId,
+    Snapshot,
+    Term,
+    base_after,
+)
 
 if TYPE_CHECKING:
     from random import Random
-
-    from casty.raft.configuration import Configurations
-    from casty.raft.events import Event
-    from casty.raft.messages import Message
-    from casty.raft.options import Options
-    from casty.raft.types import ClusterId, Configuration, Members, Recovered, ServerId, Snapshot
 
 
 class Raft:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from casty.raft.messages import Refusal
-    from casty.raft.quorum import Quorum
-    from casty.raft.types import Configuration, Index, Members, ServerId, Term
-
+from casty.raft.messages import Refusal
+from casty.raft.quorum import Quorum
+from casty.raft.types import Configuration, Index, Members, ServerId, Term
 
 # ---------------------------------------------------------------------------------------- roles and elections
 

@@ -7,16 +7,12 @@ comes back is compared with the log, which may have changed since the request.
 from __future__ import annotations
 
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
 from casty.raft.events import LoadEntries
 from casty.raft.log import size_of
-from casty.raft.progress import Mode
-
-if TYPE_CHECKING:
-    from casty.raft.progress import Progress
-    from casty.raft.state import State
-    from casty.raft.types import Entry, Index
+from casty.raft.progress import Mode, Progress
+from casty.raft.state import State
+from casty.raft.types import Entry, Index
 
 
 def next_old_entries(state: State, progress: Progress, room: int) -> tuple[Entry, ...]:

@@ -9,13 +9,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from casty.raft.types import Index, Millis
-
-if TYPE_CHECKING:
-    from casty.raft.events import LoadChunk
-    from casty.raft.types import Entry, ServerId, Snapshot
+from casty.raft.events import LoadChunk
+from casty.raft.types import Entry, Index, Millis, ServerId, Snapshot
 
 INFLIGHT_REMEMBERED = 256
 """Requests to a silent follower that are remembered. Answers to older ones are ignored."""

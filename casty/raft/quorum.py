@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Mapping
+from collections.abc import Set as AbstractSet
+from typing import NamedTuple
 
-from casty.raft.types import Index
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from collections.abc import Set as AbstractSet
-
-    from casty.raft.types import Configuration, Members, ServerId
+from casty.raft.types import Configuration, Index, Members, ServerId
 
 
 def majority(size: int) -> int:

@@ -14,16 +14,10 @@ meanwhile share the next one.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.barrier import would_pass
-from casty.raft.events import ReadIndex
+from casty.raft.events import ReadIndex, ReadRequested
 from casty.raft.followers import answered_after
-from casty.raft.state import ReadRound
-
-if TYPE_CHECKING:
-    from casty.raft.events import ReadRequested
-    from casty.raft.state import Leadership, State
+from casty.raft.state import Leadership, ReadRound, State
 
 
 def on_read_requested(state: State, request: ReadRequested) -> None:

@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.events import Outcome, Result, Role
+from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.notices import Following
 from casty.raft.read_index import drop_reads
-from casty.raft.types import Millis
-
-if TYPE_CHECKING:
-    from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
-    from casty.raft.state import State
-    from casty.raft.types import ServerId, Term
+from casty.raft.state import State
+from casty.raft.types import Millis, ServerId, Term
 
 
 def restart_election_timer(state: State) -> None:

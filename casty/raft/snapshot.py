@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.events import LoadChunk
-from casty.raft.messages import InstallSnapshotRequest
+from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import SendingSnapshot
 from casty.raft.progress import Mode, Progress, Transfer
-from casty.raft.types import Index
-
-if TYPE_CHECKING:
-    from casty.raft.messages import InstallSnapshotResponse
-    from casty.raft.state import State
-    from casty.raft.types import Snapshot
+from casty.raft.state import State
+from casty.raft.types import Index, Snapshot
 
 
 def on_snapshot_taken(state: State, snapshot: Snapshot) -> None:

@@ -3,37 +3,37 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
+from casty.raft.configuration import Configurations
+from casty.raft.durable import Durable
 from casty.raft.events import Outgoing, Ready, Role
-from casty.raft.messages import AppendEntriesResponse, Refusal
-from casty.raft.notices import RequestRefused
-from casty.raft.types import Entry, HardState, Index, SnapshotChunk
+from casty.raft.log import Log
+from casty.raft.messages import AppendEntriesResponse, Message, Refusal, Request, Response
+from casty.raft.notices import Notice, RequestRefused
+from casty.raft.options import Options
+from casty.raft.progress import Progress
+from casty.raft.quorum import Quorum
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    Members,
+    Millis,
+    ServerId,
+    Snapshot,
+    SnapshotChunk,
+    Term,
+)
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable
     from random import Random
-
-    from casty.raft.configuration import Configurations
-    from casty.raft.durable import Durable
-    from casty.raft.log import Log
-    from casty.raft.messages import Message, Request, Response
-    from casty.raft.notices import Notice
-    from casty.raft.options import Options
-    from casty.raft.progress import Progress
-    from casty.raft.quorum import Quorum
-    from casty.raft.types import (
-        ClusterId,
-        Configuration,
-        EntryKind,
-        Members,
-        Millis,
-        ServerId,
-        Snapshot,
-        Term,
-    )
 
 
 @dataclass(slots=True)

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from casty.raft.events import Outcome, Result
+from casty.raft.events import Outcome, Result, TransferRequested
 from casty.raft.messages import TimeoutNow
 from casty.raft.notices import StepDownReason, SteppedDown, TransferringLeadership
 from casty.raft.roles import step_down
-from casty.raft.state import LeadershipTransfer
-from casty.raft.types import Millis
-
-if TYPE_CHECKING:
-    from casty.raft.events import TransferRequested
-    from casty.raft.state import Leadership, State
-    from casty.raft.types import ServerId
+from casty.raft.state import Leadership, LeadershipTransfer, State
+from casty.raft.types import Millis, ServerId
 
 
 def on_transfer_requested(state: State, request: TransferRequested) -> None:

@@ -15,15 +15,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import batched
 from random import Random
 from types import MemberDescriptorType
-from typing import TYPE_CHECKING, Any, Final, NoReturn, Protocol, TypeGuard, cast, get_origin
+from typing import Any, Final, NoReturn, Protocol, TypeGuard, cast, get_origin
 
-from casty.actor import Actor, Context, Request
+from casty.actor import Actor, ActorRef, Context, Request, System
 from casty.errors import SerializationError, StorageError
-from casty.replication.machines import StateMachine
+from casty.replication.machines import LogPosition, StateMachine
 from casty.replication.sessions import Response, Status
 from casty.runtime.at_once import WAITS, run_at_once
 from casty.runtime.construction import construct
@@ -32,12 +33,6 @@ from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import message_types
 from casty.runtime.threads import run_in_thread
 from casty.wire.packing import array_of_packed, pack, split_array, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
-
-    from casty.actor import ActorRef, System
-    from casty.replication.machines import LogPosition
 
 logger = logging.getLogger(__name__)
 

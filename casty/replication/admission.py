@@ -6,21 +6,17 @@ heard of counts as one like this node, because the cluster must work without it.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
 
 from casty.errors import NotExecutedError, SerializationError
+from casty.raft.types import Configuration, NodeId, ServerId
+from casty.replication.machines import StateMachines
 from casty.replication.requests import RESULTS, SESSIONS
-from casty.replication.schema import Fields, Schema, with_types
+from casty.replication.schema import Fields, Schema, Shape, with_types
 from casty.wire.dataclass_codec import constant_defaults
 from casty.wire.packing import is_map, pack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from casty.raft.types import Configuration, NodeId, ServerId
-    from casty.replication.machines import StateMachines
-    from casty.replication.schema import Shape
-    from casty.wire.types import TypeRegistry
+from casty.wire.types import TypeRegistry
 
 
 class Admission:

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 from zlib import crc32
 
-from casty.replication.sessions import Status
+from casty.replication.sessions import Response, Status
 from casty.wire.packing import pack, unpack
-
-if TYPE_CHECKING:
-    from casty.replication.sessions import Response
 
 RESULTS_MAX: Final = 10_000
 """If more commands are applied between two checks, only the last ones are compared."""

@@ -6,14 +6,12 @@ the lease only if there was no later one. `casty.cluster.lease_times` says when 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
 
 from casty.replication.requests import are_counts
 from casty.replication.sessions import Response, Status
 from casty.wire.packing import pack, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 LEASES: Final = "$leases"
 

@@ -4,31 +4,32 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
 from casty.errors import SerializationError
-from casty.raft.types import Millis
-from casty.replication.divergence import ResultChecks
+from casty.raft.types import Index, Millis, Term
+from casty.replication.divergence import Difference, ResultChecks
 from casty.replication.lease_table import LEASES, LeaseTable
-from casty.replication.requests import RESULTS, SESSIONS
+from casty.replication.requests import RESULTS, SESSIONS, ClientRequest
 from casty.replication.sessions import Limits, Response, Sessions, Status
-from casty.replication.snapshot_data import SnapshotData, as_bytes, as_failure, read_chunks
+from casty.replication.snapshot_data import (
+    Chunks,
+    Contents,
+    Read,
+    SnapshotData,
+    State,
+    as_bytes,
+    as_failure,
+    read_chunks,
+)
 from casty.runtime.arguments import checked_callable
 from casty.runtime.exceptions import legible
 from casty.runtime.message_types import argument_types
 from casty.runtime.threads import run_in_thread
 from casty.wire.packing import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from casty.raft.types import Index, Term
-    from casty.replication.divergence import Difference
-    from casty.replication.requests import ClientRequest
-    from casty.replication.snapshot_data import Chunks, Contents, Read, State
 
 type ApplyCallback = Callable[[Any], object] | Callable[[Any, LogPosition], object]
 """Gets each committed command, in log order, and its position if it has a second parameter. May be async."""

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, Flag
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import constant_defaults
 from casty.wire.error_text import shown
 from casty.wire.packing import extension, is_array, is_map, pack, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""

@@ -17,14 +17,11 @@ from bisect import bisect_left
 from collections import OrderedDict
 from enum import StrEnum
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from casty.raft.types import Millis
-from casty.replication.requests import are_counts
+from casty.replication.requests import ClientRequest, are_counts
 from casty.wire.packing import is_array, pack, unpack
-
-if TYPE_CHECKING:
-    from casty.replication.requests import ClientRequest
 
 
 class Status(StrEnum):

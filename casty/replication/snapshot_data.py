@@ -6,16 +6,13 @@ It is written and read in chunks, in other threads than that of the event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final, NamedTuple
 
 from casty.raft.types import Millis
 from casty.replication.requests import HEADER_START, MARK, header_of, read_header
 from casty.runtime.exceptions import legible, text_of
 from casty.wire.packing import array_of_packed, pack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 type Chunks = bytes | bytearray | Iterator[bytes]
 type State = Chunks | Callable[[], Chunks]

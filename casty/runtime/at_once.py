@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable
+from collections.abc import Awaitable
+from typing import Any, Final, NoReturn, cast
 
 WAITS: Final = (
     "a replicated actor must not wait: its `receive` can use neither ask and send nor sleep, tasks, timers and "

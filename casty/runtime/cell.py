@@ -25,13 +25,14 @@ import contextvars
 import logging
 from asyncio import CancelledError
 from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty.actor import Actor
+from casty.actor import Actor, ActorRef, Asker, Envelope, Group
 from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
-from casty.runtime.containers import PendingSet, TreeNode
+from casty.runtime.containers import OrderedSet, PendingSet, TreeNode
 from casty.runtime.context import MessageContext
 from casty.runtime.exceptions import (
     ENDS_PROGRAM,
@@ -44,18 +45,12 @@ from casty.runtime.exceptions import (
     text_of,
 )
 from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
+from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE
 from casty.runtime.message_types import message_types
 from casty.runtime.stop_report import Fault, StopReport
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from casty.actor import ActorRef, Asker, Envelope, Group
-    from casty.runtime.containers import OrderedSet
-    from casty.runtime.host import Host
-    from casty.runtime.timers import Timers
-    from casty.runtime.watches import Watches
+from casty.runtime.timers import Timers
+from casty.runtime.watches import Watches
 
 logger = logging.getLogger(__name__)
 

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import inspect
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable
+from types import MemberDescriptorType
+from typing import Any, cast
 
 from casty.actor import Actor
 from casty.errors import ActorStartError
 from casty.runtime.arguments import checked_timeout
 from casty.runtime.exceptions import line_of, text_of
 from casty.runtime.hooks import HOOKS, form_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from types import MemberDescriptorType
-
 
 CHECKED_MAX = 1024
 """How many checked classes are remembered."""

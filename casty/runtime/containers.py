@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any
 
 SWEEP_SIZE_MIN = 32
 """A `PendingSet` with fewer items is not swept: that would cost more than it frees."""

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Protocol
 
-from casty.actor import Context
+from casty.actor import Actor, ActorRef, Asker, Context, Envelope, System, Timer
+from casty.runtime.host import Host
 from casty.runtime.timers import Timers
 from casty.runtime.watches import Watches
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Awaitable, Callable, Coroutine
-
-    from casty.actor import Actor, ActorRef, Asker, Envelope, System, Timer
-    from casty.runtime.host import Host
-    from casty.supervision import Supervision
+from casty.supervision import Supervision
 
 
 class Owner(Protocol):

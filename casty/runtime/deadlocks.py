@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Any, Protocol
-
-if TYPE_CHECKING:
-    from types import CoroutineType
+from types import CoroutineType
+from typing import Any, Protocol
 
 type AnyTask = asyncio.Task[Any]
 

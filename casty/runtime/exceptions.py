@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from traceback import TracebackException
-from typing import TYPE_CHECKING, Any, NoReturn
+from types import TracebackType
+from typing import Any, NoReturn
 
 from casty.errors import ActorFailedError
 from casty.wire.error_text import text_of as text_of
-
-if TYPE_CHECKING:
-    from types import TracebackType
 
 type ExcInfo = tuple[type[BaseException], BaseException, TracebackType | None]
 """The `exc_info` of a log call."""

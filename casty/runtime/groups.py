@@ -6,24 +6,21 @@ A node of a cluster adds the members on other nodes (`casty.cluster.remote_group
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from hashlib import sha256
 from itertools import count as numbers_from
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from casty.actor import ActorRef, Group
 from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime import platform
 from casty.runtime.arguments import checked_count, checked_timeout, shown_value
+from casty.runtime.cell import Cell
 from casty.runtime.containers import OrderedSet
+from casty.runtime.host import Host
 from casty.runtime.local_ref import LocalRef
 from casty.wire._protocol import GROUP_MEMBERS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.runtime.cell import Cell
-    from casty.runtime.host import Host
 
 MEMBERS_MAX: Final = GROUP_MEMBERS_MAX
 """The most members of a group on one node (spec limit group_members_max)."""

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable
+from typing import Any, cast
 
-from casty.actor import Actor
+from casty.actor import Actor, Context
 from casty.runtime.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, legible, line_of, text_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.actor import Context
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "receive": ("msg", "ctx"),

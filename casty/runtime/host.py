@@ -9,24 +9,19 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
 
-from casty.dead_letters import DeadLetter
+from casty.actor import Actor, ActorRef, Envelope, Operation, System
+from casty.dead_letters import DeadLetter, DeadLetters
+from casty.errors import CastyError
+from casty.mailbox import Mailbox
 from casty.runtime.at_once import refuse_at_once
 from casty.runtime.mailbox import ASKS_MAX, maker_of
-
-if TYPE_CHECKING:
-    from collections import deque
-    from collections.abc import Callable
-    from contextlib import AbstractContextManager
-
-    from casty.actor import Actor, ActorRef, Envelope, Operation, System
-    from casty.dead_letters import DeadLetters
-    from casty.errors import CastyError
-    from casty.mailbox import Mailbox
-    from casty.runtime.tracing import Tracing
-    from casty.supervision import Supervision
+from casty.runtime.tracing import Tracing
+from casty.supervision import Supervision
 
 logger = logging.getLogger(__name__)
 

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty.actor import ActorRef, Terminated
-from casty.errors import ActorStoppedError, AskTimeoutError, MailboxFullError, SerializationError
-from casty.runtime.cell import STOPPED
+from casty.actor import ActorRef, Envelope, Progress, Terminated
+from casty.errors import ActorStoppedError, AskTimeoutError, CastyError, MailboxFullError, SerializationError
+from casty.runtime.cell import STOPPED, Cell
 from casty.runtime.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
+from casty.runtime.host import Host
 from casty.runtime.mailbox import ASKS_MAX, YIELD_SIZE, BoundedMailbox
-
-if TYPE_CHECKING:
-    from casty.actor import Envelope, Progress
-    from casty.errors import CastyError
-    from casty.runtime.cell import Cell
-    from casty.runtime.host import Host
 
 logger = logging.getLogger(__name__)
 

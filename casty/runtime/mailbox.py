@@ -5,16 +5,12 @@ from __future__ import annotations
 import asyncio
 import functools
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from casty.actor import Envelope
-from casty.runtime.deadlocks import circle_to_caller
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.mailbox import Mailbox, WhenFull
-    from casty.runtime.deadlocks import Worker
+from casty.mailbox import Mailbox, WhenFull
+from casty.runtime.deadlocks import Worker, circle_to_caller
 
 BATCH_SIZE = 128
 """How many messages an actor handles before it lets other tasks run. With half as many, small messages are

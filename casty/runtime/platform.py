@@ -10,21 +10,17 @@ from __future__ import annotations
 import os
 import socket
 import time
+from collections.abc import Callable
 from contextvars import ContextVar
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random, SystemRandom
 from threading import Condition, Event, Thread
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from casty.runtime.arguments import shown_value
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.storage.disk import Disk
-    from casty.storage.segments import Sizes
-
+from casty.storage.disk import Disk
+from casty.storage.segments import Sizes
 
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stands still while the computer is suspended. On macOS it does not."""

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import unicodedata
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty.actor import Actor, ActorRef, Envelope, System
+from casty.dead_letters import DeadLetters
 from casty.errors import (
     ActorFailedError,
     ActorNotFoundError,
@@ -15,7 +18,7 @@ from casty.errors import (
     NameTakenError,
     SystemStoppedError,
 )
-from casty.mailbox import checked_mailbox
+from casty.mailbox import Mailbox, checked_mailbox
 from casty.runtime.arguments import checked_text
 from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_in_order
 from casty.runtime.construction import construct, give_context
@@ -25,16 +28,8 @@ from casty.runtime.host import Host
 from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, make_room
 from casty.runtime.mailbox import BoundedMailbox, maker_of
 from casty.runtime.supervised_cell import SupervisedCell
-from casty.supervision import checked_strategy
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.actor import Actor, ActorRef, Envelope, System
-    from casty.dead_letters import DeadLetters
-    from casty.mailbox import Mailbox
-    from casty.runtime.tracing import Tracing
-    from casty.supervision import Supervision
+from casty.runtime.tracing import Tracing
+from casty.supervision import Supervision, checked_strategy
 
 logger = logging.getLogger(__name__)
 

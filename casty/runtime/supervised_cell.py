@@ -12,26 +12,22 @@ The messages wait meanwhile. The one that failed is not repeated.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
+from casty.actor import Actor
 from casty.runtime import platform
 from casty.runtime.cell import Cell, stop_in_order
 from casty.runtime.construction import give_context
 from casty.runtime.context import MessageContext
 from casty.runtime.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, legible, line_of
 from casty.runtime.hooks import ENDED
+from casty.runtime.host import Host
 from casty.runtime.stop_report import Fault
-from casty.supervision import Escalate, Restart, Resume, Stop
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    from casty.actor import Actor
-    from casty.runtime.host import Host
-    from casty.supervision import Supervision
+from casty.supervision import Escalate, Restart, Resume, Stop, Supervision
 
 logger = logging.getLogger(__name__)
 

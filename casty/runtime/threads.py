@@ -7,12 +7,10 @@ hang.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 from casty.runtime import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def run_in_thread[**P, T](call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+import asyncio
+from typing import Any, Protocol
 
+from casty.actor import Envelope
 from casty.runtime.arguments import checked_seconds
 from casty.runtime.containers import PendingSet
-
-if TYPE_CHECKING:
-    import asyncio
-
-    from casty.actor import Envelope
-    from casty.runtime.host import Host
+from casty.runtime.host import Host
 
 
 class Owner(Protocol):

@@ -11,20 +11,16 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, Token
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
+from casty.actor import Actor, ActorRef, Envelope, Interceptor, Operation
+from casty.mailbox import Mailbox
 from casty.runtime.arguments import checked_callable, shown_value
 from casty.runtime.hooks import explained
 from casty.runtime.mailbox import BoundedMailbox
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from contextlib import AbstractContextManager
-
-    from casty.actor import Actor, ActorRef, Envelope, Interceptor, Operation
-    from casty.mailbox import Mailbox
 
 type Values = tuple[object, ...]
 """One for each variable; `_UNSET` if it has none."""

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol, cast
 
-from casty.actor import ActorRef
+from casty.actor import Actor, ActorRef, Terminated
 from casty.runtime.arguments import shown_value
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from casty.actor import Actor, Terminated
-    from casty.runtime.host import Host
+from casty.runtime.host import Host
 
 
 class Owner(Protocol):

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Iterable, Sequence
+from typing import Protocol
 
 from casty.raft.log import UNLIMITED
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from casty.raft.types import Entry, Index, Recovered, Snapshot, Write
+from casty.raft.types import Entry, Index, Recovered, Snapshot, Write
 
 
 class Store(Protocol):

@@ -6,16 +6,12 @@ import contextlib
 import itertools
 import os
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Generator, Iterable, Iterator
+from pathlib import Path
 
 from casty.errors import UnusableStoreError
 from casty.runtime import descriptors
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator
-    from pathlib import Path
-
-    from casty.storage.disk import Disk
+from casty.storage.disk import Disk
 
 PIECE_BYTES = 1 << 20
 """How much one system call writes. A single call accepts at most 2 GiB."""

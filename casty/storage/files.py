@@ -23,12 +23,14 @@ from __future__ import annotations
 
 import errno
 import logging
+import os
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from casty.errors import StorageError, UnusableStoreError
 from casty.raft.log import UNLIMITED, size_of
-from casty.raft.types import Index, Recovered, StoreId
+from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, SnapshotChunk, StoreId, Write
 from casty.runtime import platform
 from casty.runtime.platform import absolute
 from casty.storage import recovery, snapshots
@@ -42,18 +44,11 @@ from casty.storage.segments import (
     EntryIndex,
     Owner,
     SegmentedLog,
+    Sizes,
     begin_segment,
     segment_header,
 )
-
-if TYPE_CHECKING:
-    import os
-    from collections.abc import Callable, Iterable, Sequence
-    from pathlib import Path
-
-    from casty.raft.types import Entry, NodeId, Snapshot, SnapshotChunk, Write
-    from casty.storage.segments import Sizes
-    from casty.storage.snapshots import SnapshotWriter
+from casty.storage.snapshots import SnapshotWriter
 
 logger = logging.getLogger("casty.storage")
 

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
+from random import Random
 from zlib import crc32
 
 from casty.errors import StorageError
 from casty.raft.log import UNLIMITED, size_of
-from casty.raft.types import Recovered, Snapshot, StoreId
+from casty.raft.types import Entry, Index, Recovered, Snapshot, SnapshotChunk, StoreId, Write
 from casty.storage.replayed_state import NO_CHANGE, Change, Metadata, ReplayedState, change_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from random import Random
-
-    from casty.raft.types import Entry, Index, SnapshotChunk, Write
 
 
 class MemoryStore:

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from casty.raft.configuration import encode_configuration
-from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, HardState, Index, ServerId, Term, Write
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    NodeId,
+    ServerId,
+    Snapshot,
+    Term,
+    Write,
+)
 from casty.runtime import platform
 from casty.storage.files import FileStore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from pathlib import Path
-
-    from casty.raft.types import NodeId, Snapshot
 
 
 def begin_new_cluster(

@@ -5,7 +5,8 @@ spec/storage.md lists the fields. A tuple becomes an array with the fields in th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -16,18 +17,16 @@ from casty.raft.types import (
     Entry,
     EntryKind,
     HardState,
+    Index,
     LogBase,
+    Members,
+    NodeId,
     PeerRevision,
     ServerId,
     Snapshot,
     StoreId,
 )
 from casty.storage.replayed_state import Change
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.raft.types import Index, Members, NodeId
 
 FORMAT = 3
 """The version of the file format. Raise it if an older version would misread the new files."""

@@ -12,14 +12,12 @@ counts the sectors of the payload that contain only zeros. If more sectors are z
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import IntEnum
 from struct import Struct
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from zlib import crc32
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 SECTOR_BYTES = 512
 """The disk writes such a sector completely or not at all. Larger physical sectors are multiples of it."""

@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import logging
 import re
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 from casty.errors import UnusableStoreError
 from casty.raft.log import UNLIMITED
+from casty.raft.types import NodeId
 from casty.storage import snapshots
-from casty.storage.record_codec import unpack_changes, unpack_segment_header
-from casty.storage.records import RecordType, Scan, scan, scan_one
+from casty.storage.directory import Directory
+from casty.storage.record_codec import SegmentHeader, unpack_changes, unpack_segment_header
+from casty.storage.records import Record, RecordType, Scan, scan, scan_one
 from casty.storage.replayed_state import Metadata, ReplayedState
 from casty.storage.segments import (
     EntryIndex,
@@ -25,14 +28,6 @@ from casty.storage.segments import (
     open_name,
     segment_header,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty.raft.types import NodeId
-    from casty.storage.directory import Directory
-    from casty.storage.record_codec import SegmentHeader
-    from casty.storage.records import Record
 
 logger = logging.getLogger("casty.storage")
 

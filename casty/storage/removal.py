@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from queue import SimpleQueue
+from threading import Thread
 
 from casty.runtime import platform
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from queue import SimpleQueue
-    from threading import Thread
-
-    from casty.storage.directory import Directory
+from casty.storage.directory import Directory
 
 logger = logging.getLogger("casty.storage")
 

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from casty.raft.log import UNLIMITED, Log
-from casty.raft.types import Boot, EntryKind, HardState, Index, LogBase, Term
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.raft.types import Entry, OlderEntries, PeerRevision, Snapshot, Write
+from casty.raft.types import (
+    Boot,
+    Entry,
+    EntryKind,
+    HardState,
+    Index,
+    LogBase,
+    OlderEntries,
+    PeerRevision,
+    Snapshot,
+    Term,
+    Write,
+)
 
 BOOTS_MAX = 32
 """How many boots a store remembers (spec limit boots_max)."""

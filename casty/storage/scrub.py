@@ -7,20 +7,17 @@ be damaged, too.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 from zlib import crc32
 
+from casty.raft.types import Snapshot
 from casty.runtime import platform
 from casty.storage import snapshots
+from casty.storage.directory import Directory
 from casty.storage.records import scan
 from casty.storage.segments import closed_names
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from casty.raft.types import Snapshot
-    from casty.storage.directory import Directory
 
 logger = logging.getLogger("casty.storage")
 

@@ -7,19 +7,16 @@ next one has its name. So if the newest segment in a directory is closed, one is
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Sequence
 from operator import attrgetter
 from threading import Lock
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from casty.raft.types import Entry, Index, NodeId, StoreId
+from casty.storage.directory import Directory
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
 from casty.storage.records import ALIGNMENT_BYTES, Chain, RecordType, scan_part
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.raft.types import Entry, Index, NodeId, StoreId
-    from casty.storage.directory import Directory
-    from casty.storage.replayed_state import Change, Metadata
+from casty.storage.replayed_state import Change, Metadata
 
 
 class Owner(NamedTuple):

@@ -7,13 +7,16 @@ one that the log still refers to. No function holds the whole data in memory.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 from zlib import crc32
 
 from casty.errors import UnusableStoreError
-from casty.storage.directory import PIECE_BYTES, UnfinishedFile
+from casty.raft.types import Snapshot
+from casty.storage.directory import PIECE_BYTES, Directory, UnfinishedFile
 from casty.storage.disk import Disk
 from casty.storage.record_codec import (
     FORMAT,
@@ -23,13 +26,6 @@ from casty.storage.record_codec import (
     unpack_snapshot_header,
 )
 from casty.storage.records import ALIGNMENT_BYTES, Chain, RecordType, scan_one
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from pathlib import Path
-
-    from casty.raft.types import Snapshot
-    from casty.storage.directory import Directory
 
 _SUFFIX: Final = ".snap"
 _DIGITS: Final = 20

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import combinations
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
 from casty.runtime import platform
 from casty.testing.computers import Computers, Program
 from casty.testing.process import Host, Process
 from casty.testing.virtual_time import SYNC_SECONDS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping
-
-    from casty.cluster.system import DistributedActorSystem
 
 PORT = 4000
 READY_SECONDS = 60.0

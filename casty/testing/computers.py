@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from abc import ABC, abstractmethod
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable
+from typing import Any, Self
 
+from casty.cluster.system import DistributedActorSystem
 from casty.runtime import platform
+from casty.testing.network import Network
 from casty.testing.process import Host, Process
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.cluster.system import DistributedActorSystem
-    from casty.testing.network import Network
 
 
 class Program(ABC):

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import errno
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
 
-from casty.testing.files import File, SimulatedDisk, changed, contents_kept
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-    from random import Random
-
-    from casty.testing.files import Names
-    from casty.testing.threads import Threads
+from casty.testing.files import File, Names, SimulatedDisk, changed, contents_kept
+from casty.testing.threads import Threads
 
 SYNCS = frozenset({"sync", "sync_data", "sync_directory"})
 

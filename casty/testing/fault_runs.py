@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import (
     ActorUnavailableError,
     AskTimeoutError,
@@ -16,19 +18,12 @@ from casty.errors import (
     NotExecutedError,
     OverloadedError,
 )
-from casty.replication.requests import read_header
-from casty.testing.cluster import Cluster
+from casty.replication.requests import ClientRequest, read_header
+from casty.replication.sessions import Response
+from casty.testing.cluster import Cluster, Setup
 from casty.testing.computers import TraceHandler
 from casty.testing.faults import FAULTS, Faults
 from casty.testing.virtual_time import run
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
-
-    from casty.cluster.system import DistributedActorSystem
-    from casty.replication.requests import ClientRequest
-    from casty.replication.sessions import Response
-    from casty.testing.cluster import Setup
 
 CALLERS = 3
 PAUSE_SECONDS = 0.2

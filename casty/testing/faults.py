@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from casty.testing.computers import Computers
-    from casty.testing.process import Host
+from casty.testing.computers import Computers
+from casty.testing.process import Host
 
 FAULTS = (
     "kill",

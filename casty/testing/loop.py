@@ -6,21 +6,17 @@ import asyncio
 import errno
 import heapq
 from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextvars import Context
 from threading import current_thread, get_ident
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from casty.runtime.threads import run_in_thread
-from casty.testing.network import SimulatedSocket
+from casty.testing.clock import Clock
+from casty.testing.network import End, Interface, SimulatedSocket
 from casty.testing.threads import SimulatedThread
 from casty.testing.transport import SimulatedTransport
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from concurrent.futures import Executor
-    from contextvars import Context
-
-    from casty.testing.clock import Clock
-    from casty.testing.network import End, Interface
 
 HANDLE_SECONDS = 20e-6
 """The virtual time of each callback. Without it, a process that never waits would stop the time."""

@@ -6,18 +6,16 @@ does not read. A cut holds all data up, which then arrives some time after the m
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 from collections import deque
+from collections.abc import Callable
 from functools import cache
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-
-    from casty.testing.clock import Clock
+from casty.testing.clock import Clock
 
 BACKLOG = 128
 SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)

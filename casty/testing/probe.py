@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty.actor import Actor
+from casty.actor import Actor, ActorRef, Context, Terminated
 from casty.runtime.arguments import checked_timeout
 from casty.wire.error_text import text_of
-
-if TYPE_CHECKING:
-    from casty.actor import ActorRef, Context, Terminated
 
 
 class Probe[M](Actor[M]):

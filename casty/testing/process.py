@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
+import socket
+from collections.abc import Callable, Coroutine, Iterator
+from queue import SimpleQueue
 from random import Random
+from threading import Condition, Event, Thread
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from casty.runtime import platform
 from casty.runtime.platform import Platform
 from casty.storage.segments import Sizes
+from casty.testing.clock import Clock
 from casty.testing.disk import HostDisk
 from casty.testing.loop import SimulatedLoop
-from casty.testing.network import Interface, SimulatedSocket
+from casty.testing.network import Interface, Network, SimulatedSocket
 from casty.testing.threads import (
     SimulatedCondition,
     SimulatedEvent,
@@ -21,16 +27,6 @@ from casty.testing.threads import (
     SimulatedThread,
     Threads,
 )
-
-if TYPE_CHECKING:
-    import asyncio
-    import socket
-    from collections.abc import Callable, Coroutine, Iterator
-    from queue import SimpleQueue
-    from threading import Condition, Event, Thread
-
-    from casty.testing.clock import Clock
-    from casty.testing.network import Network
 
 SIZES = Sizes(segment_bytes_max=64 << 10, room_bytes=4 << 10, step_bytes=8 << 10)
 """Small, so that a short run fills several segments."""

@@ -11,14 +11,11 @@ import contextvars
 import math
 import sys
 import traceback
+from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Condition, Event, Lock, Thread, current_thread
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.testing.clock import Clock
+from casty.testing.clock import Clock
 
 WAKE_SECONDS = 30e-6
 """The time from the end of a wait until the thread runs."""

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from casty.testing.network import End
+from casty.testing.network import End
 
 HIGH_WATER = 64 << 10
 READ_BYTES = 256 << 10

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import random
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Coroutine
+from typing import Any
 
 from casty.testing.clock import Clock
 from casty.testing.network import Network, Quality
-from casty.testing.process import Host, awaited
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from casty.testing.process import Process
+from casty.testing.process import Host, Process, awaited
 
 ADDRESS = "127.1.0.0"
 SYNC_SECONDS = (0.0005, 0.005)

@@ -11,18 +11,16 @@ import dataclasses
 import inspect
 import typing
 from abc import ABCMeta
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import EnumType
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 from casty.errors import SerializationError
 from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.keys import has_generated
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
 _UNSET: Final = object()

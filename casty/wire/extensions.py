@@ -10,21 +10,19 @@ handled here.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, InvalidOperation
 from types import MappingProxyType, NoneType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from casty.wire import _protocol as p
 from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.keys import check_keys
 from casty.wire.packing import is_array
 from casty.wire.zones import zone_class
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from zoneinfo import ZoneInfo
 
 
 class BodyError(ValueError):

@@ -3,13 +3,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from casty.wire._protocol import DEPTH_MAX
 from casty.wire.error_text import shown, text_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
 
 _PATH_SHOWN_MAX = 120
 """How many characters of a path are shown. In a cyclic value, a path has no end."""

@@ -7,14 +7,12 @@ and the size limit can change between two frames.
 
 from __future__ import annotations
 
+from collections.abc import Buffer
 from struct import Struct
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.wire._protocol import FRAME_BYTES_MAX, TYPE_NAMES
-
-if TYPE_CHECKING:
-    from collections.abc import Buffer
 
 _HEAD: Final = Struct("!BH")
 _LENGTH: Final = Struct("!I")

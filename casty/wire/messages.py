@@ -6,13 +6,14 @@ message, except in Raft's messages: there it is the sender, which the connection
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, assert_never
+from typing import Any, Final, NamedTuple, assert_never
 
 from casty.errors import ProtocolError, SerializationError
+from casty.raft.messages import Message as RaftMessage
 from casty.raft.types import Boot, ClusterId, NodeId, StoreId
 from casty.wire import _protocol as p
 from casty.wire.error_text import packable, shown
-from casty.wire.frames import encode_frame
+from casty.wire.frames import Frame, encode_frame
 from casty.wire.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map
 from casty.wire.raft_codec import decode_raft, encode_raft
 from casty.wire.schema import (
@@ -27,11 +28,7 @@ from casty.wire.schema import (
     mistyped,
     unpacked,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.messages import Message as RaftMessage
-    from casty.wire.frames import Frame
-    from casty.wire.value_codec import ValueCodec
+from casty.wire.value_codec import ValueCodec
 
 NODE_NAMED = frozenset(
     {

@@ -9,8 +9,9 @@ only codes in the table.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterator
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 from msgpack import ExtType, Packer, Unpacker, packb, unpackb
 from msgpack.exceptions import (
@@ -23,9 +24,6 @@ from msgpack.exceptions import (
 from casty.wire._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
 from casty.wire.error_text import clipped, text_of
 from casty.wire.keys import check_keys
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 type Extension = Any
 """An undecoded extension value: a tuple of code and body, created by `extension`."""

@@ -6,24 +6,27 @@ terms and entries. `casty.raft` compares the message with its log.
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from operator import itemgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, assert_never
+from typing import Any, Final, assert_never
 
+from casty.errors import ProtocolError
 from casty.raft.configuration import decode_configuration, encode_configuration
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
 )
-from casty.raft.types import Entry, EntryKind, NodeId, ServerId, StoreId
+from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId, Term
 from casty.wire import _protocol as p
 from casty.wire.error_text import shown
 from casty.wire.packing import is_array, is_map, pack
@@ -37,13 +40,6 @@ from casty.wire.schema import (
     is_node_id,
     mistyped,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-
-    from casty.errors import ProtocolError
-    from casty.raft.messages import Message
-    from casty.raft.types import Configuration, Members, Term
 
 
 def encode_raft(message: Message) -> tuple[int, bytes]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire import _protocol as p
@@ -21,9 +22,6 @@ from casty.wire.packing import (
     unpack_small,
 )
 from casty.wire.schema import is_node_id
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 class ValueReader:

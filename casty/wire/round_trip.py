@@ -6,17 +6,15 @@ them, one list or dict at a time, which is much faster than packing. Our encoder
 
 from __future__ import annotations
 
+from collections.abc import Collection, Container, Iterable
+from collections.abc import Set as AbstractSet
 from types import FunctionType, NoneType
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from casty.errors import SerializationError
 from casty.wire.dataclass_codec import is_sendable_class
 from casty.wire.extensions import ENCODERS
 from casty.wire.keys import TEXTS, check_keys, has_generated, parts_of
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Container, Iterable
-    from collections.abc import Set as AbstractSet
 
 PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes})
 """Types with a msgpack format of their own. Their values always survive."""

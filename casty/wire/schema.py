@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeGuard
+from typing import Any, Final, TypeGuard
 
 from casty.errors import ProtocolError
 from casty.wire import _protocol as p
+from casty.wire._protocol import Field
 from casty.wire.error_text import shown
 from casty.wire.packing import NestingError, broken_rule, check_msgpack, check_value, is_map, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from casty.wire._protocol import Field
 
 _ABSENT: Final = object()
 _SMALL_MAX: Final = (1 << 32) - 1

@@ -5,14 +5,12 @@ from __future__ import annotations
 import dataclasses
 import sys
 import typing
+from collections.abc import Iterable, Iterator
 from enum import Enum
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, NewType, TypeAliasType, TypeVar
+from typing import Any, NewType, TypeAliasType, TypeVar
 
 from casty.wire.dataclass_codec import is_sendable_class
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
 
 
 def classes_in(hints: Iterable[object]) -> set[type]:

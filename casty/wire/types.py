@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Iterable, Iterator, Mapping
 from enum import EnumType
 from types import ModuleType
-from typing import TYPE_CHECKING
 
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
 from casty.wire.error_text import shown
 from casty.wire.type_hints import classes_in
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
 
 _MAIN = "__main__"
 _MAINS = (_MAIN, "__mp_main__")

@@ -6,10 +6,11 @@ an extension value. Its body is packed by a second packer (`_Level`), because th
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
 from itertools import chain
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import Any, Final, Protocol
 
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
@@ -18,16 +19,19 @@ from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.extensions import ENCODERS
 from casty.wire.fault_path import Parts, find_fault
 from casty.wire.keys import TEXTS
-from casty.wire.packing import NestingError, array_of_packed, broken_rule, check_value, extension, new_packer
+from casty.wire.packing import (
+    Extension,
+    NestingError,
+    array_of_packed,
+    broken_rule,
+    check_value,
+    extension,
+    new_packer,
+)
 from casty.wire.reader import ValueReader, checked_ref
 from casty.wire.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
 from casty.wire.types import TypeRegistry
 from casty.wire.zones import is_named_zone
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Mapping
-
-    from casty.wire.packing import Extension
 
 type Pack = Callable[[object], bytes]
 type Encode = Callable[[Any, _Level], Extension]

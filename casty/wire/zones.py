@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from datetime import timezone
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from datetime import tzinfo
-    from zoneinfo import ZoneInfo
+from datetime import timezone, tzinfo
+from zoneinfo import ZoneInfo
 
 
 def zone_class() -> type[ZoneInfo]:

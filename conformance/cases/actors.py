@@ -3,16 +3,14 @@ SPAWN-1)."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_exit
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 ACTORS: Final = ("actors",)
 

@@ -3,16 +3,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from zlib import crc32
 
 from conformance.case import Harm, case
 from conformance.cases.steps import alone, expect_exit, expect_kv, expect_refusal, follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command
 from conformance.wire.message import Entry
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 MOST, LEAST = 2**64 - 1, -(2**63)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, case
 from conformance.cases.leadership import cut_requests
@@ -15,16 +14,13 @@ from conformance.cases.steps import (
     follow_with,
     lead,
 )
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.peer import Peer
-    from conformance.wire.message import Message
+from conformance.wire.message import Message, message
 
 
 @case("E-13", "ELECT-1", "ELECT-3", "PREVOTE-1", harm=Harm.LIVENESS)

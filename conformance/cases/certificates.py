@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_follower, expect_refused
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
 from conformance.harness.peer.credentials import Credentials, certificate, environment
-from conformance.harness.peer.peer import HandshakeError
+from conformance.harness.peer.peer import HandshakeError, Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 BAD: Final = ("wrong-authority", "expired", "not-yet-valid")
 """Certificates for n3 that a node must reject."""

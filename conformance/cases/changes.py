@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 from conformance.case import Harm, case
 from conformance.cases.steps import append_with, follow_with, heartbeats, successor
-from conformance.harness.peer.scripted_cluster import LEADER_MS
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Configuration, decode_configuration
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.wire.message import Entry
+from conformance.wire.message import Configuration, Entry, decode_configuration
 
 ALL = 2**32
 """What a peer has stored that acknowledges every entry."""

@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.harness.clients import LOAD
+from conformance.harness.cluster import Cluster
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SmallDisk, slow
 from conformance.harness.node.prerequisites import missing
 from conformance.harness.observer import RAFT
 from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault, Hold, Throttle
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator
-
-    from conformance.harness.cluster import Cluster
-    from conformance.harness.env import CaseEnv
 
 NIGHTLY: Final = ("nightly",)
 LONG_LOAD: Final = replace(LOAD, operations_per_key=40)

@@ -9,19 +9,16 @@ from __future__ import annotations
 import asyncio
 from itertools import pairwise
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_RES, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.cases.steps import INSPECTION
 from conformance.harness.clients import EXACT, LOAD
-from conformance.harness.env import CLUSTER_MS
+from conformance.harness.env import CLUSTER_MS, CaseEnv
 from conformance.history.client import Client as Hand
+from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Skip
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
-    from conformance.history.operation import Operation
 
 EXACT_CAPS: Final = ("sessions", "reads")
 QUIET_MS: Final = 1500

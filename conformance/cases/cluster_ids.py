@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import Harm, case
 from conformance.cases.formation import vote_in_formation
 from conformance.cases.snapshot import chunk, install
 from conformance.cases.steps import expect_refused, follow_n2
-from conformance.harness.peer.scripted_cluster import decode_members, entries
+from conformance.harness.connection import Connection, Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, decode_members, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import Entry, Server, encode_configuration, message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection, Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 OTHER_ID: Final = b"another cluster!"
 

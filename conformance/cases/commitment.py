@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.case import Harm, case
 from conformance.cases.steps import (
     acknowledge_all,
@@ -15,16 +13,12 @@ from conformance.cases.steps import (
     lead,
     value_of,
 )
-from conformance.harness.peer.scripted_cluster import entries
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Entry, message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.wire.message import Message
+from conformance.wire.message import Entry, Message, message
 
 
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) -> None:

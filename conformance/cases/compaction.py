@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 from conformance.case import Harm, Level, case
 from conformance.cases.snapshot import expect_values, install
 from conformance.cases.steps import INSPECTION, append_with, follow_n2, lead, put
-from conformance.harness.peer.scripted_cluster import LEADER_MS, command, entries
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command, entries
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Configuration, Entry, decode_configuration
+from conformance.wire.message import Configuration, Entry, Server, decode_configuration
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.wire.message import Server
 
 
 async def compact(client: Client) -> None:

@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, case
 from conformance.cases.compaction import compact
 from conformance.cases.snapshot import chunk
 from conformance.cases.steps import INSPECTION, expect_quorum, follow_n2, follow_with
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, Server, encode_configuration, message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
 
 
 @case("J-01", "MEMBERS-2", "MEMBERS-5", "MEMBERS-4")

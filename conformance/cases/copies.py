@@ -5,22 +5,19 @@ from __future__ import annotations
 import shutil
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import BOOTS_MAX
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.changes import expect_uncommitted, told_commit
 from conformance.cases.compaction import compact
 from conformance.cases.steps import INSPECTION, append_with, expect_refused, follow_n2, heartbeats, lead
-from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.harness.connection import Connection, Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
 from conformance.outcome import ExpectationFailed, Skip, Unsupported
 from conformance.wire.message import Boot, Entry, message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection, Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 SECONDS: Final = 5.0
 """Time in which a new revision must be announced; it SHOULD take one second (PEER-11)."""

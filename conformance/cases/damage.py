@@ -4,27 +4,22 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, Layer, case
 from conformance.cases.snapshot import chunk
 from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SmallDisk, files, flip_in, has_io_uring
 from conformance.harness.node.power_cut import complete, power_cuts, restore, tracing
-from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
 from conformance.outcome import ExpectationFailed, Skip, Unsupported
 from conformance.trace.record import Marked
 from conformance.wire.message import Entry
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 CONFIG_STATUS = 78
 SECTOR = 512

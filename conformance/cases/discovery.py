@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from typing import TYPE_CHECKING
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import follow_n2, lead, listed
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import decode, encode, message
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 
 def bound_socket() -> socket.socket:

@@ -9,21 +9,18 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from conformance._protocol import STALLED_DISK_SECONDS
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.snapshot import install
 from conformance.cases.steps import append_with, expect_exit, follow_n2, follow_with, state_bytes, value_of
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
 from conformance.harness.node.power_cut import synced_paths
+from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed, Unsupported
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
 
 DELAY = 1.0
 """Seconds by which each sync is delayed."""

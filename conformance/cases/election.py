@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.case import Harm, case
 from conformance.cases.steps import follow_n2, follow_with
+from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 
 @case("E-01", "VOTE-2", "VOTE-3", "TERM-1", harm=Harm.LIVENESS)

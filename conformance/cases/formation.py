@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_refused, follow_n2, lead
-from conformance.harness.peer.scripted_cluster import decode_members, entries
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, decode_members, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, Server, encode_configuration
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 
 async def ask(

@@ -2,25 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance._protocol import FRAME_BYTES_MAX, TYPE_NAMES
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import FENCE, alone, expect_kv, follow_n2, lead
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import descriptors, memory
+from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Sent
 from conformance.wire.frame import Frame
 from conformance.wire.message import decode, encode, message
-from conformance.wire.msgpack_reader import read
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.wire.msgpack_reader import Node
+from conformance.wire.msgpack_reader import Node, read
 
 
 def lookup(id: int, name: str = "$echo") -> bytes:

@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.golden import vector_cluster
 from conformance.cases.malformed import expect_untouched
 from conformance.cases.steps import expect_ignored
+from conformance.harness.env import CaseEnv
 from conformance.harness.vectors import valid
 from conformance.outcome import ExpectationFailed
+from conformance.wire.frame import Frame
 from conformance.wire.message import check
-from conformance.wire.msgpack_reader import PackedError, read
+from conformance.wire.msgpack_reader import Node, PackedError, read
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from conformance.harness.env import CaseEnv
-    from conformance.wire.frame import Frame
-    from conformance.wire.msgpack_reader import Node
 
 FILES: Final = (
     "control",

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.steps import FENCE
-from conformance.harness.peer.scripted_cluster import entries
-from conformance.harness.vectors import valid
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
+from conformance.harness.vectors import Vector, valid
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
-from conformance.wire.message import decode
+from conformance.wire.frame import Frame
+from conformance.wire.message import Message, decode
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import Ref, pack
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.harness.vectors import Vector
-    from conformance.wire.frame import Frame
-    from conformance.wire.message import Message
 
 ANSWERS: Final = {
     "LOOKUP_REQ": "LOOKUP_RES",

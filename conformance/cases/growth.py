@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import (
     APPEND_ENTRIES_REQ,
@@ -17,15 +17,13 @@ from conformance._protocol import (
 )
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.steps import INSPECTION
+from conformance.harness.cluster import Cluster
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import files
+from conformance.harness.peer.client import Client
 from conformance.harness.proxy.faults import Fault, Throttle
 from conformance.history.client import Client as Hand
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from conformance.harness.cluster import Cluster
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 NIGHTLY: Final = ("nightly",)
 WINDOW: Final = 64

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance._protocol import HELLO_BYTES_MAX, PENDING_HELLOS_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_follower, expect_refused, follow_n2
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import Entry, encode, encode_configuration, message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
 
 
 @case("D-03", "HELLO-6", "HELLO-2", "ERROR-3", harm=Harm.SAFETY)

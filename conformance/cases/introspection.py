@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.compaction import take_snapshot
 from conformance.cases.services import FOREIGN_STATE, foreign_log
 from conformance.cases.steps import acknowledge_all, alone, expect_kv, lead, state_bytes
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.wire.message import Entry
+from conformance.wire.message import Entry
 
 STATE: Final[Mapping[str, Any]] = {
     "b": 1,

@@ -5,23 +5,19 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, case
 from conformance.cases.steps import expect_exit, expect_refused, follow_n2, listed
-from conformance.harness.node.contract import read_description
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.contract import Launch, read_description
 from conformance.harness.node.disk import files
+from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.node.contract import Launch
-    from conformance.harness.peer.peer import Peer
 
 SECONDS = 10.0
 """Time in which a node must end, on a machine of ordinary speed."""

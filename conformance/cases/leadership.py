@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from conformance._protocol import FRAME_BYTES_MAX, INFLIGHT_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import alone, append_with, expect_kv, follow_n2, heartbeats, lead, put
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.prerequisites import faketime
-from conformance.harness.peer.scripted_cluster import entries
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 
 async def append_before(peer: Peer, index: int) -> Received:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import case
 from conformance.cases.requests import (
     CAPS,
     INSPECTION,
+    Session,
     ask_log,
     expect_contents,
     log_request,
@@ -17,15 +18,12 @@ from conformance.cases.requests import (
 from conformance.cases.snapshot import install
 from conformance.cases.steps import acknowledge_all, alone, follow_n2, state_bytes, tell_machines
 from conformance.cases.transfer import ask_to_campaign
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Unsupported
 from conformance.wire.header import value_of, with_header
 from conformance.wire.message import Entry
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from conformance.cases.requests import Session
-    from conformance.harness.connection import Connection
-    from conformance.harness.env import CaseEnv
 
 LEASES: Final = "$leases"
 ID: Final = bytes(16)

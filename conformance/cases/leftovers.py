@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, Layer, case
 from conformance.cases.damage import keeps_promises, promise
 from conformance.cases.snapshot import install
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import RENAMES, renamed, traced
+from conformance.harness.node.node import Node
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.node.node import Node
 
 
 @case("P-22", "PERSIST-5", layer=Layer.DISK, harm=Harm.LIVENESS, tools=("strace",), seconds=240)

@@ -2,26 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, case
 from conformance.cases.golden import vector_cluster, with_vector
 from conformance.cases.steps import FENCE
-from conformance.harness.vectors import invalid
+from conformance.harness.connection import Connection, Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.harness.vectors import Vector, invalid
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import check, encode, message
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from conformance.harness.connection import Connection, Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.harness.vectors import Vector
 
 
 @case(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.case import Harm, Level, case
 from conformance.cases.changes import (
     ALL,
@@ -14,14 +12,11 @@ from conformance.cases.changes import (
 )
 from conformance.cases.copies import disconnect
 from conformance.cases.steps import acknowledge_all, append_with, follow_with, heartbeats, lead
-from conformance.harness.peer.scripted_cluster import LEADER_MS
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 CAPS = ("members",)
 

@@ -4,12 +4,9 @@
 from __future__ import annotations
 
 from itertools import permutations
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, Layer, case
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
+from conformance.harness.env import CaseEnv
 
 
 @case("D-06b", "PEER-2", "FORM-4", layer=Layer.LIVE, harm=Harm.LIVENESS)

@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING
 
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import alone, expect_kv, follow_n2, value_of
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import memory
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import encode, message
 from conformance.wire.msgpack_writer import Raw
 from conformance.wire.value import Dataclass, Ref
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 MIB = 1 << 20
 

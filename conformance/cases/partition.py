@@ -4,17 +4,14 @@ peers."""
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES
 from conformance.case import Harm, Layer, case
+from conformance.harness.cluster import Cluster
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
-
-if TYPE_CHECKING:
-    from conformance.harness.cluster import Cluster
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 
 async def expect_no_success(client: Client, *asks: int) -> None:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.case import Harm, case
 from conformance.cases.compaction import compact
 from conformance.cases.snapshot import expect_values, install
 from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 
 @case("P-01", "PERSIST-1", "VOTE-2", "VOTE-4", harm=Harm.DURABILITY)

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.copies import dialled_after_restart
 from conformance.cases.steps import acknowledge_all, expect_kv, follow_with, heartbeats, lead, put
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 CAPS: Final = ("reads",)
 GET: Final = {"op": "get", "key": "k2"}

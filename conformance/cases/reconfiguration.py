@@ -8,17 +8,14 @@ from __future__ import annotations
 import asyncio
 import shutil
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.harness.clients import EXACT
-from conformance.harness.env import PASSIVE_MS
+from conformance.harness.cluster import Cluster
+from conformance.harness.env import PASSIVE_MS, CaseEnv
 from conformance.outcome import Skip
-
-if TYPE_CHECKING:
-    from conformance.harness.cluster import Cluster
-    from conformance.harness.env import CaseEnv
 
 CAPS: Final = ("members",)
 EXACT_CAPS: Final = ("members", "sessions", "reads")

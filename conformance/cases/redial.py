@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import Harm, Level, case
+from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 ATTEMPTS: Final = 7
 """After so many failed attempts, a node waits about 6.4 s (PEER-2)."""

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from conformance.case import Harm, case
 from conformance.cases.steps import follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, encode_configuration
 from conformance.wire.msgpack_writer import pack
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 
 @case("R-01", "APPEND-2", "APPEND-7", harm=Harm.LIVENESS)

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, cast
 
 from conformance.case import Harm, case
 from conformance.cases.compaction import take_snapshot
@@ -21,19 +22,14 @@ from conformance.cases.steps import (
     state_bytes,
     tell_machines,
 )
-from conformance.harness.peer.scripted_cluster import command
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.header import split_header, value_of, with_header
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 CAPS: Final = ("sessions",)
 INSPECTION: Final = ("sessions", "introspect")

@@ -5,23 +5,20 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance._protocol import NUMBER_MAX, TYPE_NAMES
 from conformance.case import Harm, case
 from conformance.cases.steps import expect_follower, expect_ignored, follow_n2
+from conformance.harness.connection import Connection
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import memory, peak
-from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, encode, message
 from conformance.wire.msgpack_writer import Ext, Raw
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Connection
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
 
 GARBAGE: Final = {
     "HTTP": b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",

@@ -4,21 +4,18 @@
 from __future__ import annotations
 
 import socket
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_refused, follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import last_words
+from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed, Skip
 from conformance.wire.message import message
 from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, EnumMember
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 
 async def expect_unknown(client: Client, *values: Any) -> None:

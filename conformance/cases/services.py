@@ -3,7 +3,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Sequence
+from typing import Any, Final, cast
 
 from conformance.case import Harm, case
 from conformance.cases.copies import disconnect
@@ -17,18 +18,14 @@ from conformance.cases.steps import (
     tell_machines,
     value_of,
 )
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
 from conformance.wire.msgpack_reader import read
 from conformance.wire.msgpack_writer import is_dict
 from conformance.wire.value import pack, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.client import Client
 
 VALUES: Final[list[Any]] = [
     None, True, False, 0, -1, 2**63 - 1, -(2**63), 2**64 - 1, 1.0, -0.5, "", "größe ☃", b"", b"\0\xff"

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 from dataclasses import replace
 from hashlib import sha256
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 from conformance._protocol import CHUNK_BYTES_MAX
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import INSPECTION, follow_n2, state_bytes
-from conformance.harness.peer.scripted_cluster import command, entries
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Entry, Server, encode_configuration, message
+from conformance.wire.message import Entry, Message, Server, encode_configuration, message
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.wire.message import Message
 
 STATE = pack([["a", 1], ["b", "two"]])
 """The state of `$kv` after two puts (KV-5)."""

@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
 
-from conformance.harness.peer.scripted_cluster import EAGER_MS, LEADER_MS
+from conformance.harness.connection import Connection, Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.contract import Launch
+from conformance.harness.peer.client import Client
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import EAGER_MS, LEADER_MS, ScriptedCluster
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
-from conformance.wire.message import check, message
+from conformance.wire.frame import Frame
+from conformance.wire.message import Entry, Message, check, message
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from conformance.harness.connection import Connection, Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.node.contract import Launch
-    from conformance.harness.peer.client import Client
-    from conformance.harness.peer.peer import Peer
-    from conformance.harness.peer.scripted_cluster import ScriptedCluster
-    from conformance.wire.frame import Frame
-    from conformance.wire.message import Entry, Message
 
 INSPECTION: Final = ("introspect", "snapshot")
 """The capabilities that a case needs to compact a log and to see the result."""

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._protocol import APPEND_ENTRIES_REQ, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
 from conformance.cases.snapshot import chunk
 from conformance.cases.steps import follow_n2
+from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, Inconclusive
-
-if TYPE_CHECKING:
-    from conformance.harness.env import CaseEnv
 
 ROUNDS: Final = 13
 SPREAD: Final = 0.2

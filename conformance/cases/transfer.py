@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from conformance.case import Harm, Level, case
 from conformance.cases.changes import ALL, told_commit
@@ -17,14 +16,12 @@ from conformance.cases.steps import (
     put,
     successor,
 )
+from conformance.harness.connection import Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import message
-
-if TYPE_CHECKING:
-    from conformance.harness.connection import Received
-    from conformance.harness.env import CaseEnv
-    from conformance.harness.peer.peer import Peer
 
 CAPS = ("members",)
 

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from random import Random
+from typing import Final
 
 from conformance.history import Result, check, write_history
+from conformance.history.operation import Operation
 from conformance.history.page import page
 from conformance.history.workload import Load, run_workload
 from conformance.outcome import ExpectationFailed, Inconclusive
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
-    from pathlib import Path
-    from random import Random
-
-    from conformance.history.operation import Operation
-    from conformance.trace.store import Trace
+from conformance.trace.store import Trace
 
 LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
 """The default load: enough operations to overlap, and few enough for the linearizability check."""

@@ -3,30 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from random import Random
+from typing import Any, Final
 
 from conformance._protocol import APPEND_ENTRIES_RES, VOTE_REQUEST
 from conformance.harness import clients as run_clients
+from conformance.harness.clients import Clients
+from conformance.harness.node.node import Node
 from conformance.harness.observer import RAFT, LeaderTerm, TraceObserver
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.faults import Drop, Fault
+from conformance.harness.proxy.network import Network
 from conformance.history.client import Client as Hand
+from conformance.history.operation import Operation
+from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Marked
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-    from pathlib import Path
-    from random import Random
-
-    from conformance.harness.clients import Clients
-    from conformance.harness.node.node import Node
-    from conformance.harness.proxy.network import Network
-    from conformance.history.operation import Operation
-    from conformance.history.workload import Load
-    from conformance.trace.store import Trace
+from conformance.trace.store import Trace
 
 INTROSPECTION: Final = "introspect"
 

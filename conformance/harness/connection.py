@@ -11,23 +11,19 @@ import socket
 import ssl
 import struct
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final, Self, TypedDict, cast
+from typing import Any, Final, Self, TypedDict, cast
 
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Closed, Opened, Raw, Sent
+from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-from conformance.wire.frame import FrameError, FrameReader
+from conformance.wire.frame import Frame, FrameError, FrameReader
 from conformance.wire.message import Message, PayloadError, Server, decode, encode, message
 from conformance.wire.msgpack_writer import is_tuple
 from conformance.wire.problem import shown
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from conformance.trace.store import Trace
-    from conformance.wire.frame import Frame
 
 _ENDS: Final = {
     "fin": "was closed by the node",

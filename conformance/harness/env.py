@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.harness.cluster import Cluster
 from conformance.harness.node.contract import Launch
+from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.node import Node
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster
 from conformance.harness.proxy.network import Network
+from conformance.suite.settings import Settings
 from conformance.trace.record import Marked
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from conformance.harness.node.fork_server import ForkServer
-    from conformance.suite.settings import Settings
-    from conformance.trace.store import Trace
+from conformance.trace.store import Trace
 
 PASSIVE_MS: Final = 30_000
 """The election timeout of a node that should not start an election during the case."""

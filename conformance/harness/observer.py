@@ -7,20 +7,15 @@ lost frame shows what its sender did, but its receiver does not know of it.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Callable, Collection, Iterable
+from typing import Final, NamedTuple
 
 from conformance import _protocol as protocol
 from conformance.outcome import ExpectationFailed
-from conformance.trace.record import Marked, Opened, Sent
+from conformance.trace.record import Marked, Opened, Record, Sent
+from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-from conformance.wire.message import PayloadError, decode
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
-
-    from conformance.trace.record import Record
-    from conformance.trace.store import Trace
-    from conformance.wire.message import Message
+from conformance.wire.message import Message, PayloadError, decode
 
 RAFT: Final = frozenset(
     {

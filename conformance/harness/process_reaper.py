@@ -16,10 +16,8 @@ import signal
 import subprocess
 import sys
 import time
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from collections.abc import Iterator
+from typing import Final, NamedTuple, Self
 
 MARK: Final = "CONFORMANCE_RUN"
 """The environment variable that all processes of a run inherit."""

@@ -8,23 +8,18 @@ directory has another store id: frames that name the recorded store then name th
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance._protocol import REPLIES
-from conformance.harness.connection import Connection
+from conformance.harness.connection import Connection, Received
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
 from conformance.wire.describe import said
-from conformance.wire.message import PayloadError, decode
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
-
-    from conformance.harness.connection import Received
-    from conformance.wire.frame import Frame
-    from conformance.wire.message import Message
+from conformance.wire.frame import Frame
+from conformance.wire.message import Message, PayloadError, decode
 
 _UNASKED: Final = frozenset({"PING", "PEER_LIST.peers", "HEARTBEAT"})
 """Kinds that depend on the clock: they are no answers."""

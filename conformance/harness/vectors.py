@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance._protocol import FRAME_BYTES_MAX, HELLO_BYTES_MAX
 from conformance.outcome import HarnessError
 from conformance.wire.frame import Frame, FrameReader
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
 
 _HERE: Final = Path(__file__).resolve().parents[1]
 _FOLDERS: Final = (_HERE.parent / "spec" / "vectors", _HERE.parent / "casty" / "spec" / "vectors")

@@ -7,19 +7,14 @@ be decided within the budget is INCONCLUSIVE."""
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from conformance.history.model import IMPOSSIBLE
-from conformance.history.operation import shown
+from conformance.history.operation import Operation, shown
 from conformance.history.search import Budget, OutOfBudgetError, Search, grows_to
 from conformance.history.shrink import culprit, smaller
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from conformance.history.operation import Operation
 
 STATES_MAX = 2_000_000
 """The most states in the search for one key; they take up to 1 GB of memory."""

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
 from conformance.harness.peer.client import Client as ActorClient
 from conformance.harness.peer.peer import Peer
 from conformance.history.operation import Operation, request_of
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from random import Random
-
-    from conformance.wire.message import Message
+from conformance.wire.message import Message
 
 NOT_HANDLED = ("ACTOR_NOT_FOUND", "MAILBOX_FULL", "UNKNOWN_TYPE", "BAD_MESSAGE")
 """Ask errors after which the message was certainly not handled (spec/messaging.md). After others it may have

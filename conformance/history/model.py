@@ -4,10 +4,9 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
+from typing import Any, NamedTuple, TypeGuard
 
-if TYPE_CHECKING:
-    from conformance.history.operation import Operation, Scalar
+from conformance.history.operation import Operation, Scalar
 
 
 class State(NamedTuple):

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from html import escape
-from typing import TYPE_CHECKING
 
-from conformance.history.timeline import bands, span
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from conformance.history.checker import Verdict
-    from conformance.history.operation import Operation
-    from conformance.history.timeline import Band
-    from conformance.trace.record import Record
+from conformance.history.checker import Verdict
+from conformance.history.operation import Operation
+from conformance.history.timeline import Band, bands, span
+from conformance.trace.record import Record
 
 PIXELS_PER_OPERATION = 120
 WIDTH_MIN, WIDTH_MAX = 900, 24_000

@@ -3,13 +3,11 @@ can be checked."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from random import Random
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from random import Random
-
-    from conformance.history.operation import Operation
+from conformance.history.operation import Operation
 
 MIXES: dict[str, tuple[tuple[str, int], ...]] = {
     "register": (("put", 5), ("get", 6), ("cas", 4), ("delete", 1)),

@@ -10,16 +10,12 @@ from __future__ import annotations
 
 import math
 import time
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from conformance.history.model import ABSENT, IMPOSSIBLE, State, same, state_of, step
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from conformance.history.model import Impossible
-    from conformance.history.operation import Operation, Scalar
+from conformance.history.model import ABSENT, IMPOSSIBLE, Impossible, State, same, state_of, step
+from conformance.history.operation import Operation, Scalar
 
 CLOCK_EVERY = 256
 """The clock is read once for so many states."""

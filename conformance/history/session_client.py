@@ -4,18 +4,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance.history.client import RETRY_SECONDS, Client
 from conformance.history.operation import Operation, request_of
 from conformance.outcome import ExpectationFailed
 from conformance.wire.header import value_of
+from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from conformance.wire.message import Message
-
 
 COPIES: Final = 0.2
 """The part of the commands that a client sends again although it has the response."""

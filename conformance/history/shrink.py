@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from conformance.history.model import is_pure
+from conformance.history.operation import Operation
 from conformance.history.search import Budget, OutOfBudgetError, Search, worth_trying
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from conformance.history.operation import Operation
 
 TRIAL_STATES = 200_000
 """States for one attempt with fewer operations. If they do not suffice, the attempt counts as failed."""

@@ -5,17 +5,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from conformance.trace.record import Marked
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from conformance.history.checker import Verdict
-    from conformance.history.operation import Operation
-    from conformance.trace.record import Record
+from conformance.history.checker import Verdict
+from conformance.history.operation import Operation
+from conformance.trace.record import Marked, Record
 
 BEGINS = {"fault": "heal", "kill": "ready", "pause": "resume", "exit": "ready"}
 """Marks that begin a fault, each with the mark that ends it."""

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING
 
 from conformance.history.client import Client
+from conformance.history.operation import Operation
 from conformance.history.plan import Keys, Plan
 from conformance.history.session_client import SessionClient
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from conformance.history.operation import Operation
 
 CLIENTS_MAX = 6
 """The time of the check grows exponentially with the number of overlapping operations."""

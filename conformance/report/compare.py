@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from conformance.case import GROUPS
 from conformance.outcome import State
 from conformance.report.html import SIGNS, TONES, document, text, worst
 from conformance.report.text import printable, shortened
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
 
 type Json = Mapping[str, Any]
 

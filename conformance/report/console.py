@@ -6,17 +6,13 @@ import shutil
 import sys
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Final, TextIO
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, TextIO
 
 from casty_console import is_coloured, is_live
-from conformance.case import GROUPS
+from conformance.case import GROUPS, Case
 from conformance.outcome import Outcome, State
 from conformance.report.text import WIDTH, failure, printable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from conformance.case import Case
 
 _COLOUR: Final = {
     State.PASS: "32", State.FAIL: "1;31", State.NONSTRICT: "33", State.UNSUPPORTED: "2", State.SKIP: "2",

@@ -4,23 +4,19 @@ output."""
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
 
 from conformance.harness.node.process import last_words
 from conformance.outcome import State
 from conformance.report.html import text
 from conformance.suite import artifacts
 from conformance.trace.picture import svg
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.wire.describe import summary, tree
+from conformance.wire.frame import Frame
 from conformance.wire.message import PayloadError, decode
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-    from pathlib import Path
-
-    from conformance.trace.record import Record
-    from conformance.wire.frame import Frame
 
 _BEFORE: Final = 10
 _AFTER: Final = 4

@@ -4,20 +4,16 @@ run."""
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
 
+from conformance.case import Case
 from conformance.report.page import page
 from conformance.report.results import badge, results
 from conformance.report.text import nearby
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from conformance.case import Case
-    from conformance.suite.executor import Exit, Run
-    from conformance.suite.settings import Settings
-
+from conformance.suite.executor import Exit, Run
+from conformance.suite.settings import Settings
 
 NAMES: Final = {"report": "report.html", "results": "results.json", "junit": "junit.xml", "badge": "badge.json"}
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import shlex
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
 
 from conformance._rules import RULES
 from conformance.outcome import State
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
 from conformance.report.text import broken, shortened
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping
-    from pathlib import Path
 
 type Json = Mapping[str, Any]
 

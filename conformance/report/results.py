@@ -6,20 +6,16 @@ import json
 import os
 import platform
 from collections import Counter
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from conformance._protocol import PROTOCOL_VERSION
-from conformance.case import GROUPS
+from conformance.case import GROUPS, Case
 from conformance.outcome import State
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
-
-    from conformance.case import Case
-    from conformance.suite.executor import Exit, Run
-    from conformance.suite.settings import Settings
+from conformance.suite.executor import Exit, Run
+from conformance.suite.settings import Settings
 
 FORMAT: Final = 1
 VERDICTS: Final = {

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
 from textwrap import fill
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from conformance._rules import RULES
-from conformance.case import Layer
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from conformance._rules import Rule
-    from conformance.case import Case
-    from conformance.outcome import Outcome
+from conformance._rules import RULES, Rule
+from conformance.case import Case, Layer
+from conformance.outcome import Outcome
 
 WIDTH: Final = 112
 _INDENT: Final = 9

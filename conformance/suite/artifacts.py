@@ -14,22 +14,17 @@ import contextlib
 import json
 import os
 import shlex
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+from conformance.case import Case
+from conformance.outcome import Outcome
 from conformance.suite.settings import Settings
 from conformance.trace.pcap import write_capture
 from conformance.trace.picture import page
-from conformance.trace.record import Marked
-from conformance.trace.store import TraceError, read_trace
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from conformance.case import Case
-    from conformance.outcome import Outcome
-    from conformance.trace.record import Record
-    from conformance.trace.store import Trace
+from conformance.trace.record import Marked, Record
+from conformance.trace.store import Trace, TraceError, read_trace
 
 FORMAT: Final = 1
 CASE_FILE: Final = "case.json"

@@ -7,24 +7,21 @@ import os
 import shutil
 import signal
 import time
+from collections.abc import Callable, Collection, Generator, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from importlib import import_module
-from typing import TYPE_CHECKING, Final, Protocol
+from pathlib import Path
+from types import FrameType
+from typing import Final, Protocol
 
 import pytest
 
+from conformance.case import Case
 from conformance.harness.process_reaper import ProcessReaper
 from conformance.outcome import Outcome, State
 from conformance.suite.plugin import CATALOGUE_FILE, WORKER_SUFFIX, outcome_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Generator, Sequence
-    from pathlib import Path
-    from types import FrameType
-
-    from conformance.case import Case
-    from conformance.suite.settings import Settings
+from conformance.suite.settings import Settings
 
 PACKAGES: Final = {"xdist": "pytest-xdist", "pytest_timeout": "pytest-timeout"}
 """Packages that must be installed besides pytest, by the name of their module."""

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from typing import TYPE_CHECKING, Final, Self
+from types import TracebackType
+from typing import Final, Self
 
 from conformance._protocol import PING_DEAD_SECONDS
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from types import TracebackType
 
 TICK_SECONDS: Final = 0.05
 LOST_SHARE: Final = 0.2

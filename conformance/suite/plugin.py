@@ -7,8 +7,9 @@ import gc
 import json
 import os
 import signal
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
 import pytest
@@ -21,9 +22,6 @@ from conformance.report.text import failure
 from conformance.suite import interruption
 from conformance.suite.runner import may_fork, run_case
 from conformance.suite.settings import Settings
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 PROPERTY: Final = "conformance"
 """The user property that carries an outcome from a worker to the main process."""

@@ -11,19 +11,15 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Final, NamedTuple
+from typing import IO, Final, NamedTuple
 
 from conformance.harness.env import READY_SECONDS
-from conformance.harness.node.contract import Launch, read_description
+from conformance.harness.node.contract import Description, Launch, read_description
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
 from conformance.outcome import ExpectationFailed, HarnessError
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.node.contract import Description
 
 INVENTED: Final = "no-such-capability"
 UNSUPPORTED_STATUS: Final = 127

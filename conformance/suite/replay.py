@@ -16,11 +16,12 @@ import asyncio
 import json
 import os
 import tempfile
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.case import load
 from conformance.harness.node.contract import Launch
@@ -28,17 +29,12 @@ from conformance.harness.node.node import Node
 from conformance.harness.replayer import Pairing, Step, decoded, differences, replay
 from conformance.suite import artifacts
 from conformance.suite.artifacts import ArtifactError, read_case
+from conformance.suite.executor import Exit
 from conformance.suite.run import RunOptions, run_suite, say
-from conformance.trace.record import Marked, Opened, Raw, Sent
+from conformance.trace.record import Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-
-    from conformance.suite.executor import Exit
-    from conformance.trace.record import Record
-    from conformance.wire.frame import Frame
+from conformance.wire.frame import Frame
 
 ANSWER_SECONDS: Final = 2.0
 """How long to wait for an answer, on a machine of ordinary speed."""

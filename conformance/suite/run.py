@@ -4,24 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from casty_console import complain
-from conformance.case import load
+from conformance.case import Case, load
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.files import forget_reports, write_reports
 from conformance.report.text import broken, nearby, program
 from conformance.suite import probe
-from conformance.suite.executor import Exit, run_cases
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.case import Case
-    from conformance.suite.executor import Run
-    from conformance.suite.settings import Settings
+from conformance.suite.executor import Exit, Run, run_cases
+from conformance.suite.settings import Settings
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,29 +8,25 @@ import os
 import shutil
 import time
 import traceback
+from collections.abc import Generator
 from random import Random
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from conformance.case import Layer, Level
+from conformance.case import Case, Layer, Level
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
+from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
 from conformance.suite import artifacts, interruption
 from conformance.suite.lag import LagMeter
+from conformance.suite.settings import Settings
 from conformance.trace.excerpt import last_messages
 from conformance.trace.invariants import check
 from conformance.trace.record import Sent
 from conformance.trace.store import Trace
 from conformance.wire.describe import hexdump, tree
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from conformance.case import Case
-    from conformance.harness.node.fork_server import ForkServer
-    from conformance.suite.settings import Settings
-    from conformance.wire.frame import Frame
+from conformance.wire.frame import Frame
 
 STRAY_SECONDS: Final = 1.0
 """How long child processes of a node may outlive it."""

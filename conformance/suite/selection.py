@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING
 
-from conformance.case import GROUPS, Level
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from conformance.case import Case
+from conformance.case import GROUPS, Case, Level
 
 
 class SelectionError(ValueError):

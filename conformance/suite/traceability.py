@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance._rules import RULES
 from conformance.case import load
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 FILE: Final = Path(__file__).parent.with_name("RULES.md")
 UNTESTABLE: Final = Path(__file__).parent.with_name("untestable.toml")

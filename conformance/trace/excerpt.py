@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Collection, Sequence
+from typing import Final
 
-from conformance.trace.record import Sent
+from conformance.trace.record import Record, Sent
 from conformance.wire.describe import summary
-from conformance.wire.message import PayloadError, decode
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Sequence
-
-    from conformance.trace.record import Record
-    from conformance.wire.frame import Frame
-    from conformance.wire.message import Message
+from conformance.wire.frame import Frame
+from conformance.wire.message import Message, PayloadError, decode
 
 LINES_MAX: Final = 6
 CHARACTERS_MAX: Final = 300

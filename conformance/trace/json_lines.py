@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any, Final, assert_never, cast, get_args
+from collections.abc import Iterator
+from typing import Any, Final, assert_never, cast, get_args
 
-from conformance.trace.record import Closed, Fate, Marked, Opened, Raw, Sent
+from conformance.trace.record import Closed, Fate, Marked, Opened, Raw, Record, Sent
 from conformance.wire.frame import Frame, FrameError, FrameReader
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.record import Record
 
 FATES: Final[frozenset[str]] = frozenset(get_args(Fate.__value__))
 PART_BYTES: Final = 32 << 10

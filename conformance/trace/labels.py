@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from conformance.wire.describe import members_text, said
 from conformance.wire.extension import Dataclass
-
-if TYPE_CHECKING:
-    from conformance.wire.message import Message
+from conformance.wire.message import Message
 
 type Tone = Literal["vote", "append", "quiet", "snapshot", "actor", "control", "error", "lead", "fault", "note"]
 """What kind of message or event something is. Pictures have a colour for each."""

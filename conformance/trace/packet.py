@@ -7,11 +7,9 @@ reordering: a handshake, segments with one acknowledgement each, and a FIN or RS
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
+from typing import Final
 
 SEGMENT_BYTES_MAX: Final = 65495
 """The data that fits into an IPv4 packet of 65,535 bytes after both headers."""

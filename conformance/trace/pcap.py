@@ -9,19 +9,14 @@ comment; pcap has no comments.
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, Protocol, assert_never
+from typing import BinaryIO, Final, Protocol, assert_never
 
 from conformance.trace.packet import Conversation, Endpoint
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
-from conformance.trace.store import read_header, read_trace
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from conformance.trace.record import Record
-    from conformance.trace.store import Header
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
+from conformance.trace.store import Header, read_header, read_trace
 
 LINKTYPE_RAW: Final = 101
 PACKET_BYTES_MAX: Final = 65535

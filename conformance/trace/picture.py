@@ -7,19 +7,15 @@ light and dark mode.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Iterator
 from html import escape
 from math import atan2, degrees, log2
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from conformance.trace.record import Record, Sent
 from conformance.trace.svg_style import LEGEND, STYLE
 from conformance.trace.timeline import build_timeline
-from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from conformance.trace.record import Record, Sent
-    from conformance.trace.timeline_rows import Role, Row, Timeline
+from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note, Role, Row, Timeline
 
 _GUTTER: Final = 74
 _LEFT: Final = 66

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
-if TYPE_CHECKING:
-    from conformance.wire.frame import Frame
+from conformance.wire.frame import Frame
 
 type Fate = Literal[
     "passed", "dropped", "held", "delayed", "duplicated", "sliced", "throttled", "corrupted", "blackholed"

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, Self, overload
+from typing import Any, BinaryIO, Final, Self, overload
 
 from conformance.trace.json_lines import from_line, line_parts
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Sequence
-
-    from conformance.trace.record import Record
+from conformance.trace.record import Record
 
 VERSION: Final = 1
 LINE_CHARS_MAX: Final = 1 << 28

@@ -7,20 +7,16 @@ its term, and a node that answers follows. A commit appears when the leader anno
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.trace.labels import Tone, caption
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note, Role, Row, Timeline, nodes_of
 from conformance.wire.describe import summary
 from conformance.wire.message import Message, decode
 from conformance.wire.problem import PayloadError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-
-    from conformance.trace.record import Record
 
 QUIET_MIN: Final = 3
 """The least number of heartbeats and similar messages in a row that become one band."""

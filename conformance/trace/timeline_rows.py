@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from conformance.trace.labels import Tone
+from conformance.trace.labels import Tone
 
 type Role = str
 """``follower``, ``prevote``, ``candidate``, ``leader``, ``paused``, ``down``, or ``absent`` while unknown."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.date_time import DateTime, Time
@@ -11,15 +11,11 @@ from conformance.wire.examine import configuration
 from conformance.wire.extension import Dataclass, EnumMember, Ref
 from conformance.wire.header import split_header
 from conformance.wire.hexdump import hexdump
+from conformance.wire.message import Message
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError, shown
+from conformance.wire.structs import Entry
 from conformance.wire.tree import Line, tree
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping, Sequence
-
-    from conformance.wire.message import Message
-    from conformance.wire.structs import Entry
 
 __all__ = ["Line", "details", "hexdump", "members_text", "said", "summary", "tree"]
 

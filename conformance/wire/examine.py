@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance import _protocol as protocol
 from conformance.wire import semantics as sense
+from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import Node, PackedError, read
 from conformance.wire.problem import STAGES, PayloadError, Stage
 from conformance.wire.schema import Fields
-
-if TYPE_CHECKING:
-    from conformance.wire.frame import Frame
-    from conformance.wire.structs import Configuration
+from conformance.wire.structs import Configuration
 
 _NAME_START = 3
 _HELLO, _PEERS = "PEER_LIST.hello", "PEER_LIST.peers"

@@ -6,17 +6,15 @@ import datetime
 import decimal
 import re
 import uuid
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from types import NoneType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance import _protocol as protocol
 from conformance.wire.date_time import DateTime, Time, body_of, datetime_of, is_date, time_of
 from conformance.wire.msgpack_writer import Ext, is_list, is_set, is_tuple, pack
 from conformance.wire.problem import Misfit, shown
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
 
 
 @dataclass(frozen=True, slots=True)

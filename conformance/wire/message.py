@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance import _protocol as protocol
 from conformance.wire import examine as reading
@@ -13,9 +14,6 @@ from conformance.wire.frame import Frame
 from conformance.wire.msgpack_writer import is_list, is_tuple, pack
 from conformance.wire.problem import PayloadError
 from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 __all__ = [
     "Boot",

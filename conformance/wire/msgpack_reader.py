@@ -8,14 +8,12 @@ extension value stays bytes; `read` can also parse it.
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from conformance._protocol import DEPTH_MAX
 from conformance.wire.problem import Label, joined
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 type Kind = Literal["nil", "bool", "int", "float", "str", "bin", "array", "map", "ext"]
 type Scalar = bool | int | float | str | bytes | None

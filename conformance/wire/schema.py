@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable, Mapping
+from typing import Any, Final
 
 from conformance._protocol import NUMBER_MAX, SHAPES, STRUCT_FORMS, STRUCTS, Field
+from conformance.wire.msgpack_reader import Node
 from conformance.wire.problem import PayloadError, Stage, joined, shown
 from conformance.wire.structs import Boot, Configuration, Entry, Peer, Server
 from conformance.wire.value import faults_of_unread, unpack
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-
-    from conformance.wire.msgpack_reader import Node
 
 BROKEN: Final = object()
 """The value of a field with an error."""

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from conformance._protocol import CHUNK_BYTES_MAX, MEMBERS_MAX, PROTOCOL_VERSION
 from conformance.wire.msgpack_reader import PackedError, read
 from conformance.wire.problem import extended, joined
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from conformance.wire.schema import Fields
-    from conformance.wire.structs import Configuration, Entry, Server
+from conformance.wire.schema import Fields
+from conformance.wire.structs import Configuration, Entry, Server
 
 _MAY_BE_EMPTY = ("outgoing", "learners", "newcomers")
 """The lists of a configuration that may be empty. In entry 1 they must be (FORM-6)."""

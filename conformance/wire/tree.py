@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, SHAPES, STRUCT_FORMS, STRUCTS, TYPE_NAMES, Field
 from conformance.wire.examine import examine
+from conformance.wire.frame import Frame
 from conformance.wire.header import MARK
 from conformance.wire.msgpack_reader import Node, PackedError, key_label, read
 from conformance.wire.problem import Label, joined
 from conformance.wire.schema import described
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.wire.frame import Frame
 
 
 class Line(NamedTuple):

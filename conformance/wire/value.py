@@ -14,8 +14,9 @@ The decoder never looks up or constructs a type that a peer names (VALUE-2). As 
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from conformance._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
 from conformance.wire import msgpack_writer as packing
@@ -31,9 +32,6 @@ from conformance.wire.extension import (
 )
 from conformance.wire.msgpack_reader import Node, PackedError, TooDeep, key_label, read
 from conformance.wire.problem import Label, Misfit, PayloadError, extended, joined, shown
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
 
 __all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown", "unpack"]
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from spec.tools.protocol import Field, Protocol
+from spec.tools.protocol import Field, Protocol
 
 _SCRIPT = Path(__file__).with_name("dissector.lua")
 _TYPES = {

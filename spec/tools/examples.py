@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
+from spec.tools.protocol import Protocol
 from spec.tools.vectors import valid
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from spec.tools.protocol import Protocol
 
 _BYTES_A_LINE = 12
 

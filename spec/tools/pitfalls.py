@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import ast
 import tomllib
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
-
-    from spec.tools.protocol import Protocol
+from spec.tools.protocol import Protocol
 
 ROOT = Path(__file__).resolve().parents[2]
 ROWS = 82

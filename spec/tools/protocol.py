@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import tomllib
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
-    from pathlib import Path
+from pathlib import Path
+from typing import Any
 
 SCALARS = ("u63", "u64", "bool", "str", "bin", "bin16", "value")
 FRAME_NAMES = ("actor", "node", "empty", "any")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from spec.tools.protocol import Field, Protocol
+from spec.tools.protocol import Field, Protocol
 
 _CDDL_HEADER = """\
 ; The payloads of the Casty protocol, version {version}. Normative.

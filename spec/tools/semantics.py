@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
 
-from spec.tools.protocol import CONNECTIONS, FRAME_NAMES, HAPPENED, LEVELS, PAGES, PAYLOADS, SCALARS
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from spec.tools.protocol import Field, Protocol
+from spec.tools.protocol import (
+    CONNECTIONS,
+    FRAME_NAMES,
+    HAPPENED,
+    LEVELS,
+    PAGES,
+    PAYLOADS,
+    SCALARS,
+    Field,
+    Protocol,
+)
 
 _NAME = re.compile(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)*")
 _FIELD = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")

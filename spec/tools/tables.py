@@ -7,14 +7,10 @@ NAME is one of `frame`, `limits`, `types`, `fields TYPE` (or `fields TYPE.form`)
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
 
 from spec.tools.examples import annotated
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from spec.tools.protocol import Field, Protocol, Rule
+from spec.tools.protocol import Field, Protocol, Rule
 
 _MARKED = re.compile(r"(<!-- generated: (?P<name>[^>]*?) -->\n)(?P<old>.*?)(<!-- end -->)", re.DOTALL)
 

@@ -7,19 +7,15 @@ import json
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
 from tests.cluster.test_tls import authority
-from tests.processes.nodes import ALONE, ROOT, kv, node
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.processes.nodes import NodeProcess
+from tests.processes.nodes import ALONE, ROOT, NodeProcess, kv, node
 
 pytestmark = pytest.mark.processes
 

@@ -5,12 +5,9 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 from enum import Enum
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty import Actor, ActorRef, Context
-
-if TYPE_CHECKING:
-    from casty import ActorSystem
+from casty import Actor, ActorRef, ActorSystem, Context
 
 
 async def spawned[A: Actor[Any]](system: ActorSystem, actor: A, name: str) -> A:

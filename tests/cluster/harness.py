@@ -7,17 +7,14 @@ import contextlib
 import json
 import os
 import socket
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any
 
 from casty import DistributedActorSystem
+from casty.cluster.link import Link
+from casty.cluster.mixins import LogReplicationMixin
 from casty.raft.types import NodeId
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-    from pathlib import Path
-
-    from casty.cluster.link import Link
-    from casty.cluster.mixins import LogReplicationMixin
 
 CLUSTER = f"test {os.getpid()}"
 """Another one for each process, because a node may dial a port that a node of another test has by now."""

@@ -5,21 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import ssl
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import msgpack
 
+from casty import DistributedActorSystem
+from casty.cluster.link import Link
 from casty.wire import _protocol as p
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
 from tests.cluster.harness import BOUND, CLUSTER, client, dialled, until
-
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import AsyncIterator
-
-    from casty import DistributedActorSystem
-    from casty.cluster.link import Link
 
 
 def frame(kind: int, name: str = "", payload: object = None) -> bytes:

@@ -5,20 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import pickle
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 from casty.cluster.state_machine import StateMachineRunner
+from casty.errors import StorageError
 from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
+from casty.replication.snapshot_data import SnapshotData
 from casty.runtime.threads import run_in_thread
 from tests.cluster.harness import until
 from tests.snapshots import DATA, with_data
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from casty.errors import StorageError
-    from casty.replication.snapshot_data import SnapshotData
 
 
 class Bench:

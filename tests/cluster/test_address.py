@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.cluster.address import Address, parse_address
 from casty.cluster.options import checked_node_id, core_options, default_node_id, is_loopback
-
-if TYPE_CHECKING:
-    from casty.raft.options import Options
+from casty.raft.options import Options
 
 
 @pytest.mark.parametrize(

@@ -5,11 +5,19 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from pathlib import Path
+from typing import Any, ClassVar
 
 import pytest
 
-from casty import ApplyError, CommitUncertainError, MessageTooLargeError, SerializationError, StorageError
+from casty import (
+    ApplyError,
+    CommitUncertainError,
+    DistributedActorSystem,
+    MessageTooLargeError,
+    SerializationError,
+    StorageError,
+)
 from tests.cluster.actors import Point
 from tests.cluster.harness import (
     BOUND,
@@ -24,11 +32,6 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 
 @dataclass(frozen=True)

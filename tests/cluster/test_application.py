@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from casty import ApplyError, MessageTooLargeError
+from casty import ApplyError, DistributedActorSystem, MessageTooLargeError
 from casty.cluster.proposals import COMMAND_OVERHEAD
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 LIMIT = 64 << 10
 HEADER = 3

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import FrameType
+from typing import Any
 
 import casty
+from casty import ActorRef
 from tests.cluster.actors import Counter, Echo, Total
 from tests.cluster.harness import pair
-
-if TYPE_CHECKING:
-    from types import FrameType
-
-    from casty import ActorRef
 
 ROOT = f"{Path(casty.__file__).parent}/"
 TRIES = 20

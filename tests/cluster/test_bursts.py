@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
-from casty import CommitUncertainError, OverloadedError, ReplicatedActor, testing
+from casty import (
+    CommitUncertainError,
+    Context,
+    DistributedActorSystem,
+    OverloadedError,
+    ReplicatedActor,
+    testing,
+)
 from casty.cluster.proposals import Proposals
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from casty import Context, DistributedActorSystem
-    from casty.cluster.state_machine import Applied
-    from casty.replication.requests import ClientRequest
+from casty.cluster.state_machine import Applied
+from casty.replication.requests import ClientRequest
 
 pytestmark = pytest.mark.slow
 

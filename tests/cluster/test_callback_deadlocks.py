@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import pytest
 
-from casty import Actor, CommitUncertainError, Context, ReentrancyError
+from casty import Actor, ActorRef, CommitUncertainError, Context, DistributedActorSystem, ReentrancyError
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import cluster, until, within
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from casty import ActorRef, DistributedActorSystem
 
 
 class Caller(Actor[str]):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import shutil
 from contextlib import AsyncExitStack
+from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -24,9 +25,6 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def voters(system: Any) -> list[str]:

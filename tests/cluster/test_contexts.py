@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import ContextVar
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import pytest
 
 from casty import Actor, ActorRef, Context
 from casty.wire.messages import SenderContext
 from tests.cluster.actors import Point
 from tests.cluster.harness import client, dialled, meshed, pair
 from tests.support import logged
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterator
-
-    import pytest
 
 request_id: ContextVar[Any] = ContextVar("request_id")
 

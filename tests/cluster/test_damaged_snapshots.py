@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Callable
 from functools import partialmethod
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from casty.storage.files import FileStore
 from tests.cluster.harness import BOUND, Cart, cluster, durable, leader_of, node, others, until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 def flip_last_byte(file: Path) -> None:

@@ -7,7 +7,9 @@ import contextlib
 import socket
 import ssl
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,10 +18,6 @@ from casty.cluster.address import Address
 from casty.cluster.dialler import PLACES_MAX, Dialler, first_of, hand_over, interleaved
 from tests.cluster.harness import client, meshed, until, within
 from tests.cluster.test_tls import authority
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from pathlib import Path
 
 pytestmark = pytest.mark.event_loops
 

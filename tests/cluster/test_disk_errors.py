@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 from threading import Event
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -12,9 +13,6 @@ from casty import CommitUncertainError, StorageError, UnusableStoreError
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
 from tests.cluster.harness import BOUND, Cart, cluster, durable, node, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Failing:

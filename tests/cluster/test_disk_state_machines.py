@@ -4,25 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import pytest
 
-from casty import DiskStateMachine, LogPosition, StorageError
+from casty import DiskStateMachine, DistributedActorSystem, LogPosition, StorageError
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Snapshot, Term
 from casty.replication import snapshot_data
 from casty.replication.machines import StateMachines
 from casty.storage.files import FileStore
 from tests.cluster.harness import BOUND, node, until, within
 from tests.replication.saving import restore
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 CHUNK = 1000
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from casty.cli import main as cli
 from casty.cli.settings import settings_from
 from tests.cluster.actors import Echo
 from tests.cluster.harness import Recorder, append, cluster, durable, leader_of, others, until
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 def loop_with(choice: str) -> str:

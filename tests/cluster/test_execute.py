@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from casty import (
     ApplyError,
     CommitUncertainError,
+    DistributedActorSystem,
     LogPosition,
     MessageTooLargeError,
     NotExecutedError,
@@ -38,12 +41,6 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 
 @dataclass(frozen=True)

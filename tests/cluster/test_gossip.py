@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty import DistributedActorSystem
 from casty.raft.types import ServerId, StoreId
 from casty.wire import _protocol as p
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client, cluster, dialled, free_port, leader_of, meshed, until, within
 from tests.cluster.peers import Listener, peer_of
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
 
 
 async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> None:

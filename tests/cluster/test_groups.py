@@ -4,19 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from typing import Any, ClassVar, cast
 
 import pytest
 
-from casty import Actor, ActorFailedError, Context, DistributedActorSystem
+from casty import Actor, ActorFailedError, ActorRef, Context, DistributedActorSystem
+from casty.cluster.actor_service import ActorService
 from casty.cluster.remote_watches import ACTOR
 from casty.testing import Probe
 from tests.cluster.harness import BOUND, client, dialled, pair, until, within
 from tests.support import logged, until_it_waits
-
-if TYPE_CHECKING:
-    from casty import ActorRef
-    from casty.cluster.actor_service import ActorService
 
 
 class Member(Actor[str]):

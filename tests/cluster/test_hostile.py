@@ -6,21 +6,18 @@ import asyncio
 import contextlib
 import logging
 import random
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import msgpack
 import pytest
 
+from casty import DistributedActorSystem
 from casty.wire import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Point
 from tests.cluster.harness import cluster, within
 from tests.cluster.peers import Peer, frame, gone, peer_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from casty import DistributedActorSystem
 
 pytestmark = pytest.mark.event_loops
 

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncIterator
 from functools import partial
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from casty import StorageError
+from casty import DistributedActorSystem, StorageError
 from casty.raft.options import Options
 from casty.storage.segments import Sizes
 from tests.cluster.harness import BOUND, Recorder, cluster, durable, leader_of, node, others, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 COMMANDS = 150
 DATA = "x" * 200

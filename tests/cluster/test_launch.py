@@ -8,8 +8,9 @@ import json
 import os
 import signal
 import sys
+from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -25,9 +26,6 @@ from tests.cluster.harness import BOUND, client, until
 from tests.cluster.peers import Peer
 from tests.cluster.test_tls import authority
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

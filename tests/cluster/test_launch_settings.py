@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,9 +16,6 @@ from casty.cli.settings import Settings, settings_from
 from casty.raft import configuration
 from casty.wire._protocol import MEMBERS_MAX
 from tests.cluster.harness import node
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NOBODY = 65534
 

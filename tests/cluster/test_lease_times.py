@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections.abc import Callable
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from casty.cluster.lease_times import Tenure, free_at
 from casty.replication.lease_table import LeaseTable
 from tests.support import seeds
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 DURATION = 10.0
 RATES = (0.9, 1.1)

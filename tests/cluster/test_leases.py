@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from casty import Lease, LeaseLostError, StorageError, SystemStoppedError
+from casty import DistributedActorSystem, Lease, LeaseLostError, StorageError, SystemStoppedError
 from casty.cluster import leases
 from casty.cluster.lease_times import Tenure
 from casty.runtime.platform import Platform
 from tests.cluster.harness import BOUND, client, cluster, leader_of, node, others, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 NAME = "reports"
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Coroutine
+from typing import Any, cast
 
 import pytest
 
@@ -20,14 +21,9 @@ from casty.cluster.link import (
     Link,
 )
 from casty.errors import NodeUnreachableError, ProtocolError
-from casty.wire.frames import encode_frame
+from casty.wire.frames import Frame, encode_frame
 from tests.cluster.harness import within
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from casty.wire.frames import Frame
 
 OUT = Dial(Address("host", 1), "actor")
 

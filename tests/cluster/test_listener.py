@@ -7,23 +7,19 @@ import contextlib
 import errno
 import resource
 import socket
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
 from casty.cluster import listener as listener_module
 from casty.cluster.address import Address
 from casty.cluster.connections import PENDING_MAX
+from casty.cluster.link import Link
 from casty.cluster.listener import Listener
 from tests.cluster.harness import client, until, within
 from tests.cluster.peers import peer_of
 from tests.cluster.test_tls import authority
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from casty.cluster.link import Link
 
 pytestmark = pytest.mark.event_loops
 

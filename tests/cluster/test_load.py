@@ -5,19 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
-from casty import OverloadedError, ReentrancyError, testing
+from casty import DistributedActorSystem, OverloadedError, ReentrancyError, testing
 from casty.cluster import callback_calls
 from casty.cluster.snapshot_schedule import SNAPSHOT_BYTES
 from casty.cluster.state_machine import AHEAD_BYTES_MAX, AHEAD_MAX
 from tests.cluster.harness import BOUND, cluster, until, within
 from tests.cluster.state_machines import bench
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
 
 
 async def test_a_command_that_would_wait_too_long_is_refused() -> None:

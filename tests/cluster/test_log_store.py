@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -14,9 +15,6 @@ from casty.runtime.threads import run_in_thread
 from casty.storage.disk import Disk
 from casty.storage.files import FileStore
 from tests.cluster.harness import BOUND, node, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 class Stuck:

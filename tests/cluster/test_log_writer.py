@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Sequence
+from typing import Any, cast
 
 import pytest
 
@@ -12,9 +13,6 @@ from casty.cluster.log_store import LogWriter
 from casty.errors import StorageError
 from casty.raft.types import HardState, Write
 from tests.cluster.harness import until
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 
 class Disk:

@@ -6,14 +6,12 @@ import asyncio
 import logging
 import time
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+
+import pytest
 
 from casty import Actor, Context
 from casty.cluster.loop_watchdog import LoopWatchdog
 from tests.cluster.harness import cluster, until, within
-
-if TYPE_CHECKING:
-    import pytest
 
 
 class Sleeper(Actor[float]):

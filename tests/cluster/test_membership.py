@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from casty.raft.types import HardState, NodeId, ServerId, StoreId, Term, Write
 from casty.storage.files import FileStore
 from tests.cluster.actors import Echo
 from tests.cluster.harness import Recorder, append, cluster, meshed, node, others, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 async def test_wait_ready_waits_for_the_cluster_to_form() -> None:

@@ -6,7 +6,9 @@ import asyncio
 import logging
 import os
 import shutil
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,14 +17,8 @@ from casty.raft.events import LostData
 from casty.raft.types import Index, NodeId, ServerId, StoreId, Term
 from casty.wire import _protocol as p
 from tests.cluster.harness import BOUND, cluster, leader_of, node, until, within
-from tests.cluster.peers import Listener, frame, peer_of
+from tests.cluster.peers import Listener, Peer, Said, frame, peer_of
 from tests.support import logged
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.cluster.peers import Peer, Said
 
 STALE = {
     "code": "STALE_DATA",

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from casty import ActorNotFoundError, CommitUncertainError
+from casty import ActorNotFoundError, CommitUncertainError, DistributedActorSystem
 from casty.raft.types import NodeId
 from casty.wire import _protocol as p
 from tests.cluster.actors import Echo, Keeper, spawned
@@ -25,15 +27,8 @@ from tests.cluster.harness import (
     until,
     within,
 )
-from tests.cluster.peers import Listener, frame, peer_of
+from tests.cluster.peers import Listener, Peer, frame, peer_of
 from tests.cluster.test_dialling import dropping
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
-    from tests.cluster.peers import Peer
 
 
 def nowhere() -> str:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable, Coroutine
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,10 +23,6 @@ from casty import (
 )
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, node, pair, until, within
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Coroutine
-    from pathlib import Path
 
 type Call = Callable[[DistributedActorSystem], Awaitable[Any]]
 

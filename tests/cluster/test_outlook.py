@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,19 +14,13 @@ from casty.cluster.notices import log_line
 from casty.cluster.readiness import outlook
 from casty.raft.notices import UnexpectedSize, WaitingToBeAdded
 from casty.raft.options import Options
-from casty.raft.types import ClusterId, Configuration, HardState, Recovered, Term
+from casty.raft.types import ClusterId, Configuration, HardState, Recovered, ServerId, Term
 from tests.cluster.harness import append as append_command
 from tests.cluster.harness import client, cluster, durable, meshed, node, until, within
 from tests.cluster.test_tls import authority
 from tests.raft.harness import Server
 from tests.raft.servers import fresh, member
 from tests.raft.shorthand import N1, N2, N3, N4, THREE, append, log, server
-
-if TYPE_CHECKING:
-    from collections.abc import Collection
-    from pathlib import Path
-
-    from casty.raft.types import ServerId
 
 CLUSTER = Configuration(ClusterId(b"c" * 16), THREE)
 

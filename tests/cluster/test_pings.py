@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+
+import pytest
 
 from casty.cluster import connections as connections_module
+from casty.cluster.link import Link
 from casty.wire import _protocol as p
 from tests.cluster.harness import accepted, client, until, within
 from tests.cluster.peers import clogged, peer_of
-
-if TYPE_CHECKING:
-    import pytest
-
-    from casty.cluster.link import Link
 
 
 async def test_a_ping_is_answered_at_once() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
@@ -15,6 +15,7 @@ from casty import (
     ActorStartError,
     ActorUnavailableError,
     Context,
+    DistributedActorSystem,
     NameTakenError,
     NodeUnreachableError,
     ProtocolError,
@@ -26,9 +27,6 @@ from casty import (
 from casty.cluster.remote_watches import ACTOR
 from tests.cluster.harness import BOUND, client, dialled, pair, until, within
 from tests.support import until_it_waits
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
 
 
 @dataclass(frozen=True)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable
+from typing import Any, cast
 
 from casty.cluster.raft_loop import RaftLoop, millis
 from casty.raft.events import Ticked
 from tests.cluster.harness import until
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Steps(list[Any]):

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
-from typing import TYPE_CHECKING
+from random import Random
 
 import pytest
 
+from casty import DistributedActorSystem
 from casty.cli import main as cli
 from casty.cli import node as launch
 from casty.cluster import address_book as book
 from casty.cluster.options import random_from
 from tests.cluster.harness import Recorder, node, until
 from tests.cluster.peers import Listener
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from casty import DistributedActorSystem
 
 
 def throws(dice: Random) -> list[int]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import shutil
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
-from casty import ApplyError, CommitUncertainError, StorageError, SystemStoppedError
+from casty import ApplyError, CommitUncertainError, DistributedActorSystem, StorageError, SystemStoppedError
 from casty.raft.types import NodeId
 from casty.wire import _protocol as p
 from tests.cluster.harness import (
@@ -27,11 +28,6 @@ from tests.cluster.harness import (
     within,
 )
 from tests.support import settle
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 
 async def filled(directory: Path, commands: int) -> None:

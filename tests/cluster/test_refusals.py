@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
-from casty import HandshakeError, SystemStoppedError
+from casty import DistributedActorSystem, HandshakeError, SystemStoppedError
 from casty.cluster.address import Address
 from casty.cluster.handshake import TEXT_MAX, Refusals
 from casty.wire import _protocol as p
 from tests.cluster.harness import BOUND, client, node, until, within
 from tests.cluster.peers import Listener, Peer
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
 
 A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import msgpack
 import pytest
 
+from casty import DistributedActorSystem
 from casty.cluster import connections as connections_module
 from casty.cluster.repeats import REPEAT_SECONDS, SUBJECTS_MAX, Repeats
 from casty.wire import _protocol as p
@@ -16,12 +18,6 @@ from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Odd
 from tests.cluster.harness import client, cluster, node, until
 from tests.cluster.peers import Listener, peer_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
-
 
 # Which lines.
 

@@ -5,18 +5,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator
+from pathlib import Path
 
+import pytest
+
+from casty import DistributedActorSystem
 from tests.cluster.harness import accepted, append, cluster, durable, leader_of, meshed, node, until, within
 from tests.cluster.peers import peer_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    import pytest
-
-    from casty import DistributedActorSystem
 
 
 @contextlib.asynccontextmanager

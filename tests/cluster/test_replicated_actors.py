@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar
+from pathlib import Path
+from typing import Any, ClassVar
 
 import pytest
 
@@ -25,15 +27,10 @@ from casty import (
 )
 from casty.cluster.log_client import LogClient
 from casty.replication import divergence
+from casty.replication.sessions import Response
 from casty.runtime.at_once import WAITS
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, durable, leader_of, meshed, node, others, until
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from casty.replication.sessions import Response
 
 
 @dataclass(frozen=True)

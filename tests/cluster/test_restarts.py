@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from casty import StorageError
+from casty import DistributedActorSystem, StorageError
 from tests.cluster.harness import (
     BOUND,
     Cart,
@@ -24,11 +24,6 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 
 def _base(system: DistributedActorSystem) -> int:

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty import Actor, ActorNotFoundError, Context, DistributedActorSystem
-
-if TYPE_CHECKING:
-    from casty.testing import Cluster
+from casty.testing import Cluster
 
 LANES = 3
 PAUSE_SECONDS = 0.05

@@ -8,15 +8,13 @@ from __future__ import annotations
 import asyncio
 import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
+
+import pytest
 
 from casty import Actor, ActorSystem, Context, DistributedActorSystem
 from tests.cluster.harness import BOUND, meshed, until, within
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    import pytest
 
 
 @dataclass

@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from typing import Any
 
 import msgpack
+import pytest
 
+from casty import DistributedActorSystem
 from casty.cli.services import offer
 from casty.errors import CommitUncertainError, StorageError
 from casty.wire import _protocol as p
 from tests.cluster.harness import cluster, leader_of, others, until
 from tests.cluster.peers import Peer, peer_of
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    import pytest
-
-    from casty import DistributedActorSystem
 
 
 @contextlib.asynccontextmanager

@@ -6,7 +6,8 @@ import asyncio
 import gc
 import socket
 import threading
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -15,6 +16,7 @@ from casty import (
     ActorStoppedError,
     CommitUncertainError,
     Context,
+    DistributedActorSystem,
     NodeUnreachableError,
     SystemStoppedError,
 )
@@ -25,11 +27,6 @@ from casty.storage.files import FileStore
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within
 from tests.cluster.peers import Listener, clogged, peer_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
 
 pytestmark = pytest.mark.event_loops
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import msgpack
@@ -30,10 +32,6 @@ from tests.cluster.harness import (
     within,
 )
 from tests.cluster.state_machines import bench
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
 
 BAD = b"\xc1"
 """What no member can read."""

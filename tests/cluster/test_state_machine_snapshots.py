@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from casty.errors import StorageError
 from tests.cluster.harness import until, within
 from tests.cluster.state_machines import bench
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 async def test_a_snapshot_is_restored_before_later_commands() -> None:

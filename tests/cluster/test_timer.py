@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from casty.cluster.timer import Timer
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
 
 
 class Handle:

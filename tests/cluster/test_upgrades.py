@@ -7,17 +7,26 @@ from __future__ import annotations
 
 import contextlib
 import enum
+from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from uuid import UUID, uuid4
 
 import msgpack
 import pytest
 
-from casty import NotExecutedError, SerializationError, StateMachine, StorageError, UnusableStoreError
+from casty import (
+    DistributedActorSystem,
+    NotExecutedError,
+    SerializationError,
+    StateMachine,
+    StorageError,
+    UnusableStoreError,
+)
 from casty.cluster.operations import status
 from casty.raft import configuration
-from casty.raft.types import Index
+from casty.raft.types import Configuration, Index
 from casty.replication import divergence
 from casty.replication.admission import Admission
 from casty.wire import messages
@@ -33,13 +42,6 @@ from tests.cluster.harness import (
     until,
     within,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
-
-    from casty import DistributedActorSystem
-    from casty.raft.types import Configuration
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 from contextlib import AsyncExitStack
-from typing import TYPE_CHECKING, Any, Self
+from pathlib import Path
+from random import Random
+from typing import Any, Self
 
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.node import Node
@@ -13,11 +15,6 @@ from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.network import Network
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
-
-if TYPE_CHECKING:
-    from pathlib import Path
-    from random import Random
-
 
 COMMAND = (sys.executable, "-m", "casty", "node")
 ELECTION_MS, HEARTBEAT_MS = 400, 80

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import pytest
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance._rules import RULES
+from conformance.wire.frame import Frame
 from conformance.wire.message import (
     Entry,
     PayloadError,
@@ -18,9 +19,6 @@ from conformance.wire.message import (
     encode_configuration,
     message,
 )
-
-if TYPE_CHECKING:
-    from conformance.wire.frame import Frame
 
 MEMBERS = tuple(Server(f"n{number}", bytes([number]) * 16) for number in (1, 2, 3))
 CONFIGURATION = encode_configuration(bytes(16), MEMBERS)

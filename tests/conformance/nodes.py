@@ -7,20 +7,18 @@ import os
 import subprocess
 import sys
 import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 from uuid import uuid4
+
+import pytest
 
 from conformance.case import load
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
-    from pathlib import Path
-
-    import pytest
 
 VARIABLE = "CONFORMANCE_TEST"
 """The variable by which a test knows the processes that exist because of it."""

@@ -7,20 +7,16 @@ import contextlib
 import random
 import socket
 import struct
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.harness.proxy.network import Network
-from conformance.trace.record import Closed, Sent
+from conformance.trace.record import Closed, Record, Sent
 from conformance.trace.store import Trace
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, message
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from conformance.trace.record import Record
 
 BOUND = 10.0
 """Seconds after which something that was expected is not coming."""

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
-from conformance.trace.invariants import check
-from conformance.trace.record import Closed, Marked, Raw, Sent
+from conformance.trace.invariants import Violation, check
+from conformance.trace.record import Closed, Fate, Marked, Raw, Record, Sent
+from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Message, Server, encode, encode_configuration, message
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.trace.invariants import Violation
-    from conformance.trace.record import Fate, Record
-    from conformance.wire.frame import Frame
 
 CLUSTER_ID = b"a cluster's name"
 

@@ -2,26 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty.raft.messages import Message
 from casty.wire.messages import Hello, MessageCodec
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
-from conformance.trace.record import Sent
+from conformance.trace.record import Record, Sent
 from conformance.wire.frame import FrameReader
+from tests.sim.network import Connection
 from tests.sim.plan import FORGETFUL, draw_plan
+from tests.sim.process import Process
 from tests.sim.run import _live_through  # pyright: ignore[reportPrivateUsage] -- a run whose messages we want
 from tests.sim.violation import Violation as SimViolation
 from tests.sim.world import World
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.raft.messages import Message
-    from conformance.trace.record import Record
-    from tests.sim.network import Connection
-    from tests.sim.process import Process
 
 CODEC = MessageCodec(ValueCodec(TypeRegistry()))
 

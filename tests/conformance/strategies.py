@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import datetime
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from typing import Any
 
 from hypothesis import settings
 from hypothesis import strategies as st
 
-from conformance._protocol import NUMBER_MAX, PROTOCOL_VERSION, SHAPES
+from conformance._protocol import NUMBER_MAX, PROTOCOL_VERSION, SHAPES, Field
 from conformance.wire.extension import is_hashable, lowered
 from conformance.wire.message import (
     Boot,
@@ -22,11 +23,6 @@ from conformance.wire.message import (
 )
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time
 from tests.support import SEEDS_FACTOR
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance._protocol import Field
 
 
 def examples(many: int = 100) -> settings:

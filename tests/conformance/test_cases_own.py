@@ -8,22 +8,17 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from casty.cli.services import CAPABILITIES
-from conformance.case import CATALOGUE, Layer, Level, load
+from conformance.case import CATALOGUE, Case, Layer, Level, load
 from conformance.harness.vectors import vectors
 from conformance.outcome import State
 from conformance.report.text import failure
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.case import Case
 
 pytestmark = pytest.mark.processes
 

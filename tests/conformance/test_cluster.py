@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -12,16 +13,11 @@ from conformance.harness.observer import LeaderTerm, TraceObserver
 from conformance.history.operation import Operation, read_history
 from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
-from conformance.trace.record import Marked, Sent
+from conformance.trace.record import Fate, Marked, Sent
 from conformance.trace.store import Trace
 from conformance.wire.message import Server, encode, message
 from tests.conformance.test_history_client import Stand
 from tests.support import run
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.trace.record import Fate
 
 SOON = 0.01
 

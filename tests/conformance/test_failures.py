@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -10,12 +10,7 @@ from conformance.harness.node.process import last_words
 from conformance.outcome import ExpectationFailed
 from conformance.trace.excerpt import last_messages
 from conformance.trace.record import Sent
-from conformance.wire.message import encode, message
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.wire.message import Message
+from conformance.wire.message import Message, encode, message
 
 
 def sent(source: str, target: str, said: Message) -> Sent:

@@ -8,16 +8,14 @@ import shutil
 import signal
 import subprocess
 import sys
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 
 from conformance.cli import main
 from tests.conformance.nodes import conformance_run, fake_node, marked, strays_of, suite, until
 from tests.conformance.test_golden_failures import FAKE_NODES, IMPATIENT, golden, played, told
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 pytestmark = pytest.mark.processes
 

@@ -7,13 +7,16 @@ import json
 import os
 import signal
 import sys
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 import pytest
 
 from conformance.case import Layer, load
+from conformance.harness.env import CaseEnv
 from conformance.harness.node.fork_server import ForkServer, PythonCommand
 from conformance.harness.node.process import NodeProcess
 from conformance.outcome import ExpectationFailed, HarnessError, State
@@ -21,12 +24,6 @@ from conformance.suite.probe import preload
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.conformance.nodes import casty, conformance_run
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
-    from pathlib import Path
-
-    from conformance.harness.env import CaseEnv
 
 pytestmark = pytest.mark.processes
 

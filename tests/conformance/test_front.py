@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import time
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from conformance.case import Level, load
+from conformance.case import Case, Level, load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
 from conformance.harness.connection import Inbox
+from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
 from conformance.suite.executor import Exit, Run
 from conformance.suite.run import verdict
@@ -21,13 +23,6 @@ from conformance.suite.runner import run_case
 from conformance.suite.selection import SelectionError, select
 from conformance.suite.settings import Settings
 from conformance.trace.invariants import INVARIANTS
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-    from pathlib import Path
-
-    from conformance.case import Case
-    from conformance.harness.env import CaseEnv
 
 FULL = Settings(
     command=("node", "--id", "{node_id}"),

@@ -12,20 +12,18 @@ import sys
 import tempfile
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import pytest
 
 from conformance.case import load
+from conformance.outcome import Outcome
 from conformance.report.text import failure
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.conformance.nodes import casty, fake_node
 from tests.mutants.table import SUITE
 from tests.mutants.table import load as mutants
-
-if TYPE_CHECKING:
-    from conformance.outcome import Outcome
 
 pytestmark = pytest.mark.processes
 

@@ -6,7 +6,9 @@ import itertools
 import math
 import random
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -19,10 +21,6 @@ from conformance.history.operation import Operation, read_history, write_history
 from conformance.history.search import worth_trying
 from conformance.history.shrink import up_to
 from tests.conformance.strategies import examples
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
 
 NEVER = object()
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from typing import TYPE_CHECKING, Any
+from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 
@@ -16,9 +17,6 @@ from conformance.history.workload import CLIENTS_MAX, Load, run_workload
 from conformance.wire.frame import FrameReader
 from conformance.wire.message import Message, decode, encode, message
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 type Answering = Callable[["Stand", Message], dict[str, Any] | None]
 

@@ -8,23 +8,19 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault
 from conformance.history.checker import Result, check
+from conformance.history.operation import Operation
 from conformance.history.workload import Load, run_workload
 from conformance.trace import invariants
 from conformance.trace.record import Marked, Sent
 from conformance.trace.store import Trace
 from tests.conformance.live import ELECTION_MS, Live
 from tests.support import SEEDS_FACTOR, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.history.operation import Operation
 
 SEED = int(os.environ.get("CASTY_LIVE_SEED", str(random.randrange(1 << 30))))
 ROUNDS = int(os.environ.get("CASTY_LIVE_ROUNDS", min(SEEDS_FACTOR, 2)))

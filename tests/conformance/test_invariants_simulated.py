@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import random
 from itertools import count, islice
-from typing import TYPE_CHECKING
 
 import pytest
 
 from conformance.trace.invariants import Checker
+from conformance.trace.record import Record
 from tests.conformance.simulated import simulate
 from tests.sim.plan import draw_plan
 from tests.support import seeds
-
-if TYPE_CHECKING:
-    from conformance.trace.record import Record
 
 
 def seed_with_messages(number: int) -> int:

@@ -7,8 +7,8 @@ import json
 import os
 import re
 import subprocess
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -17,9 +17,6 @@ from casty.cli.services import Probe
 from casty.raft.types import NodeId
 from tests.cluster.harness import BOUND, CLUSTER, client, until, within
 from tests.conformance.nodes import case_runner
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FOLDER = Path(conformance.__file__).parent / "javascript"
 OWN_SECONDS = 300

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 import conformance
 from tests.conformance.nodes import case_runner
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FOLDER = Path(conformance.__file__).parent / "minimal"
 MODULES = {path.stem: path.read_text() for path in FOLDER.glob("*.py")}

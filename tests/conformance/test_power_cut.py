@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from conformance.harness.node.power_cut import power_cuts, restore, synced_paths
+from conformance.harness.node.power_cut import Remains, power_cuts, restore, synced_paths
 from conformance.outcome import Unsupported
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.harness.node.power_cut import Remains
 
 
 def remains_of(tmp_path: Path, *calls: str) -> list[Remains]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import struct
 import subprocess
+from collections.abc import Iterator
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, NamedTuple
+from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
@@ -16,10 +18,6 @@ from conformance.trace.pcap import LISTENER_PORT, convert, write_capture
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header, Trace, TraceError
 from conformance.wire.frame import Frame, FrameReader
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
 
 HEADER = Header(datetime(2026, 1, 2, 3, 4, 5, 678_901, tzinfo=UTC), ("n1", "n2", "n3"))
 SMALL, LARGE = Frame(7, b"n1", b"\x81\xa4term\x05"), Frame(1, b"an-actor", bytes(200_001))

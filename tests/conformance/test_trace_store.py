@@ -7,7 +7,7 @@ import json
 import subprocess
 import sys
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -19,9 +19,6 @@ from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header, Trace, TraceError, read_header, read_trace
 from conformance.wire.frame import Frame
 from tests.support import run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 FRAME = Frame(7, b"n1", b"\x81\xa4term\x05")
 RECORDS: list[Record] = [

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.conformance.script import Script
+from tests.conformance.script import Script
 
 type TraceExample = Callable[[], Script]
 

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from conformance.case import Case
 from conformance.case import load as load_cases
-from tests.mutants.table import SUITE, broken, load
-
-if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping, Sequence
-
-    from conformance.case import Case
-    from tests.mutants.planting import Edit
-    from tests.mutants.table import Mutant
+from tests.mutants.planting import Edit
+from tests.mutants.table import SUITE, Mutant, broken, load
 
 FILE: Final = Path(__file__).with_name("KILLED.md")
 """What the last whole run has found, for readers."""

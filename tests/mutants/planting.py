@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import ast
 import re
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+from typing import Any, Final, Literal, NamedTuple, cast
 
 LIBRARY: Final = Path(__file__).resolve().parents[2] / "casty"
 

@@ -17,16 +17,14 @@ from __future__ import annotations
 
 import re
 import sys
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
 
 from casty_console import complain, program
 from tests.mutants.killed import FILE, expected
 from tests.mutants.planting import DriftError, Library
 from tests.mutants.table import NODES, SIMULATOR, SUITE, load
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from pathlib import Path
 
 _CODE: Final = re.compile(
     r"^(?:at|find|remove|replace|before|after) = (?:'''.*?'''|[^\n]*)", re.MULTILINE | re.DOTALL

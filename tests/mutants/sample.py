@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import zlib
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
+from collections.abc import Sequence
+from pathlib import Path
 
 
 def spread[T](items: Sequence[T], count: int, rotation: int) -> list[T]:

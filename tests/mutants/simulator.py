@@ -13,13 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from tests.mutants.planting import LIBRARY
-from tests.mutants.table import NODES, SIMULATOR, load, note_seeds
-
-if TYPE_CHECKING:
-    from tests.mutants.table import Mutant
+from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
 
 TOOLS = {SIMULATOR: "simulate.py", NODES: "simulate_nodes.py"}
 """What runs the seeds that find the bugs of each table."""

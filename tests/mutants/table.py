@@ -6,16 +6,13 @@ from __future__ import annotations
 import re
 import shutil
 import tomllib
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
+from conformance.case import Case
 from tests.mutants.planting import LIBRARY, Edit, Library
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from conformance.case import Case
 
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import ast
-from typing import TYPE_CHECKING, Literal
+from pathlib import Path
+from typing import Literal
 
 import pytest
 
@@ -11,9 +12,6 @@ from tests.mutants.planting import DriftError, Edit, Library, Place
 from tests.mutants.rename import renamed, update_addresses
 from tests.mutants.table import NODES, SIMULATOR, SUITE, Mutant, load
 from tests.support import for_each
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 ENTRIES = [mutant for table in (SUITE, SIMULATOR, NODES) for mutant in load(table)]
 CODE = """

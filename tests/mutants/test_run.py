@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from conformance.case import Case
 from conformance.outcome import Outcome, State
+from conformance.suite.settings import Settings
 from tests.mutants.__main__ import run
 from tests.mutants.planting import Edit
 from tests.mutants.table import Mutant
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.case import Case
-    from conformance.suite.settings import Settings
 
 
 @pytest.mark.parametrize("state", [State.SKIP, State.UNSUPPORTED, State.FAIL])

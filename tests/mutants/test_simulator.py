@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.mutants.simulator import SEEDS_MAX, try_mutant
 from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
 from tests.support import SEEDS_FACTOR
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 QUICK = (
     "votes twice in a term",

@@ -14,14 +14,11 @@ import signal
 import subprocess
 import sys
 import threading
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
-from typing import TYPE_CHECKING
 
 from casty import DistributedActorSystem
 from casty.cli.services import offer
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 FORK = multiprocessing.get_context("fork")
 POOL = ProcessPoolExecutor(1, mp_context=FORK)

@@ -8,13 +8,10 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from typing import TYPE_CHECKING
 
+from casty import DistributedActorSystem
 from casty.cli.main import parse
 from casty.cli.node import run_node
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
 
 _hoard: list[int] = []
 

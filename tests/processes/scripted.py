@@ -8,13 +8,16 @@ import json
 import os
 import signal
 import sys
-from typing import TYPE_CHECKING, Any, Self
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Self
 
 from casty.cluster.address import Address
 from casty.raft.configuration import encode_configuration
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
+    Message,
     PreVoteRequest,
     VoteRequest,
 )
@@ -24,6 +27,7 @@ from casty.raft.types import (
     Entry,
     EntryKind,
     Index,
+    Members,
     NodeId,
     ServerId,
     StoreId,
@@ -33,13 +37,6 @@ from casty.wire.frames import FrameDecoder
 from casty.wire.messages import Hello, MessageCodec, Peers
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
-    from casty.raft.messages import Message
-    from casty.raft.types import Members
 
 CLUSTER = ClusterId(b"c" * 16)
 

@@ -4,21 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from casty.cluster.listener import RESERVE_MIN
 from casty.wire import _protocol as p
 from tests.cluster.peers import Peer, gone
-from tests.processes.nodes import limited, node
+from tests.processes.nodes import NodeProcess, limited, node
 from tests.support import run
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-    from pathlib import Path
-
-    from tests.processes.nodes import NodeProcess
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(150)]
 

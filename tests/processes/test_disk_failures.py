@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
+from tests.cluster.peers import Peer
 from tests.processes.nodes import ALONE, injecting, kv, limited, node
 from tests.support import run
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster.peers import Peer
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -10,18 +10,15 @@ import socket
 import subprocess
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
 from tests.cluster.harness import BOUND, until
+from tests.cluster.peers import Peer
 from tests.processes.forker import WAYS
 from tests.processes.nodes import kv, node
-
-if TYPE_CHECKING:
-    from tests.cluster.peers import Peer
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -7,7 +7,7 @@ takes half a second longer; what waits for it is late by that much, and what doe
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -22,9 +22,6 @@ from casty.raft.messages import (
 from casty.raft.types import Entry, EntryKind, Term
 from tests.processes.scripted import Cast, NodeUnderTest, ScriptedPeer, acknowledged, append
 from tests.support import run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SLOW = 0.5
 """Seconds that strace adds to each fsync."""

@@ -5,16 +5,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from churn import run as run_plan
 from churn_plan import FIRST, Fault, Round
 
 from tests.support import SEEDS_FACTOR, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 NEW = frozenset({"n1", "n2", "n4"})
 

@@ -6,19 +6,15 @@ import asyncio
 import contextlib
 import shutil
 import signal
-from typing import TYPE_CHECKING, Any
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
-from tests.processes.nodes import BOUND, node
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
-    from pathlib import Path
-
-    from tests.processes.nodes import NodeProcess
+from tests.processes.nodes import BOUND, NodeProcess, node
 
 TIMES = ("--heartbeat-ms", "60", "--election-ms", "250")
 NAMES = ("n1", "n2", "n3")

@@ -10,16 +10,11 @@ import signal
 import subprocess
 import sys
 from itertools import cycle
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
-from tests.processes.nodes import ALONE, BOUND, ROOT, node
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.processes.nodes import NodeProcess
+from tests.processes.nodes import ALONE, BOUND, ROOT, NodeProcess, node
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

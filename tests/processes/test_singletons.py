@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import signal
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from tests.cluster.harness import free_port, until
 from tests.processes.nodes import node
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 DURATION = 2.0
 LATE_MAX = 1

@@ -5,20 +5,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 
 import pytest
 
 from casty.wire import _protocol as p
-from tests.cluster.peers import gone
-from tests.processes.nodes import node
+from tests.cluster.peers import Peer, gone
+from tests.processes.nodes import NodeProcess, node
 from tests.support import run
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.cluster.peers import Peer
-    from tests.processes.nodes import NodeProcess
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

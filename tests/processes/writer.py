@@ -9,12 +9,8 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from typing import TYPE_CHECKING
 
-from casty import Actor, DistributedActorSystem
-
-if TYPE_CHECKING:
-    from casty import Context, Lease
+from casty import Actor, Context, DistributedActorSystem, Lease
 
 PAUSE_SECONDS = 0.02
 

@@ -6,15 +6,16 @@ server has anything left to do. `transcript` lists what happened, one line for e
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 from casty.raft.configuration import decode_configuration
-from casty.raft.events import Discovered, Role, Ticked
+from casty.raft.events import Discovered, Outgoing, Role, Ticked
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     Refusal,
@@ -22,16 +23,9 @@ from casty.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
-from casty.raft.types import EntryKind
+from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Members, ServerId, Write
+from tests.raft.harness import Server
 from tests.raft.shorthand import ELECTION
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from casty.raft.events import Outgoing
-    from casty.raft.messages import Message
-    from casty.raft.types import ClusterId, Configuration, Entry, Members, ServerId, Write
-    from tests.raft.harness import Server
 
 
 def _never() -> bool:

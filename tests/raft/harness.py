@@ -11,8 +11,8 @@ Every write is durable at once, unless the disk is `slow`: then it waits for `fs
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from random import Random
-from typing import TYPE_CHECKING
 
 from casty.cluster.notices import log_line
 from casty.raft.events import (
@@ -22,40 +22,32 @@ from casty.raft.events import (
     Connected,
     Disconnected,
     Discovered,
+    Event,
     LoadChunk,
+    LoadEntries,
+    LostData,
+    Outcome,
+    Outgoing,
+    Passed,
     Persisted,
     Proposed,
+    ReadIndex,
+    Ready,
     Received,
+    Restored,
     Role,
     SnapshotTaken,
+    Stored,
     Ticked,
     TransferRequested,
 )
-from casty.raft.messages import AppendEntriesRequest, Refusal
+from casty.raft.messages import AppendEntriesRequest, Message, Refusal
 from casty.raft.node import Raft
-from casty.raft.types import Index, Millis, Recovered, Write, base_after
+from casty.raft.notices import Notice
+from casty.raft.options import Options
+from casty.raft.types import Configuration, Index, Millis, Recovered, ServerId, Snapshot, Write, base_after
 from tests.raft.shorthand import CLUSTER, N1
 from tests.snapshots import DATA
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from casty.raft.events import (
-        Event,
-        LoadEntries,
-        LostData,
-        Outcome,
-        Outgoing,
-        Passed,
-        ReadIndex,
-        Ready,
-        Restored,
-        Stored,
-    )
-    from casty.raft.messages import Message
-    from casty.raft.notices import Notice
-    from casty.raft.options import Options
-    from casty.raft.types import Configuration, ServerId, Snapshot
 
 
 class Server:

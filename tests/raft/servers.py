@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.events import Role
-from casty.raft.messages import PreVoteRequest, VoteRequest
+from casty.raft.messages import Message, PreVoteRequest, Request, VoteRequest
 from casty.raft.options import Options
-from casty.raft.types import HardState, Recovered, Term
+from casty.raft.types import Entry, HardState, Recovered, ServerId, Snapshot, Term
 from tests.raft.harness import Server
 from tests.raft.shorthand import (
     N1,
@@ -21,10 +19,6 @@ from tests.raft.shorthand import (
     members_entry,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.messages import Message, Request
-    from casty.raft.types import Entry, ServerId, Snapshot
 
 
 def fresh(size: int = 3, *, term: int = 0, me: ServerId = N1, discovered: bool = True) -> Server:

@@ -6,8 +6,6 @@ member list. Every other entry is a command whose data is its own position.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.configuration import encode_configuration
 from casty.raft.messages import (
     AppendEntriesRequest,
@@ -16,6 +14,7 @@ from casty.raft.messages import (
     InstallSnapshotResponse,
     PreVoteRequest,
     PreVoteResponse,
+    Response,
     VoteRequest,
     VoteResponse,
 )
@@ -25,6 +24,7 @@ from casty.raft.types import (
     Entry,
     EntryKind,
     Index,
+    Members,
     NodeId,
     ServerId,
     Snapshot,
@@ -32,10 +32,6 @@ from casty.raft.types import (
     Term,
 )
 from tests.snapshots import DATA, with_data
-
-if TYPE_CHECKING:
-    from casty.raft.messages import Response
-    from casty.raft.types import Members
 
 ELECTION = 1000
 HEARTBEAT = 300

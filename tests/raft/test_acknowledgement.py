@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import Role
+from casty.raft.types import ServerId
 from tests.raft.servers import acknowledge, campaign, leader, sent, steady, win
 from tests.raft.shorthand import N2, N3, N4, append, no, noop, server, success, yes
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
 
 
 def test_a_late_acknowledgement_does_not_lower_what_a_follower_has() -> None:

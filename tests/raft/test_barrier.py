@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import BarrierLifted, BarrierSet, SnapshotTaken
 from casty.raft.options import Options
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, campaign, fresh, leader, learner, member, win, with_log
 from tests.raft.shorthand import (
     N1,
@@ -24,9 +23,6 @@ from tests.raft.shorthand import (
     noop,
     snapshot,
 )
-
-if TYPE_CHECKING:
-    from tests.raft.harness import Server
 
 OLD, NEW, OTHER = "a connection", "the same, after the pong", "another connection"
 

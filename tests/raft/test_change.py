@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from casty.raft.configuration import decode_configuration
 from casty.raft.events import Role
 from casty.raft.options import Options
-from casty.raft.types import Configuration, EntryKind, Index
+from casty.raft.types import Configuration, Entry, EntryKind, Index, ServerId
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, fresh, member, steady, with_log
 from tests.raft.shorthand import (
     ELECTION,
@@ -28,12 +29,6 @@ from tests.raft.shorthand import (
     server,
     yes,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.raft.types import Entry, ServerId
-    from tests.raft.harness import Server
 
 COPY = server(3, store=9)
 """n3 after it lost its disk."""

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from itertools import product
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty.raft.events import Committed, Role
 from casty.raft.options import Options
+from casty.raft.types import ServerId
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, campaign, leader, member, steady, win
 from tests.raft.shorthand import (
     ELECTION,
@@ -25,10 +26,6 @@ from tests.raft.shorthand import (
     yes,
 )
 from tests.support import for_each
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
 
 # ----------------------------------------------------------------------------------------------- how many
 

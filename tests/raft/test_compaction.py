@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import ChunkLoaded, Restored, Role
 from casty.raft.log import ENTRY_OVERHEAD
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.options import Options
+from casty.raft.types import ServerId
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, leader, member, sent, steady
 from tests.raft.shorthand import (
     ELECTION,
@@ -28,10 +28,6 @@ from tests.raft.shorthand import (
     wants,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
 
 # --------------------------------------------------------------------------------------------------- compacting
 

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator
+from typing import Any
 
 from casty.raft.durable import Durable
 from casty.raft.events import Outgoing
 from casty.raft.log import Log
 from casty.raft.messages import Refusal
-from casty.raft.types import Entry, HardState, Index, LogBase, Millis, Term, Write
+from casty.raft.types import Entry, HardState, Index, LogBase, Millis, Snapshot, Term, Write
 from tests.raft.shorthand import N2, commands, snapshot
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from casty.raft.types import Snapshot
-
 
 NOW = Millis(0)
 

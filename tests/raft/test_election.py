@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.election import TERM_MAX
 from casty.raft.events import Role
 from casty.raft.messages import Message, VoteRequest
-from casty.raft.types import HardState, Index, Term
+from casty.raft.types import HardState, Index, ServerId, Term
 from tests.raft.servers import campaign, candidate, leader, member, pre_votes, win
 from tests.raft.shorthand import (
     ELECTION,
@@ -35,9 +33,6 @@ from tests.raft.shorthand import (
     wants,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
 
 # -------------------------------------------------------------------------------------------------------- terms
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import Role, Ticked
-from casty.raft.messages import PreVoteRequest, VoteRequest
+from casty.raft.messages import Message, PreVoteRequest, VoteRequest
+from casty.raft.types import ServerId
 from tests.raft.harness import Server
 from tests.raft.servers import fresh, member, only
 from tests.raft.shorthand import (
@@ -23,10 +22,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.messages import Message
-    from casty.raft.types import ServerId
 
 
 def drawn(n1: Server) -> int:

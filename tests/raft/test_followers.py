@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
+from casty.raft.types import ServerId
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, fresh, leader, learner, steady, with_log
 from tests.raft.shorthand import (
     HEARTBEAT,
@@ -23,10 +23,6 @@ from tests.raft.shorthand import (
     server,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
 
 COPY = server(3, store=9)
 """n3 after it lost its disk."""

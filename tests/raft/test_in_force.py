@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.configuration import configurations_in
 from casty.raft.messages import InstallSnapshotRequest
 from casty.raft.options import Options
-from casty.raft.types import EntryKind, Index
+from casty.raft.types import Entry, EntryKind, Index
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, leader, member, with_log
 from tests.raft.shorthand import (
     N2,
@@ -26,10 +25,6 @@ from tests.raft.shorthand import (
     no,
     snapshot,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import Entry
-    from tests.raft.harness import Server
 
 FOUR = configuration(4)
 JOINT = configuration(4, outgoing=THREE)

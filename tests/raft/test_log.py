@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from itertools import product
 from random import Random
-from typing import TYPE_CHECKING, SupportsIndex, overload
+from typing import SupportsIndex, overload
 
 import pytest
 
@@ -12,9 +13,6 @@ from casty.raft.log import ENTRY_OVERHEAD, Log
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.raft.shorthand import commands
 from tests.support import SEEDS_FACTOR, for_each, seeds
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 TERMS = [terms for n in range(5) for terms in product((1, 2, 3), repeat=n) if list(terms) == sorted(terms)]
 """All term sequences of up to four entries in terms 1 to 3; terms never fall along a log."""

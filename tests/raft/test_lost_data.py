@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import Connected, LostData
 from casty.raft.messages import InstallSnapshotRequest
 from casty.raft.types import Index, Term
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, leader, sent, steady
 from tests.raft.shorthand import N2, N3, no, server, snapshot, yes
-
-if TYPE_CHECKING:
-    from tests.raft.harness import Server
 
 SHORT = (1, None)
 """The hint of a log that ends at 0."""

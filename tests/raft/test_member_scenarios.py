@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from casty.raft.events import Role
-from casty.raft.types import Index, Snapshot, Term
+from casty.raft.types import Index, ServerId, Snapshot, Term
 from tests.raft.cluster import Cluster, lists
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import ELECTION, N1, N2, N3, N4, N5, members, server
 from tests.raft.test_scenarios import formed_cluster, shown, squeezed
 from tests.snapshots import with_data
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.raft.types import ServerId
 
 COPY = server(3, store=9)
 """n3 after it lost its disk."""

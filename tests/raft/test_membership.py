@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from casty.raft.events import Role
-from casty.raft.messages import PreVoteRequest, PreVoteResponse, VoteRequest
-from casty.raft.types import HardState, Index, Term
+from casty.raft.messages import Message, PreVoteRequest, PreVoteResponse, VoteRequest
+from casty.raft.types import HardState, Index, ServerId, Term
+from tests.raft.harness import Server
 from tests.raft.servers import formed, fresh, learner, locked, member, only, pre_votes
 from tests.raft.shorthand import (
     N1,
@@ -30,14 +31,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.raft.messages import Message
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
-
 
 # -------------------------------------------------------------------------------------------------- who is what
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable
 
 import pytest
 
 from casty.raft.events import Discovered, Role
+from casty.raft.messages import Message
 from casty.raft.notices import CannotForm, MemberReplaced, WaitingToBeAdded
-from casty.raft.types import ClusterId, HardState, Term
+from casty.raft.types import ClusterId, HardState, ServerId, Term
+from tests.raft.harness import Server
 from tests.raft.servers import fresh, leader, learner, locked, member
 from tests.raft.shorthand import (
     N1,
@@ -33,13 +35,6 @@ from tests.raft.shorthand import (
     vote,
     wants,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from casty.raft.messages import Message
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
 
 REQUESTS: list[Message] = [
     vote(9, last=(9, 9)),

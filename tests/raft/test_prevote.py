@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
 from casty.raft.events import Role
 from casty.raft.messages import PreVoteRequest
 from casty.raft.types import Index, Term
+from tests.raft.harness import Server
 from tests.raft.servers import candidate, fresh, leader, locked, member, pre_votes
 from tests.raft.shorthand import (
     ELECTION,
@@ -29,11 +30,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from tests.raft.harness import Server
 
 
 def pre_candidate(*terms: int, size: int = 3, term: int | None = None) -> tuple[Server, PreVoteRequest]:

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 from itertools import combinations, product
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty.raft.quorum import all_of, majority, quorum_of
-from casty.raft.types import Index
+from casty.raft.types import Index, ServerId
 from tests.raft.shorthand import N1, N2, N3, N4, N5, configuration, members
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
 
 
 @pytest.mark.parametrize("size", range(1, 10))

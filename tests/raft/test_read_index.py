@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import ReadRequested, Role
 from casty.raft.messages import InstallSnapshotRequest
-from casty.raft.types import Millis
+from casty.raft.types import Configuration, Millis, ServerId
 from tests.raft.cluster import Cluster
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, fresh, leader, member, steady, with_log
 from tests.raft.shorthand import (
     ELECTION,
@@ -30,10 +29,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import Configuration, ServerId
-    from tests.raft.harness import Server
 
 
 def asks(n: Server, *keys: str) -> None:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from itertools import product
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty.raft.events import Committed, Discovered, Role
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
 from casty.raft.types import ClusterId
+from tests.raft.harness import Server
 from tests.raft.servers import candidate, fresh, leader, locked, member
 from tests.raft.shorthand import (
     ELECTION,
@@ -28,9 +28,6 @@ from tests.raft.shorthand import (
     vote,
     wants,
 )
-
-if TYPE_CHECKING:
-    from tests.raft.harness import Server
 
 
 def answer(n1: Server, request: AppendEntriesRequest) -> object:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -11,7 +10,7 @@ from casty.raft.events import Role, Ticked
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.notices import StepDownReason, SteppedDown
 from casty.raft.options import Options
-from casty.raft.types import Term
+from casty.raft.types import ServerId, Term
 from tests.raft.servers import acknowledge, campaign, leader, member, pre_votes, sent, steady, win
 from tests.raft.shorthand import (
     ELECTION,
@@ -29,9 +28,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
 
 # --------------------------------------------------------------------------------------------------- heartbeats
 

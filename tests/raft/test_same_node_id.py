@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from casty.raft.configuration import encode_configuration
+from casty.raft.node import Raft
+from casty.raft.types import ServerId
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import N1, N2, N3, append, configuration, entry_one, server
-
-if TYPE_CHECKING:
-    from casty.raft.node import Raft
-    from casty.raft.types import ServerId
 
 OLD, NEW, OTHER = N3, server(3, store=8), server(3, store=9)
 CLUSTER = configuration().cluster_id

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from zlib import crc32
 
 import pytest
 
 from casty.raft.events import Committed, Restored, Role
+from casty.raft.messages import Message
 from casty.raft.options import Options
-from casty.raft.types import HardState, Index, LogBase, SnapshotChunk, Term, Write
+from casty.raft.types import HardState, Index, LogBase, Snapshot, SnapshotChunk, Term, Write
+from tests.raft.harness import Server
 from tests.raft.servers import candidate, fresh, member
 from tests.raft.shorthand import (
     ELECTION,
@@ -30,11 +31,6 @@ from tests.raft.shorthand import (
     vote,
     wants,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.messages import Message
-    from casty.raft.types import Snapshot
-    from tests.raft.harness import Server
 
 BIG = snapshot(9, 2, b"0123456789")
 

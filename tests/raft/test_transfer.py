@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import Role
 from casty.raft.messages import TimeoutNow, VoteRequest
 from casty.raft.notices import StepDownReason, SteppedDown
-from casty.raft.types import Term
+from casty.raft.types import ServerId, Term
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, learner, member, only, steady, with_log
 from tests.raft.shorthand import (
     ELECTION,
@@ -25,10 +24,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import ServerId
-    from tests.raft.harness import Server
 
 
 def orders(n: Server, peer: ServerId) -> list[TimeoutNow]:

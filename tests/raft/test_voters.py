@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import pytest
 
 from casty.raft.events import Role
 from casty.raft.messages import PreVoteRequest, VoteRequest
 from casty.raft.notices import Following, MembersChanged
-from casty.raft.types import Term
+from casty.raft.types import Configuration, ServerId, Term
+from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, elect, learner, locked, member, only, with_log
 from tests.raft.shorthand import (
     ELECTION,
@@ -33,10 +32,6 @@ from tests.raft.shorthand import (
     vote,
     yes,
 )
-
-if TYPE_CHECKING:
-    from casty.raft.types import Configuration, ServerId
-    from tests.raft.harness import Server
 
 JOINT = configuration(servers=(N1, N4, N5), outgoing=THREE)
 """n4 and n5 replace n2 and n3."""

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from casty.replication.machines import StateMachines
 from casty.replication.snapshot_data import read_contents
-
-if TYPE_CHECKING:
-    from casty.replication.machines import StateMachines
 
 
 async def saved(machines: StateMachines) -> bytes:

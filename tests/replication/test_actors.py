@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgpack
 import pytest
@@ -26,9 +27,6 @@ from casty.replication.sessions import Status
 from casty.runtime.at_once import WAITS
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
 
 
 class Name(ActorRef[Any]):

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
@@ -17,9 +18,6 @@ from casty.replication.schema import BYTES_MAX, Bits, Fields, Schema, Values
 from casty.wire.packing import pack
 from casty.wire.types import CommonTypes, TypeRegistry
 from casty.wire.value_codec import ValueCodec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))
 CLUSTER = Configuration(ClusterId(bytes(16)), (N2, N3))

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
 
 import pytest
 
 from casty.replication.divergence import RESULTS, RESULTS_MAX, SECONDS, Difference, ResultChecks
 from casty.replication.sessions import Response, Status
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
 
 
 def member(indexes: Iterable[int], *, wrong: int = 0, status: Status = Status.OK) -> ResultChecks:

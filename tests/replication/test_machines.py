@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import pytest
 
@@ -12,9 +13,6 @@ from casty.replication.machines import StateMachines
 from casty.replication.requests import with_header
 from casty.replication.sessions import Limits
 from tests.replication.saving import restore, saved
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 
 class Total(StateMachine[int, int]):

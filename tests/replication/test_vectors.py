@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
@@ -13,11 +13,9 @@ from casty.cluster.state_machine import Applied, StateMachineRunner
 from casty.errors import StorageError
 from casty.raft.events import Committed, Restored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
+from casty.replication.snapshot_data import SnapshotData
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, Vector, id_of, plain
-
-if TYPE_CHECKING:
-    from casty.replication.snapshot_data import SnapshotData
 
 VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "requests.json").read_text())["vectors"]
 VALID = [vector for vector in VECTORS if vector["result"] == "valid"]

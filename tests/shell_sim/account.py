@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from casty.testing.process import Process
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from casty.testing.process import Process
 
 LATE_SECONDS = 0.25
 """After its timeout, until a call has ended: callbacks take time, and come in turn."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from itertools import combinations
 from random import Random
-from typing import TYPE_CHECKING
 
 from casty import UnusableStoreError
 from casty.testing.clock import Clock
@@ -14,9 +13,7 @@ from casty.testing.network import Network
 from casty.testing.process import Host, Process
 from tests.shell_sim.account import Account
 from tests.shell_sim.member import Member
-
-if TYPE_CHECKING:
-    from tests.shell_sim.plan import Plan
+from tests.shell_sim.plan import Plan
 
 ENDS_MAX, TASKS_MAX, THREADS_MAX = 100, 300, 60
 """What one process may have open at a time. It has so much only if something is never given back."""

@@ -5,14 +5,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from collections.abc import Coroutine, Iterator
 from dataclasses import dataclass, replace
 from itertools import batched
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from casty import (
     Actor,
     ActorNotFoundError,
+    ActorRef,
     ApplyError,
     CastyError,
     ChangeRefusedError,
@@ -24,14 +26,9 @@ from casty import (
     SystemStoppedError,
 )
 from casty.testing.computers import Program
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterator
-
-    from casty import ActorRef
-    from casty.testing.process import Process
-    from tests.shell_sim.account import Account
-    from tests.shell_sim.plan import Plan
+from casty.testing.process import Process
+from tests.shell_sim.account import Account
+from tests.shell_sim.plan import Plan
 
 PORT = 4000
 

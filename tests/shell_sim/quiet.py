@@ -7,18 +7,14 @@ node dial.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable, Coroutine
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from tests.shell_sim.member import PORT
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine
-
-    from casty.testing.network import End
-    from casty.testing.process import Host
-    from tests.shell_sim.cluster import Cluster
-    from tests.shell_sim.member import Member
+from casty.testing.network import End
+from casty.testing.process import Host
+from tests.shell_sim.cluster import Cluster
+from tests.shell_sim.member import PORT, Member
 
 ANSWER_SECONDS = 6.0
 """The longest timeout of a user's call, and a second."""

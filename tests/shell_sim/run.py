@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from casty.testing.faults import Faults
 from tests.shell_sim.cluster import Cluster, Listener
-from tests.shell_sim.plan import draw_plan
+from tests.shell_sim.plan import Plan, draw_plan
 from tests.shell_sim.quiet import Quiet
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections import Counter
-
-    from tests.shell_sim.plan import Plan
 
 INSPECT_SECONDS = 0.5
 HEAL_SECONDS = 20.0

@@ -9,21 +9,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Callable, Iterator
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
-from casty import Actor, DistributedActorSystem
+from casty import Actor, Context, DistributedActorSystem, Lease
 from casty.testing.clock import Clock
 from casty.testing.network import Network, Quality
 from casty.testing.process import Host, Process
 from tests.support import SEEDS_FACTOR, seeds
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from casty import Context, Lease
 
 NODES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
 ELECTION_SECONDS = 0.4

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from casty.raft.progress import INFLIGHT_REMEMBERED
+from casty.raft.log import Log
+from casty.raft.options import Options
+from casty.raft.progress import INFLIGHT_REMEMBERED, Progress
 from casty.raft.types import Index
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.log import Log
-    from casty.raft.options import Options
-    from casty.raft.progress import Progress
     from tests.sim.process import Process
 
 ENTRY_MAX = 600

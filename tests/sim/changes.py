@@ -8,18 +8,15 @@ not answered yet.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import ChangeRequested, Result, Role, TransferRequested
-from casty.raft.types import Millis, NodeId
+from casty.raft.events import ChangeRequested, Outcome, Result, Role, TransferRequested
+from casty.raft.types import Configuration, Millis, NodeId
 from tests.sim.realm import describe, has_quorum
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from random import Random
-
-    from casty.raft.events import Outcome
-    from casty.raft.types import Configuration
     from tests.sim.host import Host
     from tests.sim.process import Process
     from tests.sim.world import World

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import Proposed, Role
-from casty.raft.types import EntryKind
+from casty.raft.events import Committed, Proposed, Role
+from casty.raft.types import Entry, EntryKind, Members
+from tests.sim.tally import Tally
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from random import Random
-
-    from casty.raft.events import Committed
-    from casty.raft.types import Entry, Members
     from tests.sim.process import Process
-    from tests.sim.tally import Tally
 
 
 @dataclass(slots=True, eq=False)

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from casty.cluster.address import Address
 from casty.cluster.address_book import AddressBook
+from casty.raft.types import ClusterId, NodeId, ServerId
 
 if TYPE_CHECKING:
-    from casty.raft.types import ClusterId, NodeId, ServerId
     from tests.sim.host import Host
     from tests.sim.network import Connection
     from tests.sim.process import Process

@@ -13,17 +13,17 @@ from copy import deepcopy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from casty.raft.events import LostData
+from casty.raft.types import ServerId
+from casty.storage.memory import MemoryStore
 from tests.sim.realm import has_quorum
+from tests.sim.tally import Tally
+from tests.sim.trail import Remembered
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.events import LostData
-    from casty.raft.types import ServerId
-    from casty.storage.memory import MemoryStore
     from tests.sim.host import Host
     from tests.sim.process import Process
-    from tests.sim.tally import Tally
-    from tests.sim.trail import Remembered
 
 CAME_IN = "an old copy came in"
 LIED = "a disk had lied"

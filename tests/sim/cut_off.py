@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from casty.raft.types import Configuration
 from tests.sim.realm import has_quorum
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.types import Configuration
     from tests.sim.process import Process
     from tests.sim.world import World
 

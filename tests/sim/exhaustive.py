@@ -8,21 +8,15 @@ except in the crash that strikes between a step and its sync: then only what the
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterator
+from typing import NamedTuple
 
 from casty.raft.configuration import decode_configuration
-from casty.raft.events import Received, Ticked
+from casty.raft.events import Event, Received, Ticked
 from casty.raft.options import Options
-from casty.raft.types import Configuration, NodeId, Recovered, ServerId, StoreId
-from tests.sim.lone import Book, Place
+from casty.raft.types import ClusterId, Configuration, Members, NodeId, Recovered, ServerId, StoreId
+from tests.sim.lone import Acquaintances, Book, Lone, Place
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from casty.raft.events import Event
-    from casty.raft.types import ClusterId, Members
-    from tests.sim.lone import Acquaintances, Lone
 
 
 class Bounds(NamedTuple):

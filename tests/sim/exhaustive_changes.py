@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import sys
 from collections import deque
+from collections.abc import Iterator
 from itertools import combinations
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from casty.raft.configuration import decode_configuration, encode_configuration
-from casty.raft.events import ChangeRequested, Connected, Disconnected, Received, Ticked
+from casty.raft.events import ChangeRequested, Connected, Disconnected, Event, Received, Ticked
 from casty.raft.options import Options
 from casty.raft.types import (
     ClusterId,
@@ -28,14 +29,8 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
-from tests.sim.lone import Book, Place
+from tests.sim.lone import Book, Lone, Place
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from casty.raft.events import Event
-    from tests.sim.lone import Lone
 
 NAMES = "abcdefg"
 LETTERS_MAX = 200

@@ -7,13 +7,12 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from casty.errors import StorageError
-from casty.raft.types import NodeId
+from casty.raft.types import NodeId, ServerId, Write
 from casty.storage.memory import MemoryStore
 from tests.sim.plan import host_options
 from tests.sim.process import Process
 
 if TYPE_CHECKING:
-    from casty.raft.types import ServerId, Write
     from tests.sim.world import World
 
 

@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role
+from casty.raft.messages import InstallSnapshotRequest
+from casty.raft.types import ServerId
 
 if TYPE_CHECKING:
-    from casty.raft.messages import InstallSnapshotRequest
-    from casty.raft.types import ServerId
     from tests.sim.host import Host
     from tests.sim.process import Process
     from tests.sim.world import World

@@ -6,14 +6,13 @@ must vote for a server that the log does not name (MEMBERS-4), because the leade
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role
+from casty.raft.types import ServerId
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
-
-    from casty.raft.types import ServerId
     from tests.sim.process import Process
     from tests.sim.world import World
 

@@ -6,24 +6,20 @@ checker gets away with "it was stuck anyway".
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from itertools import permutations
-from typing import TYPE_CHECKING
 
 from casty.raft.events import Result, Role
 from casty.raft.messages import PreVoteRequest
 from casty.raft.notices import CannotForm, MemberReplaced
+from casty.raft.types import Members, ServerId
+from tests.sim.changes import Request
+from tests.sim.clients import Command
+from tests.sim.process import Process
+from tests.sim.reads import Read
 from tests.sim.realm import has_quorum
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from casty.raft.types import Members, ServerId
-    from tests.sim.changes import Request
-    from tests.sim.clients import Command
-    from tests.sim.process import Process
-    from tests.sim.reads import Read
-    from tests.sim.world import World
+from tests.sim.world import World
 
 TIMEOUTS_MAX = 40
 """Election timeouts (the longest, 2 × election) that a healed cluster may go without a leader, or progress."""

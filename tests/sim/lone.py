@@ -5,26 +5,20 @@ from __future__ import annotations
 import pickle
 from array import array
 from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, fields, is_dataclass, replace
 from enum import Enum
 from io import BytesIO
 from random import Random
 from types import MappingProxyType, NoneType
-from typing import TYPE_CHECKING, Any, NamedTuple, override
+from typing import Any, NamedTuple, override
 
-from casty.raft.events import Connected, Discovered, Persisted, Role, Ticked
-from casty.raft.messages import Refusal
+from casty.raft.events import Connected, Discovered, Event, Persisted, Role, Ticked
+from casty.raft.messages import Message, Refusal
 from casty.raft.node import Raft
-from casty.raft.types import Configuration, HardState, Millis, Recovered, ServerId
+from casty.raft.options import Options
+from casty.raft.types import ClusterId, Configuration, HardState, Millis, Recovered, ServerId, Write
 from tests.sim.trace import describe
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-
-    from casty.raft.events import Event
-    from casty.raft.messages import Message
-    from casty.raft.options import Options
-    from casty.raft.types import ClusterId, Write
 
 
 class Place(NamedTuple):

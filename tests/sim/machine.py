@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
 from zlib import crc32
 
-from casty.raft.types import EntryKind
-
-if TYPE_CHECKING:
-    from casty.raft.types import Entry
+from casty.raft.types import Entry, EntryKind
 
 
 class StateMachine:

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from random import Random
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role
+from casty.raft.messages import InstallSnapshotRequest
+from casty.raft.types import ServerId
 from tests.sim.copies import CAME_IN, LIED
 from tests.sim.late_entries import LateEntries
 from tests.sim.left_behind import LeftBehind, is_locked
 from tests.sim.plan import OLD_COPY
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from random import Random
-
-    from casty.raft.messages import InstallSnapshotRequest
-    from casty.raft.types import ServerId
     from tests.sim.copies import OldCopy
     from tests.sim.host import Host
     from tests.sim.process import Process

@@ -13,15 +13,13 @@ from math import ceil
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import Connected, Disconnected, Discovered
-from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, TimeoutNow
+from casty.cluster.address_book import Dial
+from casty.raft.events import Connected, Disconnected, Discovered, LostData
+from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message, TimeoutNow
+from casty.raft.types import NodeId, ServerId
 from tests.sim.contacts import Contacts
 
 if TYPE_CHECKING:
-    from casty.cluster.address_book import Dial
-    from casty.raft.events import LostData
-    from casty.raft.messages import Message
-    from casty.raft.types import NodeId, ServerId
     from tests.sim.contacts import Peer
     from tests.sim.host import Host
     from tests.sim.process import Process

@@ -10,11 +10,16 @@ from casty.raft.events import (
     Committed,
     Discovered,
     EntriesLoaded,
+    Event,
     LoadChunk,
+    LoadEntries,
+    Outgoing,
     Persisted,
+    Ready,
     Received,
     Restored,
     SnapshotTaken,
+    Status,
     Stored,
     Ticked,
 )
@@ -24,28 +29,37 @@ from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     Refusal,
+    Request,
     VoteRequest,
     VoteResponse,
 )
 from casty.raft.node import Raft
-from casty.raft.types import EntryKind, Index, Millis, ServerId, Snapshot
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    EntryKind,
+    Index,
+    Millis,
+    Recovered,
+    ServerId,
+    Snapshot,
+    Write,
+)
 from tests.sim.dice import Dice
 from tests.sim.machine import StateMachine
 from tests.sim.network import Connection
 from tests.sim.plan import host_options
+from tests.sim.realm import Realm
 from tests.sim.trail import Trail
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.events import Event, LoadEntries, Outgoing, Ready, Status
-    from casty.raft.messages import Message, Request
-    from casty.raft.types import ClusterId, Configuration, Recovered, Write
     from tests.sim.host import Host
     from tests.sim.readers import Reader
-    from tests.sim.realm import Realm
     from tests.sim.world import World
 
 DAMAGED = 5

@@ -2,31 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from casty.raft.events import Outgoing
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     Refusal,
+    Response,
     TimeoutNow,
     VoteRequest,
     VoteResponse,
 )
-from casty.raft.types import ServerId
+from casty.raft.types import HardState, ServerId
+from tests.sim.trail import Remembered
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from casty.raft.events import Outgoing
-    from casty.raft.messages import Message, Response
-    from casty.raft.types import HardState
     from tests.sim.process import Process
-    from tests.sim.trail import Remembered
 
 type Question = VoteRequest | PreVoteRequest | AppendEntriesRequest | InstallSnapshotRequest
 """The requests that have a response."""

@@ -5,22 +5,20 @@ They look on and change nothing: a seed has the same history with them and witho
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import BarrierLifted, BarrierSet, Received, Role
+from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed, Received, Role
 from casty.raft.membership import is_read
 from casty.raft.messages import AppendEntriesRequest
+from casty.raft.types import Configuration, Members
 from tests.sim.network import Connection
 from tests.sim.realm import describe
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from random import Random
-
-    from casty.raft.events import Event, Passed
-    from casty.raft.types import Configuration, Members
     from tests.sim.process import Process
     from tests.sim.world import World
 

@@ -6,18 +6,16 @@ index is checked: any server that has applied the log up to there has all that w
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
+from random import Random
 from typing import TYPE_CHECKING
 
-from casty.raft.events import ReadRequested, Role
+from casty.raft.events import ReadIndex, ReadRequested, Role
+from casty.raft.types import Index
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
-    from random import Random
-
-    from casty.raft.events import ReadIndex
-    from casty.raft.types import Index
     from tests.sim.process import Process
     from tests.sim.world import World
 

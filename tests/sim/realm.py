@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from casty.raft.configuration import decode_configuration
-from casty.raft.types import EntryKind
+from casty.raft.types import Configuration, Entry, EntryKind, Members, ServerId
 from tests.sim.trail import Configured, Link, Remembered, Trail, link
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Set as AbstractSet
-
-    from casty.raft.types import Configuration, Entry, Members, ServerId
 
 
 def has_quorum(configuration: Configuration, servers: AbstractSet[ServerId]) -> bool:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from tests.sim.copies import STRICT
 from tests.sim.liveness import require_liveness
 from tests.sim.plan import draw_plan
+from tests.sim.states import Situation
 from tests.sim.violation import Violation
 from tests.sim.world import World
-
-if TYPE_CHECKING:
-    from collections import Counter
-
-    from tests.sim.states import Situation
 
 COMMANDS_MIN, FAULTS_MIN, LEADER_CHANGES_MIN = 30, 3, 1
 """Less than this proves nothing: a run goes on until it has had as much."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
+from casty.raft.events import Role, Status
+from tests.sim.realm import Realm
+
 if TYPE_CHECKING:
-    from casty.raft.events import Role, Status
     from tests.sim.process import Process
-    from tests.sim.realm import Realm
 
 
 class Situation(NamedTuple):

@@ -8,15 +8,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from casty.raft.configuration import decode_configuration
-from casty.raft.types import EntryKind
+from casty.raft.events import Status
+from casty.raft.types import Configuration, EntryKind, Write
 from tests.sim.realm import describe
+from tests.sim.trail import Configured
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.events import Status
-    from casty.raft.types import Configuration, Write
     from tests.sim.process import Process
-    from tests.sim.trail import Configured
 
 
 def require_step(process: Process, write: Write, led: int, status: Status) -> None:

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    from casty.raft.types import Members, ServerId
+from casty.raft.types import Members, ServerId
 
 
 class Tally:

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from casty.raft.events import ChangeRequested, Result, Role
 from casty.raft.types import Millis, NodeId
 from tests.sim.plan import draw_plan
+from tests.sim.process import Process
 from tests.sim.world import World
-
-if TYPE_CHECKING:
-    from tests.sim.process import Process
 
 
 def calm_world(seed: int, *, drain_lag: int = 0) -> World:

@@ -6,12 +6,13 @@ from logging import getLevelName
 from typing import TYPE_CHECKING
 
 from casty.cluster.notices import log_line
-from casty.raft.events import Committed, Restored, Stored
+from casty.raft.events import Committed, Ready, Restored, Stored
 from casty.raft.messages import (
     AppendEntriesRequest,
     AppendEntriesResponse,
     InstallSnapshotRequest,
     InstallSnapshotResponse,
+    Message,
     PreVoteRequest,
     PreVoteResponse,
     Refusal,
@@ -19,13 +20,11 @@ from casty.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
+from casty.raft.types import ServerId, Write
+from tests.sim.schedule import Schedule
 
 if TYPE_CHECKING:
-    from casty.raft.events import Ready
-    from casty.raft.messages import Message
-    from casty.raft.types import ServerId, Write
     from tests.sim.process import Process
-    from tests.sim.schedule import Schedule
 
 
 class Trace:

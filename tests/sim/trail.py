@@ -6,13 +6,10 @@ A link stands for an entry and everything before it: equal links at an index mea
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
-from casty.raft.types import HardState
+from casty.raft.types import Configuration, Entry, HardState
 from tests.sim.violation import Violation
-
-if TYPE_CHECKING:
-    from casty.raft.types import Configuration, Entry
 
 type Link = int
 

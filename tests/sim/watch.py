@@ -6,23 +6,31 @@ from bisect import bisect_left
 from typing import TYPE_CHECKING
 
 from casty.raft.configuration import decode_configuration
-from casty.raft.events import Committed, Restored, Role, Stored
-from casty.raft.types import Configuration, EntryKind, base_after
+from casty.raft.events import Committed, Ready, Restored, Role, Status, Stored
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    Members,
+    Recovered,
+    ServerId,
+    Write,
+    base_after,
+)
 from tests.sim.bounds import require_bounds
 from tests.sim.promises import Promises
 from tests.sim.realm import Realm, describe, has_quorum
 from tests.sim.states import situation
 from tests.sim.steps import require_step
+from tests.sim.tally import Tally
 from tests.sim.trail import Configured, Delta, Remembered
 from tests.sim.violation import Violation
 
 if TYPE_CHECKING:
-    from casty.raft.events import Ready, Status
-    from casty.raft.types import ClusterId, Entry, Members, Recovered, ServerId, Write
     from tests.sim.clients import Clients
     from tests.sim.process import Process
     from tests.sim.states import Situation
-    from tests.sim.tally import Tally
 
 CAMPAIGNING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 

@@ -6,7 +6,8 @@ from string import ascii_lowercase
 from typing import TYPE_CHECKING
 
 from casty.raft.events import Role
-from casty.raft.types import ClusterId, Configuration
+from casty.raft.notices import Notice
+from casty.raft.types import ClusterId, Configuration, Members, ServerId
 from tests.sim.changes import Changes
 from tests.sim.clients import Clients
 from tests.sim.copies import Copies
@@ -15,6 +16,7 @@ from tests.sim.dice import Dice
 from tests.sim.host import Host
 from tests.sim.nemesis import Nemesis
 from tests.sim.network import Network
+from tests.sim.plan import Plan
 from tests.sim.readers import Readers
 from tests.sim.reads import Reads
 from tests.sim.realm import has_quorum
@@ -24,9 +26,6 @@ from tests.sim.trace import Trace
 from tests.sim.watch import Watch
 
 if TYPE_CHECKING:
-    from casty.raft.notices import Notice
-    from casty.raft.types import Members, ServerId
-    from tests.sim.plan import Plan
     from tests.sim.process import Process
 
 COMMANDS_ENOUGH = 300

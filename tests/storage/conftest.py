@@ -1,16 +1,11 @@
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from casty.testing.files import SimulatedDisk
-from tests.storage.stores import SOMEWHERE, FailingDisk, MachineWithFiles, MachineWithMemory
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from tests.storage.stores import Machine
+from tests.storage.stores import SOMEWHERE, FailingDisk, Machine, MachineWithFiles, MachineWithMemory
 
 
 @pytest.fixture(params=["files", "simulated files", "memory"])

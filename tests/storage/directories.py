@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import re
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
 from casty.errors import UnusableStoreError
+from casty.raft.types import Recovered, Write
 from casty.storage.disk import Disk
 from tests.storage.histories import append, commands
 from tests.storage.stores import file_store
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-    from pathlib import Path
-
-    from casty.raft.types import Recovered, Write
 
 FIRST = "0000000001.open"
 SNAPSHOT = re.compile(r"\d{20}-[0-9a-f]{8}\.snap")

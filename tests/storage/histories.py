@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from random import Random
 
 from casty.raft.types import (
     ClusterId,
@@ -25,9 +25,6 @@ from casty.raft.types import (
     base_after,
 )
 from tests.snapshots import DATA, with_data
-
-if TYPE_CHECKING:
-    from random import Random
 
 ME = NodeId("node-1")
 SERVERS = tuple(ServerId(NodeId(f"node-{n}"), StoreId(bytes([n]) * 16)) for n in (1, 2, 3))

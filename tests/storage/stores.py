@@ -5,18 +5,16 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
+from casty.raft.types import Recovered
+from casty.storage.api import Store
 from casty.storage.disk import Disk
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
 from casty.storage.segments import Sizes
+from casty.testing.files import SimulatedDisk
 from tests.storage.histories import ME
-
-if TYPE_CHECKING:
-    from casty.raft.types import Recovered
-    from casty.storage.api import Store
-    from casty.testing.files import SimulatedDisk
 
 SMALL = Sizes(segment_bytes_max=4096, room_bytes=1024, step_bytes=1000)
 """So that a short test sees segments come and go."""

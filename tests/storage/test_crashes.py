@@ -10,25 +10,21 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
 from casty.errors import StorageError
+from casty.raft.types import Recovered, StoreId, Write
+from casty.storage.files import FileStore
 from casty.testing.files import SimulatedDisk, State, disk_with
 from tests.snapshots import save
 from tests.storage.histories import KNOWN, Account, append, command, commands, compact, hard_state, next_write
 from tests.storage.stores import file_store
 from tests.support import SEEDS_FACTOR, seeds
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from casty.raft.types import Recovered, StoreId, Write
-    from casty.storage.files import FileStore
 
 CUTS_MAX = 100
 """States tried of each moment; there are seldom more."""

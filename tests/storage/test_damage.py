@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import logging
 import re
+from pathlib import Path
 from random import Random
-from typing import TYPE_CHECKING
 
 import pytest
 
@@ -19,9 +19,6 @@ from casty.storage.records import Chain, RecordType, scan
 from casty.storage.replayed_state import Change
 from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, recovered_from, refusal, store_with
 from tests.storage.histories import ME, append, command, commands, compact, hard_state
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 
 @pytest.mark.parametrize("name", ["0000000002.log", "0000000003.open"])

@@ -12,12 +12,12 @@ import stat
 import subprocess
 import sys
 from collections import deque
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
 from casty.errors import StorageError, UnusableStoreError
-from casty.raft.types import HardState, NodeId, Term, Write
+from casty.raft.types import HardState, NodeId, StoreId, Term, Write
 from casty.storage.directory import PIECE_BYTES, SYNC_BYTES, Directory
 from casty.storage.disk import Disk
 from casty.storage.files import FileStore
@@ -28,11 +28,6 @@ from tests.storage.histories import KNOWN, ME, append, commands, compact, hard_s
 from tests.storage.stores import file_store
 
 consume = deque[None](maxlen=0).extend
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty.raft.types import StoreId
 
 
 def test_everything_is_for_the_owner_alone(tmp_path: Path) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any
 from zlib import crc32
 
 import msgpack
@@ -12,9 +13,6 @@ from casty.raft.types import Configuration, Entry, EntryKind, HardState, Index, 
 from casty.storage.files import FileStore
 from casty.storage.records import Chain, RecordType
 from tests.storage.histories import CONFIGURATION, ME, ORIGIN, append, command
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 CLUSTER, MEMBERS = CONFIGURATION.cluster_id, [list(server) for server in ORIGIN]
 NOW = Configuration(CLUSTER, ORIGIN)

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 from random import Random
-from typing import TYPE_CHECKING
 
 from casty.raft.log import Log, size_of
-from casty.raft.types import EntryKind, Index
+from casty.raft.types import EntryKind, Index, Recovered, Write
+from casty.storage.api import Store
 from casty.storage.memory import MemoryStore
 from tests.snapshots import save
 from tests.storage.histories import Account, account, next_write
-from tests.storage.stores import loaded
+from tests.storage.stores import Machine, loaded
 from tests.support import seeds
-
-if TYPE_CHECKING:
-    from casty.raft.types import Recovered, Write
-    from casty.storage.api import Store
-    from tests.storage.stores import Machine
 
 
 def next_batch(random: Random, so_far: Account) -> list[Write]:

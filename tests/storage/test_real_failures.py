@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import threading
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +18,6 @@ from tests.snapshots import save
 from tests.storage.directories import contents_of, output_of
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 UNTIL_FULL = """
 import resource, signal, sys

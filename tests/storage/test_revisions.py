@@ -4,21 +4,15 @@ from __future__ import annotations
 
 import shutil
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from pathlib import Path
 
-from casty.raft.types import PeerRevision, Write
+from casty.raft.types import Boot, PeerRevision, Write
 from casty.storage.disk import Disk
 from casty.storage.replayed_state import BOOTS_MAX
 from casty.wire import _protocol
 from tests.storage.directories import ROLLED, contents_of, store_with
 from tests.storage.histories import SERVERS, append, commands, compact, hard_state
-from tests.storage.stores import file_store, loaded
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from casty.raft.types import Boot
-    from tests.storage.stores import Machine
+from tests.storage.stores import Machine, file_store, loaded
 
 KNOWN = tuple(
     PeerRevision(server, 7 + at, bytes([at]) * 16, (b"r" * 16,) * at) for at, server in enumerate(SERVERS)

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import threading
+from collections.abc import Iterator
+from pathlib import Path
 from queue import Queue
-from typing import TYPE_CHECKING
 
 import pytest
 
+from casty.raft.types import Snapshot
 from casty.storage.files import FileStore
 from casty.storage.segments import Sizes, closed_names
 from tests.storage.histories import ME, append, commands, compact
-
-if TYPE_CHECKING:
-    import logging
-    from collections.abc import Iterator
-    from pathlib import Path
-
-    from casty.raft.types import Snapshot
 
 FAST = 1 << 40
 

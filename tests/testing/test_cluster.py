@@ -8,16 +8,11 @@ import subprocess
 import sys
 from contextvars import ContextVar
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
 
-from casty import Actor, Context, LogPosition, StateMachine, SystemStoppedError
+from casty import Actor, Context, DistributedActorSystem, LogPosition, StateMachine, SystemStoppedError
 from casty.testing import Cluster, Probe, run
-
-if TYPE_CHECKING:
-    from casty import DistributedActorSystem
-
 
 request = ContextVar("request", default=0)
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import pytest
 
@@ -12,9 +13,6 @@ from casty.runtime import platform
 from casty.testing.clock import Clock
 from casty.testing.network import Network, Quality
 from casty.testing.process import Host, Process
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Iterator
 
 PORT = 80
 WINDOW = 1000

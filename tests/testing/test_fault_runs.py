@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import itertools
 import re
-from typing import TYPE_CHECKING
+from random import Random
 
 import pytest
 
+from casty import DistributedActorSystem, LogPosition
 from casty.replication.sessions import Response, Status
 from casty.testing import run_with_faults
 from casty.wire.packing import pack
 from tests.support import seeds
 from tests.testing.test_cluster import Total, prepare
-
-if TYPE_CHECKING:
-    from random import Random
-
-    from casty import DistributedActorSystem, LogPosition
 
 
 async def add(system: DistributedActorSystem, random: Random) -> None:

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
+from casty.testing import Cluster
 from casty.testing.faults import FAULTS, Faults
-
-if TYPE_CHECKING:
-    from casty.testing import Cluster
 
 
 async def test_a_cluster_survives_each_kind_of_fault(cluster: Cluster) -> None:

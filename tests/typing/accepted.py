@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, assert_type
+from typing import Any, assert_type
 
 from casty import (
     Actor,
     ActorRef,
     ActorSystem,
     Context,
+    DeadLetter,
+    DistributedActorSystem,
     Group,
     Lease,
     LogPosition,
@@ -33,11 +36,6 @@ from tests.typing.messages import (
     ReadCount,
     Tally,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-
-    from casty import DeadLetter, DistributedActorSystem
 
 
 async def spawning(system: ActorSystem) -> None:

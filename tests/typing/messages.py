@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from casty import Actor, Query, ReplicatedActor, Request
-
-if TYPE_CHECKING:
-    from casty import ActorRef, Context
+from casty import Actor, ActorRef, Context, Query, ReplicatedActor, Request
 
 
 @dataclass(frozen=True)

@@ -5,14 +5,19 @@ Each ignore is the test: where a checker accepts the line, it reports the ignore
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-from casty import Actor, Mailbox, ReplicatedActor, StateMachine
+from casty import (
+    Actor,
+    ActorRef,
+    ActorSystem,
+    Context,
+    DistributedActorSystem,
+    LogPosition,
+    Mailbox,
+    ReplicatedActor,
+    StateMachine,
+)
+from casty.testing import Probe
 from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
-
-if TYPE_CHECKING:
-    from casty import ActorRef, ActorSystem, Context, DistributedActorSystem, LogPosition
-    from casty.testing import Probe
 
 
 async def spawning(system: ActorSystem) -> None:

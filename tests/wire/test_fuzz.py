@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import sys
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -21,9 +21,6 @@ from tests.wire.nodes import Node, frame_of, new_node
 from tests.wire.orders import orders_registry
 from tests.wire.test_vectors import encode, undecodable
 from tests.wire.vectors import INVALID, VALID, wire_of
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 SEEDS_PER_BLOCK = 10_000 if SEEDS_FACTOR > 1 else 4_000
 INTERESTING = bytes(

@@ -5,7 +5,8 @@ from __future__ import annotations
 import gc
 import sys
 import tracemalloc
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable
+from typing import Any
 
 import msgpack
 import pytest
@@ -17,9 +18,6 @@ from casty.wire.messages import Undecodable
 from casty.wire.packing import NestingError, TimestampError, check_value
 from tests.wire.nodes import new_node, value_codec
 from tests.wire.orders import orders_registry
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 KINDS = sorted(set(p.TYPE_NAMES) - {p.HEARTBEAT})
 

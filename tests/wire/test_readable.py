@@ -12,11 +12,12 @@ import struct
 import subprocess
 import sys
 from array import array
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import InitVar, dataclass, field
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -32,9 +33,6 @@ from casty.wire.types import CommonTypes, TypeRegistry
 from casty.wire.value_codec import ValueCodec
 from tests.support import SEEDS_FACTOR
 from tests.wire.nodes import Ref, new_node, value_codec
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
 
 BERLIN = ZoneInfo("Europe/Berlin")
 NOWHERE = ZoneInfo.from_file(

@@ -6,8 +6,10 @@ import importlib.util
 import subprocess
 import sys
 import types
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NewType
 
 import msgpack
@@ -21,9 +23,6 @@ from tests.wire.nodes import value_codec
 from tests.wire.orders import Add, Color, Get, Item, Order
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-    from pathlib import Path
-
     from elsewhere import Unknown  # type: ignore[import-not-found]  # pyright: ignore[reportMissingImports]
 
 

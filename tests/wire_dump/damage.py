@@ -7,8 +7,10 @@ segments.
 from __future__ import annotations
 
 import json
+import random
 import struct
-from typing import TYPE_CHECKING, Any, Final, cast
+from collections.abc import Sequence
+from typing import Any, Final, cast
 
 from conformance._protocol import ACTOR_MSG
 from conformance.wire.frame import Frame
@@ -17,10 +19,6 @@ from conformance.wire.msgpack_writer import is_list
 from tests.wire_dump.odd_values import odd_value
 from tests.wire_dump.valid_frames import conversation, large_frame, valid_frames
 from wire_dump.json_frames import frame_of, payload_object
-
-if TYPE_CHECKING:
-    import random
-    from collections.abc import Sequence
 
 _NASTY: Final = (
     b"\xc1",

@@ -14,8 +14,10 @@ import random
 import signal
 import time
 from collections import Counter
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Final
+from types import FrameType
+from typing import Final
 
 from casty_console import complain, program
 from conformance.trace.invariants import Checker, attribution
@@ -30,19 +32,13 @@ from wire_dump.errors import FilterError, UsageError
 from wire_dump.json_frames import frame_object, frame_of
 from wire_dump.output import writer
 from wire_dump.read import connections, fragments, naming, reassembly, stream, traces
-from wire_dump.read.events import Seen, records
+from wire_dump.read.events import Event, Seen, records
 from wire_dump.read.input import Input
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, source_of
 from wire_dump.select.filters import parse
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.text import Style
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Sequence
-    from types import FrameType
-
-    from wire_dump.read.events import Event
 
 SECONDS_MAX: Final = 5.0
 """Processor time, a hundred times that of the slowest valid input."""

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
-
-if TYPE_CHECKING:
-    import random
+import random
+from typing import Any, Final
 
 
 def odd_value(rng: random.Random) -> Any:

@@ -4,17 +4,12 @@ from __future__ import annotations
 
 import io
 import struct
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.input import Input
-from wire_dump.read.sources import source_of
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-
-    from wire_dump.read.events import Event
-    from wire_dump.read.sources import Source
+from wire_dump.read.sources import Source, source_of
 
 FIN, SYN, RST, ACK = 1, 2, 4, 16
 HERE, THERE = b"\x0a\0\0\1", b"\x0a\0\0\2"

@@ -6,7 +6,7 @@ import bz2
 import gzip
 import lzma
 import struct
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import pytest
 
@@ -34,9 +34,6 @@ from tests.wire_dump.samples import answer, heartbeat, hello
 from wire_dump.errors import SourceError
 from wire_dump.read.capture import PACKET_BYTES_MAX
 from wire_dump.read.events import Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 SAID = hello("n1") + heartbeat("n1", 1)
 PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SAID, 10))]

@@ -7,7 +7,7 @@ import os
 import re
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,9 +18,6 @@ from tests.wire_dump.samples import DATA, ROOT, answer, heartbeat, hello, vote, 
 from wire_dump.cli import main
 from wire_dump.commands import check as checking
 from wire_dump.commands.stats import Latencies
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TRACE = str(DATA / "trace.jsonl")
 CAPTURE = str(DATA / "cluster.pcap")

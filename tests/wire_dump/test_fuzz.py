@@ -7,7 +7,8 @@ import subprocess
 import sys
 import tracemalloc
 from collections import Counter
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -20,11 +21,6 @@ from wire_dump.output import writer
 from wire_dump.read.input import Input
 from wire_dump.read.sources import kind_of, source_of
 from wire_dump.text import Style
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from pathlib import Path
-
 
 INPUTS = 700 if SEEDS_FACTOR > 1 else 300
 

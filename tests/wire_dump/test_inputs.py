@@ -6,7 +6,7 @@ import io
 import json
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -18,15 +18,10 @@ from tests.wire_dump.packets import Talk, events, frames, pcap, troubles
 from tests.wire_dump.samples import ROOT, heartbeat, hello, vectors, wire_of
 from wire_dump.errors import SourceError, UsageError
 from wire_dump.read import traces
-from wire_dump.read.events import Seen
+from wire_dump.read.events import Event, Seen
 from wire_dump.read.input import Input
 from wire_dump.read.naming import Names, Naming, parse_names
 from wire_dump.read.sources import Kind, kind_of, open_source, source_of
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from wire_dump.read.events import Event
 
 SAID = hello("n1") + heartbeat("n1", 1)
 DUMPS = {

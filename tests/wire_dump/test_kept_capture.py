@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import subprocess
 from collections import Counter
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -24,9 +24,6 @@ from conformance.trace.pcap import convert
 from tests.wire_dump.samples import DATA, ROOT
 from wire_dump.read.events import Seen, Trouble
 from wire_dump.read.sources import open_source
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TRACE, CAPTURE = DATA / "trace.jsonl", DATA / "cluster.pcap"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import struct
 import subprocess
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 
 import pytest
 
@@ -30,10 +31,6 @@ from tests.wire_dump.samples import DATA, heartbeat, hello
 from tests.wire_dump.test_kept_capture import dissected
 from wire_dump.read.links import LINK_NAMES
 from wire_dump.read.packet import LAYERS_MAX
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-    from pathlib import Path
 
 SAID = [hello("n1"), heartbeat("n1", 1)]
 SEGMENTS = [segment(sequence=9, flags=SYN), segment(SAID[0], 10), segment(SAID[1], 10 + len(SAID[0]))]

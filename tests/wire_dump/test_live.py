@@ -9,16 +9,13 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 from conformance.wire.frame import FrameReader
 from tests.wire_dump.packets import Talk
 from tests.wire_dump.samples import ROOT, answer, heartbeat, hello
 from wire_dump.read.events import Seen
 from wire_dump.read.sources import open_source
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 TOOL = str(ROOT / "tools" / "wire-dump")
 BOUND = 30.0

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from pathlib import Path
 from xml.etree import ElementTree
 
 from conformance.trace.labels import caption
 from conformance.trace.picture import page, svg
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import read_trace
 from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note
@@ -18,11 +18,6 @@ from conformance.wire.message import decode, encode, message
 from conformance.wire.value import Dataclass
 from tests.wire_dump.samples import DATA, ROOT, vectors, wire_of
 from wire_dump.cli import main
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from conformance.trace.record import Record
 
 TRACE = DATA / "trace.jsonl"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 
@@ -12,9 +12,6 @@ from tests.wire_dump.packets import Packet, Talk, ethernet, ipv4, pcap, section
 from tests.wire_dump.samples import DATA, heartbeat, hello
 from tests.wire_dump.test_commands import Told
 from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, Unread
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 SAID = Talk().open().say(hello("n1")).say(heartbeat("n1", 1))
 UDP = [Packet(ipv4(bytes(12), protocol=17))] * 3

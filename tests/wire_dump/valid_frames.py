@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
+import random
 from datetime import date, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from uuid import UUID
 
 from conformance._protocol import PROTOCOL_VERSION
+from conformance.wire.frame import Frame
 from conformance.wire.message import encode, encode_configuration, message
 from conformance.wire.structs import Entry, Peer, Server
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time
-
-if TYPE_CHECKING:
-    import random
-
-    from conformance.wire.frame import Frame
 
 _IDS: Final = dict.fromkeys(("store_id", "boot_id", "cluster_id"), bytes(16))
 _SERVERS: Final = (Server("n1", bytes(16)), Server("n2", bytes([1] * 16)))

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from html import escape
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from bench.results import Result
 from bench.systems import CASTY, LEAST
 from bench.table import title_of
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.results import Result
 
 WIDTH: Final = 800
 COLUMNS: Final = 2

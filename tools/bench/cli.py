@@ -9,22 +9,19 @@ import os
 import platform
 import sys
 import tempfile
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from bench.chart import chart_of
 from bench.compare import GROUPS, Comparison
+from bench.results import Result
 from bench.systems import CASTY, LEAST, PEERS, ROOT, System, version_of
 from bench.table import table_of
 from bench.worker import Options
 from casty_console import complain, program
 from conformance.harness.process_reaper import ProcessReaper
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from bench.results import Result
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)

@@ -5,21 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import tempfile
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import IO, TYPE_CHECKING, Final, NamedTuple, cast
+from typing import IO, Final, NamedTuple, cast
 
-from child import start
+from child import Child, start
 
 from bench.results import Result
 from bench.systems import MissingError, System, python_of
-from bench.worker import PATIENCE, Options, Request, ask
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable
-
-    from child import Child
-
-    from bench.worker import Sample
+from bench.worker import PATIENCE, Options, Request, Sample, ask
 
 
 class Operation(NamedTuple):

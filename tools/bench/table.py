@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from bench.results import Result
 from bench.systems import CASTY
-
-if TYPE_CHECKING:
-    from bench.results import Result
 
 TITLES: Final = {
     ("local", "send"): "local send",

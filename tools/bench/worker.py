@@ -14,17 +14,12 @@ import socket
 import statistics
 import sys
 import time
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypedDict, cast
+from typing import Any, Final, Protocol, TypedDict, cast
 
-from child import read_line, start
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-    from contextlib import AbstractAsyncContextManager
-
-    from child import Child
+from child import Child, read_line, start
 
 PATIENCE: Final = 60
 """The seconds after which a process ends that still does the same measurement."""

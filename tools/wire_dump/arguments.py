@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import argparse
 import sys
-from typing import TYPE_CHECKING, Final, NoReturn
+from collections.abc import Sequence
+from typing import Final, NoReturn
 
 from casty_console import argument
 from wire_dump.read.sources import Kind
 from wire_dump.select.fields import ABOUT, ALIASES
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
 
 EXIT_FOUND: Final = 1
 EXIT_UNREADABLE: Final = 2

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from casty_console import complain, is_lost, program
 from wire_dump.arguments import EXIT_INTERRUPTED, EXIT_IO, EXIT_NO_INPUT, EXIT_USAGE, parse
 from wire_dump.errors import SourceError, UsageError
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Sequence
 
 _MODULES: Final = {"decode": "codec", "encode": "codec", "follow": "show"}
 """The modules of `wire_dump.commands` whose names differ from the command's."""

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Callable
+from typing import Any, Final
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, TYPE_NAMES
 from conformance.wire.frame import Frame
-from conformance.wire.msgpack_reader import PackedError, read
+from conformance.wire.msgpack_reader import Node, PackedError, read
 from conformance.wire.msgpack_writer import Ext, Pairs, Raw, is_dict, is_list, pack
 from wire_dump.errors import JsonError
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from conformance.wire.msgpack_reader import Node
 
 EXACT_MAX: Final = 1 << 53
 """Many JSON parsers round larger integers."""

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Protocol
 
 from casty_console import json_text
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
 from wire_dump.json_frames import frame_object
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.traces import Clock
 from wire_dump.select.fields import ABOUT, SPECIFIED, is_known, shown
-from wire_dump.text import Lines, printable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from wire_dump.read.events import Event
-    from wire_dump.read.traces import Clock
-    from wire_dump.text import Style
+from wire_dump.text import Lines, Style, printable
 
 FORMATS = "text, json, hex, or fields=NAME,NAME…"
 

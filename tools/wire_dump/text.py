@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance import _protocol as p
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.describe import details, hexdump, tree
+from conformance.wire.frame import Frame
 from conformance.wire.problem import PayloadError
-from wire_dump.read.events import Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.wire.frame import Frame
-    from wire_dump.read.events import Event
-    from wire_dump.read.traces import Clock
+from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.read.traces import Clock
 
 _KIND_WIDTH: Final = max(len(name) for name in p.TYPE_NAMES.values())
 _NODE_WIDTH_MAX: Final = 21

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorUnavailableError, AskTimeoutError
-
-if TYPE_CHECKING:
-    from casty.cluster.system import DistributedActorSystem
 
 LANES = 8
 """Number of simultaneous commands."""

@@ -4,16 +4,13 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import TYPE_CHECKING
 
 from casty.cli import signals
 from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
 from casty.cli.main import parse
 from casty.cli.node import run_node
+from casty.cluster.system import DistributedActorSystem
 from casty_console import program
-
-if TYPE_CHECKING:
-    from casty.cluster.system import DistributedActorSystem
 
 
 async def _prepare(system: DistributedActorSystem) -> None:

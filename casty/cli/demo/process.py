@@ -8,10 +8,7 @@ import os
 import shutil
 import signal
 import sys
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from pathlib import Path
+from pathlib import Path
 
 START_SECONDS = 15.0
 STOP_SECONDS = 5.0

@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import itertools
 import logging
 import tempfile
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
 from casty.cli.demo.load import Load
 from casty.cli.demo.process import NodeProcess
-from casty.cli.demo.view import LiveView, Row, Tally, open_view
+from casty.cli.demo.view import LiveView, Row, Tally, View, open_view
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorUnavailableError, AskTimeoutError
 from casty.runtime.platform import absolute
 from casty_console import complain
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Sequence
-
-    from casty.cli.demo.view import View
 
 FIRST = ("n1", "n2", "n3")
 """The machines at the beginning. At the end others have taken their places."""

@@ -6,14 +6,12 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import TYPE_CHECKING, Any, Final
+from pathlib import Path
+from typing import Any, Final
 
 from conformance.outcome import ExpectationFailed
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
 
 _PLACEHOLDER: Final = re.compile(
     r"\{(config|node_id|data_dir|advertise|seeds|n|heartbeat_ms|election_ms|seed)\}"

@@ -9,17 +9,14 @@ import re
 import shlex
 import signal
 import tempfile
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, Self
 
+from conformance.harness.node.node import Node
 from conformance.harness.node.power_cut import WRITES
 from conformance.outcome import HarnessError, Skip, Unsupported
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Mapping
-    from contextlib import AbstractAsyncContextManager
-
-    from conformance.harness.node.node import Node
 
 SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
 """System calls with which a node waits for its disk."""

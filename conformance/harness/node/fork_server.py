@@ -15,16 +15,14 @@ import shutil
 import socket
 import subprocess
 import tempfile
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from conformance.harness.node import fork_loop
 from conformance.harness.node.fork_loop import ENDED, IMPORTED, MESSAGE, START, STARTED
 from conformance.harness.process_reaper import MARK
 from conformance.outcome import HarnessError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
 
 _PYTHON: Final = re.compile(r"(.*/)?python[\d.]*t?")
 

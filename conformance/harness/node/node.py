@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import signal
-from typing import TYPE_CHECKING
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 
+from conformance.harness.node.contract import Description, Launch
+from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.process import NodeProcess
 from conformance.trace.record import Marked
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-    from pathlib import Path
-
-    from conformance.harness.node.contract import Description, Launch
-    from conformance.harness.node.fork_server import ForkServer
-    from conformance.trace.store import Trace
+from conformance.trace.store import Trace
 
 
 class Node:

@@ -10,14 +10,12 @@ import ast
 import asyncio
 import os
 import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.outcome import HarnessError, Unsupported
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping, Sequence
 
 WRITES: Final = "write,pwrite64,writev,pwritev,pwritev2"
 """System calls that write to a file."""

@@ -8,18 +8,14 @@ import os
 import re
 import signal
 import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO, Final, Self
+from typing import BinaryIO, Final, Self
 
-from conformance.harness.node.contract import read_ready
+from conformance.harness.node.contract import Description, read_ready
+from conformance.harness.node.fork_server import ForkedProcess, ForkServer
 from conformance.harness.node.pipes import Pipes
 from conformance.outcome import ExpectationFailed, HarnessError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
-
-    from conformance.harness.node.contract import Description
-    from conformance.harness.node.fork_server import ForkedProcess, ForkServer
 
 type Process = asyncio.subprocess.Process | ForkedProcess
 

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, TypeGuard
+from collections.abc import Sequence
+from typing import Any, TypeGuard
 
+from conformance.harness.connection import Connection, Received
+from conformance.harness.peer.peer import Peer
 from conformance.wire.message import message
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from conformance.harness.connection import Connection, Received
-    from conformance.harness.peer.peer import Peer
 
 
 class Client:

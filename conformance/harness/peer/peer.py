@@ -3,24 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
+from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from random import Random
+from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.harness.connection import Connection, Inbox, Received
+from conformance.harness.peer.credentials import Credentials
 from conformance.outcome import ExpectationFailed
+from conformance.trace.store import Trace
 from conformance.wire.describe import summary
-from conformance.wire.message import Message, Server, message
-
-if TYPE_CHECKING:
-    import socket
-    from collections.abc import Sequence
-    from random import Random
-
-    from conformance.harness.peer.credentials import Credentials
-    from conformance.trace.store import Trace
-    from conformance.wire.message import Boot, Entry
+from conformance.wire.message import Boot, Entry, Message, Server, message
 
 
 class HandshakeError(ExpectationFailed):

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Final
+from random import Random
+from typing import Any, Final
 
+from conformance.harness.connection import Received
+from conformance.harness.node.node import Node
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.outcome import ExpectationFailed
+from conformance.trace.store import Trace
 from conformance.wire.describe import said
 from conformance.wire.message import Entry, Server, encode_configuration, message
 from conformance.wire.value import pack
-
-if TYPE_CHECKING:
-    from collections.abc import Coroutine, Iterable, Mapping, Sequence
-    from random import Random
-
-    from conformance.harness.connection import Received
-    from conformance.harness.node.node import Node
-    from conformance.trace.store import Trace
 
 EAGER_MS: Final = 200
 """The election timeout of a node that should start an election soon."""

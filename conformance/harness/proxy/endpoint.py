@@ -8,13 +8,11 @@ import os
 import select
 import socket
 import struct
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from asyncio.trsock import TransportSocket
+from collections.abc import Callable
+from typing import Final, Protocol, cast
 
-if TYPE_CHECKING:
-    from asyncio.trsock import TransportSocket
-    from collections.abc import Callable
-
-    from conformance.harness.proxy.outbox import End
+from conformance.harness.proxy.outbox import End
 
 LAST_BYTES_MAX: Final = 1 << 23
 """The most bytes that are read from a socket after a failed write; more than a kernel buffers."""

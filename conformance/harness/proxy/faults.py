@@ -7,16 +7,13 @@ what happens to the frames from n1 to n2.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from conformance._protocol import TYPE_NAMES
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.record import Fate
+from conformance.trace.record import Fate
 
 
 @dataclass(frozen=True, slots=True)

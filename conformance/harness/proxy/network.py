@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator
+from random import Random
 
 from conformance.harness.proxy.faults import Drop, Fault, Faults
 from conformance.harness.proxy.relay import Relay
+from conformance.harness.proxy.relayed_connection import RelayedConnection
 from conformance.trace.record import Marked
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from random import Random
-
-    from conformance.harness.proxy.relayed_connection import RelayedConnection
-    from conformance.trace.store import Trace
+from conformance.trace.store import Trace
 
 
 class Network:

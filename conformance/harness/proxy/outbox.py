@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal, Protocol
+from typing import Final, Literal, Protocol
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
-    from conformance.harness.proxy.faults import Fault, Plan
+from conformance.harness.proxy.faults import Fault, Plan
 
 type End = Literal["fin", "reset"]
 

@@ -6,16 +6,12 @@ Without a judge it changes nothing: it forwards bytes, FIN, RST and half-closed 
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.harness.connection import dial_arguments, split_address
-from conformance.harness.proxy.relayed_connection import RelayedConnection
-
-if TYPE_CHECKING:
-    from conformance.harness.proxy.endpoint import Endpoint
-    from conformance.harness.proxy.faults import Faults
-    from conformance.harness.proxy.relayed_connection import Recorder
+from conformance.harness.proxy.endpoint import Endpoint
+from conformance.harness.proxy.faults import Faults
+from conformance.harness.proxy.relayed_connection import Recorder, RelayedConnection
 
 
 class Relay:

@@ -9,21 +9,15 @@ up to which the decision has been made.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 from conformance._protocol import HELLO_BYTES_MAX, PEER_LIST
 from conformance.harness.proxy.endpoint import Endpoint
-from conformance.harness.proxy.faults import Plan, Way
-from conformance.harness.proxy.outbox import Outbox
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
-from conformance.wire.frame import FrameError, FrameReader
+from conformance.harness.proxy.faults import Faults, Plan, Way
+from conformance.harness.proxy.outbox import End, Outbox
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
+from conformance.wire.frame import Frame, FrameError, FrameReader
 from conformance.wire.message import PayloadError, decode
-
-if TYPE_CHECKING:
-    from conformance.harness.proxy.faults import Faults
-    from conformance.harness.proxy.outbox import End
-    from conformance.trace.record import Record
-    from conformance.wire.frame import Frame
 
 WAITING_BYTES_MAX: Final = 4 << 20
 """When so many bytes wait for a receiver, the proxy stops reading from the sender. A direction also holds at

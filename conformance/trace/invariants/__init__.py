@@ -34,7 +34,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from typing import Final
 
 from conformance.trace.invariants.attribution import Attribution
 from conformance.trace.invariants.cluster_view import ClusterView
@@ -44,12 +45,7 @@ from conformance.trace.invariants.elections import OneLeader, OneVote, RisingTer
 from conformance.trace.invariants.logs import AppendOnly, Completeness, SameEntries
 from conformance.trace.invariants.promises import Promises
 from conformance.trace.invariants.violation import Violation
-from conformance.trace.record import Marked, Raw, Sent
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from conformance.trace.record import Record
+from conformance.trace.record import Marked, Raw, Record, Sent
 
 __all__ = ["INVARIANTS", "Checker", "Violation", "check"]
 

@@ -14,17 +14,13 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass, field, replace
 from hashlib import blake2b
-from typing import TYPE_CHECKING, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from conformance.trace.invariants.violation import trim
-from conformance.trace.record import Closed, Marked, Opened, Raw, Sent
+from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.wire.examine import examine
-from conformance.wire.message import Message, Server
-
-if TYPE_CHECKING:
-    from conformance.trace.record import Record
-    from conformance.wire.frame import Frame
-    from conformance.wire.message import PayloadError
+from conformance.wire.frame import Frame
+from conformance.wire.message import Message, PayloadError, Server
 
 REQUESTS = ("VOTE_REQUEST", "PRE_VOTE_REQUEST", "APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 ANSWERS = {

@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from conformance.trace.invariants.attribution import Attribution, Observed, Party
 from conformance.trace.invariants.configurations import ALL, Configurations, is_quorum, reached
-from conformance.trace.invariants.leader_term import LeaderTerms, Position, Run, runs_of
+from conformance.trace.invariants.leader_term import Key, LeaderTerm, LeaderTerms, Position, Run, runs_of
 from conformance.trace.invariants.violation import SERVERS_MAX, trim
-from conformance.wire.message import Configuration, PayloadError, decode_configuration
-
-if TYPE_CHECKING:
-    from conformance.trace.invariants.attribution import Attribution, Observed, Party
-    from conformance.trace.invariants.leader_term import Key, LeaderTerm
-    from conformance.wire.message import Entry, Server
+from conformance.wire.message import Configuration, Entry, PayloadError, Server, decode_configuration
 
 type Cluster = tuple[Server, ...] | bytes
 """A cluster: its origin, which never changes (FORM-6), or its id if the origin was not seen."""

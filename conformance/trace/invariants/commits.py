@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from conformance.trace.invariants import violation as invariant
-from conformance.trace.invariants.attribution import UNDER_TEST
+from conformance.trace.invariants.attribution import UNDER_TEST, Observed
+from conformance.trace.invariants.cluster_view import ClusterView
 from conformance.trace.invariants.configurations import shown
+from conformance.trace.invariants.leader_term import LeaderTerm
 from conformance.trace.invariants.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants.attribution import Observed
-    from conformance.trace.invariants.cluster_view import ClusterView
-    from conformance.trace.invariants.leader_term import LeaderTerm
 
 
 class JustifiedCommit:

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, NamedTuple
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping
-
-    from conformance.trace.invariants.leader_term import Terms
-    from conformance.wire.message import Configuration, Server
+from conformance.trace.invariants.leader_term import Terms
+from conformance.wire.message import Configuration, Server
 
 
 class _Placed(NamedTuple):

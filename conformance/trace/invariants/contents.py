@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
-from conformance.trace.invariants.attribution import CLIENT, SUITE, UNDER_TEST
+from conformance.trace.invariants.attribution import CLIENT, SUITE, UNDER_TEST, Attribution, Observed, Party
+from conformance.trace.invariants.cluster_view import Cluster, ClusterView
 from conformance.trace.invariants.violation import SERVERS_MAX, STATES_MAX, Violation, trim
+from conformance.trace.record import Marked, Raw, Sent
 from conformance.wire.frame import FrameError, FrameReader
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants.attribution import Attribution, Observed, Party
-    from conformance.trace.invariants.cluster_view import Cluster, ClusterView
-    from conformance.trace.record import Marked, Raw, Sent
 
 DIGEST = re.compile(r"applied=(\d+) sha256=([0-9a-f]{64})")
 

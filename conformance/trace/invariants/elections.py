@@ -4,22 +4,16 @@ fall."""
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from conformance.trace.invariants import violation as invariant
-from conformance.trace.invariants.attribution import ANSWERS
+from conformance.trace.invariants.attribution import ANSWERS, Observed
+from conformance.trace.invariants.cluster_view import ClusterView
 from conformance.trace.invariants.configurations import shown
-from conformance.trace.invariants.leader_term import LEADER_TERMS_MAX
+from conformance.trace.invariants.leader_term import LEADER_TERMS_MAX, Key, LeaderTerm
 from conformance.trace.invariants.violation import Violation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants.attribution import Observed
-    from conformance.trace.invariants.cluster_view import ClusterView
-    from conformance.trace.invariants.leader_term import Key, LeaderTerm
-    from conformance.wire.message import Server
+from conformance.wire.message import Server
 
 LEADING = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
 

@@ -4,17 +4,14 @@ holds at once."""
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from conformance.trace.invariants.violation import trim
+from conformance.wire.message import Entry, Server
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from conformance.wire.message import Entry, Server
-
-    type Key = tuple[Server, int]
+type Key = tuple[Server, int]
 
 
 class Run(NamedTuple):

@@ -3,19 +3,15 @@ entries."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from hashlib import blake2b
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from conformance.trace.invariants.attribution import Observed
+from conformance.trace.invariants.cluster_view import ClusterView
+from conformance.trace.invariants.leader_term import LeaderTerm
 from conformance.trace.invariants.violation import Violation, trim
-from conformance.wire.message import PayloadError, decode_configuration
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants.attribution import Observed
-    from conformance.trace.invariants.cluster_view import ClusterView
-    from conformance.trace.invariants.leader_term import LeaderTerm
-    from conformance.wire.message import Entry
+from conformance.wire.message import Entry, PayloadError, decode_configuration
 
 ENTRIES_MAX = 200_000
 """Entries remembered, about 60 MB. For older entries only the terms are kept."""

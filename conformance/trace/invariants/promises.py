@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
-from conformance.trace.invariants.attribution import UNDER_TEST
-from conformance.trace.invariants.cluster_view import acknowledged
-from conformance.trace.invariants.leader_term import Position, runs_of
+from conformance.trace.invariants.attribution import UNDER_TEST, Observed
+from conformance.trace.invariants.cluster_view import ClusterView, acknowledged
+from conformance.trace.invariants.leader_term import Key, LeaderTerm, Position, runs_of
 from conformance.trace.invariants.violation import SERVERS_MAX, Violation, trim
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants.attribution import Observed
-    from conformance.trace.invariants.cluster_view import ClusterView
-    from conformance.trace.invariants.leader_term import Key, LeaderTerm
 
 
 @dataclass(slots=True)

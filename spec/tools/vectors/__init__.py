@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator
+from typing import Any, Final
 
 from spec.tools.vectors import (
     frames,
@@ -21,11 +22,7 @@ from spec.tools.vectors import (
     requests,
     values,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from spec.tools.vectors.vector import Group
+from spec.tools.vectors.vector import Group
 
 GROUPS: Final[tuple[Group, ...]] = (
     frames.FRAMES,

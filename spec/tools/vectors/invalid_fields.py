@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
 from spec.tools.vectors.hello import BOOT, CLUSTER, STORE
 from spec.tools.vectors.msgpack_encoder import (
@@ -22,9 +23,6 @@ from spec.tools.vectors.msgpack_encoder import (
 )
 from spec.tools.vectors.raft import COMMAND, CONFIGURATION, MEMBERS
 from spec.tools.vectors.vector import Group, invalid
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 # For each type of field, the wrong values: a name that becomes part of the id, the value, the broken rule.
 WRONG: dict[str, tuple[tuple[str, Value, str], ...]] = {

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import tempfile
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.worker import Cluster, Options, Worker, colleague
-from casty import TLS, Actor, ActorSystem, Context, DistributedActorSystem
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
-    from casty import ActorRef
+from casty import TLS, Actor, ActorRef, ActorSystem, Context, DistributedActorSystem
 
 
 class Counter(Actor[int]):

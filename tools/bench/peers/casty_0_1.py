@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from bench.worker import Cluster, Options, Worker, colleague, free_ports
 from casty import Actor, ActorSystem, DistributedActorSystem
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Counter(Actor[int]):

@@ -6,15 +6,12 @@ import asyncio
 import json
 import tempfile
 import urllib.request
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from typing import TYPE_CHECKING
 
 import grpc
 
 from bench.worker import Options, Worker, free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 @asynccontextmanager

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
 
 import pykka
 
 from bench.worker import Options, Worker
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Counter(pykka.ThreadingActor):

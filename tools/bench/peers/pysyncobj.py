@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING
 
 from pysyncobj import SyncObj, replicated
 
 from bench.worker import Cluster, Options, Worker, colleague, free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Store(SyncObj):

@@ -5,16 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from thespian.actors import Actor, ActorExitRequest, ActorSystem
 from thespian.system.transport.IPBase import IPActorAddress
 
 from bench.worker import PATIENCE, Options, Worker, free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Counter(Actor):

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import xoscar
 
 from bench.worker import Options, Worker, colleague, free_ports
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
 
 
 class Counter(xoscar.Actor):

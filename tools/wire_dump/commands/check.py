@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
+import argparse
 import re
 from bisect import bisect_left
-from typing import TYPE_CHECKING
+from collections.abc import Iterator
 
 from casty_console import is_coloured, json_text
-from conformance.trace.invariants import Checker
+from conformance.trace.invariants import Checker, Violation
 from conformance.trace.record import Marked, Raw
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import check as problems_of
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE
-from wire_dump.read.events import Seen, Trouble, records
-from wire_dump.read.sources import Kind
+from wire_dump.read.events import Event, Seen, Trouble, records
+from wire_dump.read.sources import Kind, Source
 from wire_dump.select.selection import opened
 from wire_dump.text import Lines, Style, printable
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator
-
-    from conformance.trace.invariants import Violation
-    from wire_dump.read.events import Event
-    from wire_dump.read.sources import Source
 
 _RECORD = re.compile(r"\brecord (\d+)\b")
 LIVE_MARK = "live"

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import argparse
 import io
 import json
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator
+from typing import Any
 
 from casty_console import complain
 from conformance.wire.message import check as problems_of
@@ -15,17 +17,11 @@ from wire_dump.commands.show import style_of, write
 from wire_dump.errors import JsonError
 from wire_dump.json_frames import frame_of
 from wire_dump.output import writer
-from wire_dump.read.events import Seen
+from wire_dump.read.events import Event, Seen
 from wire_dump.read.input import Input
 from wire_dump.read.sources import Kind, open_source, source_of
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import Watch
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Iterator
-
-    from wire_dump.read.events import Event
 
 
 def decode(parsed: argparse.Namespace) -> int:

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from conformance.trace.picture import page, svg
+from conformance.trace.record import Sent
 from wire_dump.commands.show import status_of
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Seen, records
+from wire_dump.read.events import Event, Seen, records
 from wire_dump.select.filters import parse
 from wire_dump.select.selection import opened
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Iterator
-
-    from conformance.trace.record import Sent
-    from wire_dump.read.events import Event
 
 
 def graph(parsed: argparse.Namespace) -> int:

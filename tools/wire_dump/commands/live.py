@@ -5,40 +5,33 @@ It uses the proxy of the conformance suite without faults. Frames are relayed at
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import signal
 import sys
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from casty_console import complain
 from conformance.harness.connection import split_address
 from conformance.harness.proxy.relay import Relay
 from conformance.trace.pcap import Pcap, Pcapng, PcapWriter
-from conformance.trace.record import Marked
+from conformance.trace.record import Marked, Record
 from conformance.trace.store import Trace
 from wire_dump.arguments import EXIT_UNAVAILABLE
 from wire_dump.commands.check import LIVE_MARK
 from wire_dump.commands.show import style_of
 from wire_dump.errors import UsageError
-from wire_dump.output import writer
-from wire_dump.read.events import Seen, records
+from wire_dump.output import Writer, writer
+from wire_dump.read.events import Event, Seen, records
 from wire_dump.read.naming import Names, Naming
 from wire_dump.read.traces import Clock, Converter
-from wire_dump.select.filters import parse
+from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
 from wire_dump.select.selection import filtered
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable, Iterable, Sequence
-
-    from conformance.trace.record import Record
-    from wire_dump.output import Writer
-    from wire_dump.read.events import Event
-    from wire_dump.select.filters import Filter
 
 WAIT_SECONDS: Final = 0.25
 """How long a frame may wait to be shown, until a hello gives the name of its receiver."""

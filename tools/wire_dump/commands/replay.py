@@ -5,9 +5,11 @@ The recorded connections are replayed one after the other. Pings are left out.
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+from collections.abc import Iterable
 from itertools import zip_longest
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from casty_console import complain
 from conformance.harness.connection import split_address
@@ -15,16 +17,10 @@ from conformance.harness.replayer import Pairing, Step, decoded, differences
 from conformance.harness.replayer import replay as send_again
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNAVAILABLE
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Seen
+from wire_dump.read.events import Event, Seen
 from wire_dump.read.traces import Clock
 from wire_dump.select.selection import opened
 from wire_dump.text import Lines, Style
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable
-
-    from wire_dump.read.events import Event
 
 FRAMES_MAX: Final = 100_000
 """A recording is held in memory. Use --since, --until, -f or -c to choose a part of a longer one."""

@@ -2,26 +2,19 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from casty_console import is_coloured
 from conformance.trace.record import Closed, Marked, Opened
 from wire_dump.arguments import EXIT_UNREADABLE
 from wire_dump.errors import UsageError
-from wire_dump.output import writer
-from wire_dump.read.events import Seen, Trouble
-from wire_dump.select.selection import first, opened
+from wire_dump.output import Writer, writer
+from wire_dump.read.events import Event, Seen, Trouble
+from wire_dump.select.selection import Watch, first, opened
 from wire_dump.text import Style
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Iterator
-
-    from wire_dump.output import Writer
-    from wire_dump.read.events import Event
-    from wire_dump.select.selection import Watch
 
 LISTED_MAX = 65_536
 

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
 from collections import OrderedDict
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from math import log
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from casty_console import json_text
 from conformance import _protocol as p
 from conformance.trace.record import Closed, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.commands.show import status_of
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.select.selection import opened
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator
-
-    from wire_dump.read.events import Event
 
 OPEN_MAX: Final = 65_536
 """The most requests without an answer. If there are more, the oldest counts as unanswered."""

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import struct
 from collections import Counter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from wire_dump.read.input import Input
+from wire_dump.read.input import Input
 
 PACKET_BYTES_MAX: Final = 1 << 24
 """No link has larger packets. A larger length is damage, and the packet is not read."""

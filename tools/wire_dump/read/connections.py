@@ -3,24 +3,17 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Generator, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from conformance.trace.record import Closed, Opened
-from wire_dump.read.capture import Damage
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.capture import Damage, Packet, Unread
+from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.links import NotRead
-from wire_dump.read.packet import ACK, RST, SYN, Packets, address
-from wire_dump.read.reassembly import Stream
+from wire_dump.read.packet import ACK, RST, SYN, Packets, Segment, address
+from wire_dump.read.reassembly import Piece, Stream
 from wire_dump.read.stream import Direction, Found, Lost
-
-if TYPE_CHECKING:
-    from collections.abc import Generator, Iterable, Iterator
-
-    from wire_dump.read.capture import Packet, Unread
-    from wire_dump.read.events import Event
-    from wire_dump.read.packet import Segment
-    from wire_dump.read.reassembly import Piece
 
 CONNECTIONS_MAX: Final = 4096
 """The most connections in memory. If there are more, the least recently used one counts as ended. A closed

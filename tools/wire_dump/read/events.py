@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
-from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
+from conformance.trace.record import Closed, Fate, Marked, Opened, Raw, Record, Sent
+from conformance.wire.frame import Frame
 from conformance.wire.message import Message, decode
 from conformance.wire.problem import PayloadError
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from conformance.trace.record import Fate
-    from conformance.wire.frame import Frame
 
 EXCERPT_BYTES = 64
 """The most bytes that `Trouble` keeps for display."""

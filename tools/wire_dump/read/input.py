@@ -7,10 +7,8 @@ import gzip
 import io
 import lzma
 import zlib
-from typing import TYPE_CHECKING, Any, Final, Protocol, cast
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from collections.abc import Callable
+from typing import Any, Final, Protocol, cast
 
 CHUNK_BYTES = 1 << 20
 PEEK_BYTES = 4096

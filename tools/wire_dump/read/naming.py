@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import re
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
 
 from conformance._protocol import FRAME_NAMES, PEER_LIST
 from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from wire_dump.read.events import Event
+from wire_dump.read.events import Event, Seen, Trouble
 
 KNOWN_MAX: Final = 8192
 """The most names in memory. If there are more, the oldest is dropped."""

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from socket import AF_INET, AF_INET6, inet_ntop
 from struct import Struct, error
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from wire_dump.read.fragments import Fragments
 from wire_dump.read.links import IPV4, IPV6, NotRead, Place, ethernet, gre, in_udp, inside, mpls, place_in
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 LAYERS_MAX: Final = 16
 """The most nested headers. No real packet has more; a hostile one may."""

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import struct
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
 from wire_dump.read.capture import PACKET_BYTES_MAX, Damage, Packet, Unread, cut_off
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from wire_dump.read.input import Input
+from wire_dump.read.input import Input
 
 _SECTION: Final = 0x0A0D0D0A
 _INTERFACE: Final = 1

@@ -9,14 +9,10 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final, NamedTuple
 
-from wire_dump.read.packet import FIN, RST, SYN
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from wire_dump.read.packet import Segment
+from wire_dump.read.packet import FIN, RST, SYN, Segment
 
 WAITING_BYTES_MAX: Final = 1 << 20
 WAITING_SEGMENTS_MAX: Final = 1024

@@ -5,29 +5,23 @@ from __future__ import annotations
 import io
 import re
 import sys
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from wire_dump.errors import SourceError
 from wire_dump.read.capture import MAGICS, Unread, read_pcap
 from wire_dump.read.connections import Connections
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.hex_text import LINE_BYTES_MAX as HEX_LINE_BYTES_MAX
 from wire_dump.read.hex_text import NotHex, read_hex
 from wire_dump.read.input import PEEK_BYTES, Input, compression_of, unpacked
 from wire_dump.read.naming import Names, named
 from wire_dump.read.pcapng import read_pcapng
-from wire_dump.read.stream import Direction, Found
+from wire_dump.read.stream import Direction, Found, Lost
 from wire_dump.read.traces import Clock, from_trace
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
-
-    from wire_dump.read.events import Event
-    from wire_dump.read.stream import Lost
-
 
 _PCAPNG: Final = b"\x0a\x0d\x0d\x0a"
 _HEX_TEXT: Final = re.compile(rb"[\t\n\r\x20-\x7e\x80-\xff]*")

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from wire_dump.read.events import EXCERPT_BYTES
 from wire_dump.read.frame_search import CHAIN, HEAD_BYTES, Search, frame_size
-from wire_dump.read.reassembly import Gap
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from wire_dump.read.reassembly import Piece
+from wire_dump.read.reassembly import Gap, Piece
 
 STOPPED: Final = "the rest of this direction is not read (--resync searches for the next frame)"
 SEARCHING: Final = f"searching for {CHAIN} plausible headers in a row"

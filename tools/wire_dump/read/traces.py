@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Final
 
 from conformance.trace.json_lines import from_line
-from conformance.trace.record import Opened, Raw, Sent
+from conformance.trace.record import Opened, Raw, Record, Sent
 from conformance.trace.store import Header
-from wire_dump.read.events import EXCERPT_BYTES, Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from datetime import datetime
-
-    from conformance.trace.record import Record
-    from wire_dump.read.events import Event
-    from wire_dump.read.input import Input
+from wire_dump.read.events import EXCERPT_BYTES, Event, Seen, Trouble
+from wire_dump.read.input import Input
 
 TRACE_LINE_BYTES_MAX: Final = 1 << 26
 """Enough for a frame of 16 MiB, which has 32 MiB of hex digits."""

@@ -6,19 +6,15 @@ values: `entries.kind`, `message.op`. For a list, the values of all elements are
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 from conformance._protocol import SHAPES, STRUCTS, TYPE_NAMES
 from conformance.wire.describe import said
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError
 from conformance.wire.value import Dataclass, EnumMember, Ref
-from wire_dump.read.events import Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from wire_dump.read.events import Event
+from wire_dump.read.events import Event, Seen, Trouble
 
 ABOUT: Final = {
     "number": "the frame's number in the input, from 1",

@@ -16,16 +16,13 @@ from __future__ import annotations
 
 import operator
 import re
+from collections.abc import Callable, Sequence
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, cast
+from typing import Any, Final, NamedTuple, NoReturn, cast
 
 from wire_dump.errors import FilterError
+from wire_dump.read.events import Event
 from wire_dump.select.fields import ABOUT, INNER, SPECIFIED, TYPES, is_known, values
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-
-    from wire_dump.read.events import Event
 
 type Filter = Callable[[Event], bool]
 

@@ -7,23 +7,18 @@ contain earlier messages in the application's format, so any --redact hides thei
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
 
 from conformance.wire.frame import Frame
+from conformance.wire.message import Message, message
 from conformance.wire.message import encode as encoded
-from conformance.wire.message import message
 from conformance.wire.msgpack_writer import is_dict, is_list, is_tuple
 from conformance.wire.problem import PayloadError
+from conformance.wire.structs import Entry
 from conformance.wire.value import Dataclass
 from wire_dump.errors import UsageError
-from wire_dump.read.events import Seen, Trouble
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Sequence
-
-    from conformance.wire.message import Message
-    from conformance.wire.structs import Entry
-    from wire_dump.read.events import Event
+from wire_dump.read.events import Event, Seen, Trouble
 
 HIDDEN: Final = "«redacted»"
 

@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
+import argparse
 import sys
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from casty_console import complain
-from wire_dump.read.events import Seen, Trouble
+from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.naming import parse_names
-from wire_dump.read.sources import Kind, open_source
-from wire_dump.select.filters import parse
+from wire_dump.read.sources import Kind, Source, open_source
+from wire_dump.select.filters import Filter, parse
 from wire_dump.select.redaction import parse_marks, redacted
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Generator, Iterable, Iterator
-
-    from wire_dump.read.events import Event
-    from wire_dump.read.sources import Source
-    from wire_dump.select.filters import Filter
 
 
 class Watch:
