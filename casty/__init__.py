@@ -5,10 +5,27 @@ For example: `from casty import Actor, ActorSystem, Context, DistributedActorSys
 
 from __future__ import annotations
 
-TYPE_CHECKING = False  # not from typing, whose import would delay the signal handlers (see cli/signals.py)
+TYPE_CHECKING = False  # not from typing, whose import would delay the signal handlers (see cli/node/signals.py)
 if TYPE_CHECKING:
-    from casty.actor import Actor, ActorRef, Context, Envelope, Group, Interceptor, Request, Terminated
-    from casty.cluster.events import (
+    from casty.actor import (
+        Actor,
+        ActorRef,
+        Context,
+        Envelope,
+        Escalate,
+        Group,
+        Interceptor,
+        Mailbox,
+        Request,
+        Restart,
+        Resume,
+        Stop,
+        Supervision,
+        Terminated,
+    )
+    from casty.cluster.network.tls import TLS
+    from casty.cluster.services.admin import Member
+    from casty.cluster.services.events import (
         ClusterEvent,
         LeaderChanged,
         MembersChanged,
@@ -17,10 +34,8 @@ if TYPE_CHECKING:
         NodeUp,
         ReadinessChanged,
     )
-    from casty.cluster.leases import Lease
-    from casty.cluster.members import Member
+    from casty.cluster.services.leases import Lease
     from casty.cluster.system import DistributedActorSystem
-    from casty.cluster.tls import TLS
     from casty.dead_letters import DeadLetter
     from casty.errors import (
         ActorFailedError,
@@ -49,10 +64,8 @@ if TYPE_CHECKING:
         UnknownTypeError,
         UnusableStoreError,
     )
-    from casty.mailbox import Mailbox
     from casty.replication.actors import Query, ReplicatedActor
     from casty.replication.machines import DiskStateMachine, LogPosition, StateMachine
-    from casty.supervision import Escalate, Restart, Resume, Stop, Supervision
     from casty.system import ActorSystem
 
 __version__ = "0.1.0"
@@ -123,15 +136,13 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "errors",
         "actor",
         "dead_letters",
-        "mailbox",
-        "supervision",
         "system",
         "replication.machines",
         "replication.actors",
-        "cluster.tls",
-        "cluster.events",
-        "cluster.members",
-        "cluster.leases",
+        "cluster.network.tls",
+        "cluster.services.events",
+        "cluster.services.admin",
+        "cluster.services.leases",
         "cluster.system",
     )
     """The modules that define the public names, those that load fast first."""

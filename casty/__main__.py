@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 
-from casty.cli import signals
+from casty.cli.node import signals
 
 
 def run() -> int:
@@ -16,7 +15,6 @@ def run() -> int:
     is_node = sys.argv[1:2] == ["node"]
     if is_node:
         signals.end_at_once()
-        gc.disable()  # until `main` has imported the node
     try:
         from casty.cli.main import main
 

@@ -1,5 +1,5 @@
-"""The interface of actors: `Actor` (subclass it), `ActorRef` and `Group` (send to them), `Context` (reply with
-it)."""
+"""The interface of actors: `Actor`, `ActorRef`, `Group` and `Context`, and the settings of an actor class: its
+`Mailbox` and its supervision."""
 
 from __future__ import annotations
 
@@ -7,12 +7,100 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Literal, Protocol, Self, cast, get_args, overload
 
+from casty.base.arguments import (
+    SECONDS_MAX,
+    checked_count,
+    checked_flag,
+    checked_seconds,
+    checked_timeout,
+    shown_value,
+)
 from casty.errors import ActorFailedError, ActorUnavailableError, AskTimeoutError, CastyError
-from casty.mailbox import Mailbox
-from casty.runtime.arguments import SECONDS_MAX, checked_timeout
-from casty.supervision import Supervision
+
+type WhenFull = Literal["wait", "refuse", "drop_oldest"]
+
+
+@dataclass(frozen=True, slots=True)
+class Mailbox:
+    """Holds `size` messages; None means no limit.
+
+    If it is full, `when_full` decides. `wait`: `send` waits until there is room. `refuse`: the new message is a
+    dead letter, and an ask raises MailboxFullError. `drop_oldest`: the same happens to the oldest message that
+    waits, and the new one takes its place.
+    """
+
+    size: int | None = None
+    when_full: WhenFull = "wait"
+
+    def __post_init__(self) -> None:
+        """Raises TypeError or ValueError for an invalid value."""
+        if self.size is not None:
+            checked_count("size", self.size, least=1)
+        choices = get_args(WhenFull.__value__)
+        if self.when_full not in choices:
+            msg = f"when_full must be one of {', '.join(choices)}, not {shown_value(self.when_full)}"
+            raise ValueError(msg)
+
+
+def checked_mailbox(mailbox: Mailbox) -> Mailbox:
+    """The same. Raises TypeError for anything else, such as a number."""
+    if not isinstance(cast("object", mailbox), Mailbox):
+        msg = f"the `mailbox` of an actor class must be a Mailbox, not {shown_value(mailbox)}"
+        raise TypeError(msg)
+    return mailbox
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Replaces the actor's object by a new one, made like the first. Its refs and its queued messages stay.
+
+    The actor stops if it fails more than `times` times within `within` seconds. The first restart follows at
+    once. Before the next one there is a pause of `pause` seconds, which doubles with each up to `pause_max`.
+    All pauses are up to a half shorter at random, so that actors that failed together do not return together.
+    With `siblings`, all children of the same parent that may be restarted are restarted, too.
+    """
+
+    times: int = 5
+    within: float = 60.0
+    pause: float = 0.1
+    pause_max: float = 10.0
+    siblings: bool = False
+
+    def __post_init__(self) -> None:
+        """Raises TypeError or ValueError for an invalid value."""
+        checked_count("times", self.times, least=1)
+        for name in ("within", "pause", "pause_max"):
+            checked_seconds(name, getattr(self, name))
+        checked_flag("siblings", self.siblings)
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """The actor continues with the next message and its present state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stop:
+    """The actor stops."""
+
+
+@dataclass(frozen=True, slots=True)
+class Escalate:
+    """The actor stops, and its parent fails with the same exception. Without a parent, this is the same as
+    `Stop`."""
+
+
+type Supervision = Restart | Resume | Stop | Escalate
+
+
+def checked_strategy(strategy: Supervision) -> Supervision:
+    """The same. Raises TypeError for anything else, such as a class instead of an object of it."""
+    if not isinstance(cast("object", strategy), Restart | Resume | Stop | Escalate):
+        msg = f"supervision must be Restart(), Resume(), Stop() or Escalate(), not {shown_value(strategy)}"
+        raise TypeError(msg)
+    return strategy
 
 
 class Actor[M](ABC):
@@ -109,6 +197,7 @@ class ActorRef[M](ABC):
 
     @property
     def name(self) -> str | None:
+        """The name that `spawn` gave the actor; None if it has none."""
         return None if self.address.startswith("@") else self.address
 
     @property
@@ -326,11 +415,13 @@ class Context[M](Spawner, ABC):
 
     @property
     @abstractmethod
-    def self_ref(self) -> ActorRef[M]: ...
+    def self_ref(self) -> ActorRef[M]:
+        """The ref of this actor, which it can give to others."""
 
     @property
     @abstractmethod
-    def system(self) -> System: ...
+    def system(self) -> System:
+        """The system that runs this actor."""
 
     @overload
     def reply(self, value: object) -> None: ...

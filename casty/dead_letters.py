@@ -6,7 +6,7 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from casty.runtime.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop
+from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop
 
 logger = logging.getLogger(__name__)
 

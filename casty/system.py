@@ -9,11 +9,8 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Group, Interceptor, Spawner
-from casty.dead_letters import DeadLetter, DeadLetters
-from casty.errors import ActorNotFoundError, SystemStoppedError
-from casty.mailbox import Mailbox
-from casty.runtime.arguments import (
+from casty.actor import Actor, ActorRef, Group, Interceptor, Mailbox, Spawner, Supervision, checked_strategy
+from casty.base.arguments import (
     checked_callable,
     checked_count,
     checked_flag,
@@ -21,11 +18,12 @@ from casty.runtime.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.dead_letters import DeadLetter, DeadLetters
+from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
 from casty.runtime.registry import Registry, check_name
 from casty.runtime.tracing import tracing_of
-from casty.supervision import Supervision, checked_strategy
 from casty.wire.types import ADVICE_ON_SCRIPTS
 
 if TYPE_CHECKING:

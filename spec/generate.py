@@ -33,10 +33,10 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
     yield spec / "schemas" / "casty.cddl", schemas.cddl(source)
     yield spec / "schemas" / "vectors.json", schemas.vectors(source)
     yield from ((spec / "vectors" / name, text) for name, text in vectors.files())
-    yield spec / "pitfalls.md", pitfalls.page(pitfalls.load(spec / "pitfalls.toml"), source)
+    table = root / "casty" / "docs" / "internals" / "pitfalls.toml"
+    yield table.with_suffix(".md"), pitfalls.page(pitfalls.load(table), source)
     for page in sorted(spec.glob("*.md")):
-        if page.name != "pitfalls.md":
-            yield page, tables.fill_in(page.name, page.read_text(encoding="utf-8"), source)
+        yield page, tables.fill_in(page.name, page.read_text(encoding="utf-8"), source)
 
 
 def from_suite(root: Path) -> Iterator[tuple[Path, str]]:

@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, settings
 from tests import support
 from tests.support import run
 
-pytest_plugins = ["tests.skips"]
+pytest_plugins = ["tests.support.skips"]
 
 # Containers often forbid byte code. Each worker and each node would then compile every module again.
 sys.dont_write_bytecode = False

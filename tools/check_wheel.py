@@ -68,7 +68,7 @@ def check_content(wheel: Path) -> None:
     missing = [name for name in PACKAGE_DATA if name not in names]
     if missing or not any(name.startswith("casty/spec/vectors/") for name in names):
         sys.exit(f"{wheel.name} lacks {missing or 'the vectors'}")
-    strays = [name for name in names if name.split("/")[0] in ("tests", "tools")]
+    strays = [name for name in names if name.startswith(("tests/", "tools/", "casty/docs/"))]
     if strays:
         sys.exit(f"{wheel.name} contains files for developers: {strays[:5]}")
 

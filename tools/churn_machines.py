@@ -37,7 +37,7 @@ class Journal:
 
 
 class State(Protocol):
-    """Values by key, which commands change. `casty.cli.kv.KeyValue` is one."""
+    """Values by key, which commands change. `casty.cli.node.kv.KeyValue` is one."""
 
     def get(self, key: str) -> Any: ...
     def apply(self, command: dict[str, Any]) -> Any: ...

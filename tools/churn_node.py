@@ -22,9 +22,9 @@ from churn_clients import Clients
 from churn_machines import Banks, Journal, Journaled
 
 from casty import DistributedActorSystem
-from casty.cli.kv import KeyValue
-from casty.runtime import platform
-from casty.storage.disk import Disk
+from casty.base import platform
+from casty.base.disk import Disk
+from casty.cli.node.kv import KeyValue
 from casty_console import program
 
 

@@ -20,12 +20,18 @@ from plain_classes import BASE, rewrite
 
 from casty.raft.events import Role
 from casty_console import complain
-from tests.sim.run import Outcome, run_seed
-from tests.sim.states import Situation
+from tests.simulation.core.run import Outcome, run_seed
+from tests.simulation.core.states import Situation
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = "compiled_copy"
-COPIED = ("casty.raft.", "tests.sim.", "casty.storage.", "casty.cluster.revisions", "casty.cluster.address")
+COPIED = (
+    "casty.raft.",
+    "tests.simulation.core.",
+    "casty.storage.",
+    "casty.cluster.raft_host.rollback",
+    "casty.cluster.node.address",
+)
 """The modules to compile, if the simulator imports them. The copy shares all others with the ordinary code."""
 CHECKED_SEEDS = range(20)
 SETUP = f"""
@@ -78,7 +84,7 @@ def _run_copy(directory: Path, seed: int) -> Outcome:
         sys.path.insert(0, str(directory))
     gc.disable()  # one collection after the seed is cheaper than many during it
     try:
-        found = import_module(_renamed("tests.sim.run")).run_seed(seed)
+        found = import_module(_renamed("tests.simulation.core.run")).run_seed(seed)
     finally:
         gc.enable()
     outcome = Outcome(**{name: getattr(found, name) for name in Outcome.__match_args__})
@@ -93,7 +99,7 @@ def _renamed(module: str) -> str:
 def _sources() -> dict[str, str]:
     """The rewritten source of each module of the copy."""
     sources = {"records": BASE}
-    waiting = {"tests.sim.run"}
+    waiting = {"tests.simulation.core.run"}
     while waiting:
         module = min(waiting)
         tree = ast.parse((ROOT / f"{module.replace('.', '/')}.py").read_bytes())

@@ -32,9 +32,9 @@ from compiled_simulator import build, run_compiled
 from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
 
 from casty_console import program
-from tests.sim.plan import VARIATION
-from tests.sim.run import Outcome, run_seed
-from tests.sim.states import POSSIBLE, Situation
+from tests.simulation.core.plan import VARIATION
+from tests.simulation.core.run import Outcome, run_seed
+from tests.simulation.core.states import POSSIBLE, Situation
 
 LAST_LINES = 40
 VARIATIONS = 4

@@ -25,7 +25,7 @@ sys.path.append(str(Path(__file__).resolve().parent.parent))
 from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
 
 from casty_console import program
-from tests.shell_sim.run import run_seed
+from tests.simulation.nodes.run import run_seed
 
 
 @program

@@ -436,7 +436,7 @@ def main() -> int:
     )
     add("--keep", type=Path, metavar="DIR", help="keep figures, logs and the nodes' data in DIR")
     options = parser.parse_args()
-    # For the nodes: see spec/guide.md, Snapshots.
+    # For the nodes: see casty/docs/guides/guide.md, Snapshots.
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     options.values = options.state * 1_000_000 // options.value_bytes
     with contextlib.ExitStack() as stack:

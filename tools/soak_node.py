@@ -25,8 +25,8 @@ from zlib import crc32
 from child import read_line
 
 from casty import Actor, Context, DistributedActorSystem
+from casty.base.disk import Disk
 from casty.errors import CastyError, CommitUncertainError, OverloadedError
-from casty.storage.disk import Disk
 from casty_console import program
 
 logger = logging.getLogger(__name__)

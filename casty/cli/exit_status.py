@@ -1,4 +1,4 @@
-"""The exit statuses of the `casty` commands (spec/launch.md, spec/running.md)."""
+"""The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations.md)."""
 
 from __future__ import annotations
 

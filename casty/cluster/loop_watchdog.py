@@ -11,9 +11,9 @@ import time
 from types import FrameType
 from typing import Final, NamedTuple
 
-from casty.cluster.repeats import Repeats
-from casty.cluster.state_machine import StateMachineRunner
-from casty.runtime import platform
+from casty.base import platform
+from casty.cluster.node.log_limiter import Repeats
+from casty.cluster.raft_host.applier import StateMachineRunner
 from casty.runtime.cell import Cell
 
 logger = logging.getLogger(__name__)

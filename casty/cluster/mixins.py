@@ -14,27 +14,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Request
-from casty.cluster.address import Address
-from casty.cluster.connections import Connections
-from casty.cluster.event_source import Events
-from casty.cluster.events import ClusterEvent
-from casty.cluster.leader_calls import LeaderCalls
-from casty.cluster.leases import Lease, LeaseClient
-from casty.cluster.log_client import LogClient
-from casty.cluster.members import Member, members_of
-from casty.cluster.node import Node
-from casty.cluster.options import checked_node_id
-from casty.cluster.placement import Placement
-from casty.cluster.raft_host import RaftHost
-from casty.cluster.remote import RemoteMessaging
-from casty.cluster.replicas import Replicas
-from casty.cluster.singletons import Singletons
-from casty.raft.events import Role
-from casty.raft.types import Index, NodeId
-from casty.replication.actors import ReplicatedActor
-from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
-from casty.runtime.arguments import (
+from casty.actor import Actor, ActorRef, Request, Supervision, checked_strategy
+from casty.base.arguments import (
     checked_callable,
     checked_count,
     checked_seconds,
@@ -43,9 +24,25 @@ from casty.runtime.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.cluster.network.mesh import Connections
+from casty.cluster.node.address import Address
+from casty.cluster.node.node import Node
+from casty.cluster.node.options import checked_node_id
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.remote.spawning import Placement
+from casty.cluster.services.admin import LeaderCalls, Member, members_of
+from casty.cluster.services.events import ClusterEvent, Events
+from casty.cluster.services.leases import Lease, LeaseClient
+from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.replicas import Replicas
+from casty.cluster.services.singletons import Singletons
+from casty.raft.events import Role
+from casty.raft.types import Index, NodeId
+from casty.replication.actors import ReplicatedActor
+from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
-from casty.supervision import Supervision, checked_strategy
 from casty.system import ActorSystem, check_class
 from casty.wire.types import TypeRegistry
 

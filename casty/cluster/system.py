@@ -14,16 +14,10 @@ from types import TracebackType
 from typing import Any, Self, cast, get_origin
 
 from casty.actor import ActorRef
-from casty.cluster.actor_service import ActorService
-from casty.cluster.address import Address, parse_address
-from casty.cluster.connections import Connections
-from casty.cluster.event_source import Events
-from casty.cluster.failure import CancelScope, to_the_end
-from casty.cluster.leader_calls import ACTOR, LeaderCalls
-from casty.cluster.leases import LeaseClient
-from casty.cluster.log_client import LogClient
-from casty.cluster.log_service import ACTOR as LOG_ACTOR
-from casty.cluster.log_service import LogService
+from casty.base import platform
+from casty.base.arguments import checked_count, checked_flag, checked_text, checked_texts, shown_value
+from casty.base.exceptions import for_log
+from casty.base.platform import absolute
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.cluster.mixins import (
     ElectionMixin,
@@ -34,9 +28,11 @@ from casty.cluster.mixins import (
     PersistenceMixin,
     SnapshotMixin,
 )
-from casty.cluster.node import Node
-from casty.cluster.operations import Operations
-from casty.cluster.options import (
+from casty.cluster.network.mesh import Connections
+from casty.cluster.network.tls import TLS
+from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.node import CancelScope, Node, to_the_end
+from casty.cluster.node.options import (
     EVERY_MEMBER,
     check_options,
     checked_cluster_name,
@@ -44,24 +40,26 @@ from casty.cluster.options import (
     core_options,
     default_node_id,
 )
-from casty.cluster.placement import Placement
-from casty.cluster.raft_host import RaftHost
-from casty.cluster.remote import RemoteMessaging
-from casty.cluster.remote_groups import RemoteGroups
-from casty.cluster.remote_watches import ACTOR as ACTORS_ACTOR
-from casty.cluster.replicas import Replicas, ReplicatedRef
-from casty.cluster.singletons import Singletons
-from casty.cluster.skips import Skips
-from casty.cluster.snapshot_schedule import SNAPSHOT_ENTRIES
-from casty.cluster.tls import TLS
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.raft_host.skips import Skips
+from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
+from casty.cluster.remote.groups import RemoteGroups
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.remote.service import ActorService
+from casty.cluster.remote.spawning import Placement
+from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
+from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
+from casty.cluster.services.events import Events
+from casty.cluster.services.leases import LeaseClient
+from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
+from casty.cluster.services.log_service import LogService
+from casty.cluster.services.replicas import Replicas, ReplicatedRef
+from casty.cluster.services.singletons import Singletons
 from casty.errors import CommitUncertainError, SerializationError, StorageError, SystemStoppedError
 from casty.raft.types import NodeId
 from casty.replication.actors import ReplicatedActor
-from casty.runtime import platform
-from casty.runtime.arguments import checked_count, checked_flag, checked_text, checked_texts, shown_value
-from casty.runtime.exceptions import for_log
 from casty.runtime.message_types import message_hint
-from casty.runtime.platform import absolute
 from casty.wire import _protocol as p
 from casty.wire.messages import MessageCodec
 from casty.wire.types import CommonTypes, TypeRegistry

@@ -1,4 +1,5 @@
-"""What the core reports for the log file, one type for each notice (`casty.cluster.notices` has the texts)."""
+"""What the core reports for the log file, one type for each notice (`casty.cluster.raft_host.log_lines` has the
+texts)."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ Most actors of a large family are idle. They are kept as the bytes of their stat
 message comes. A snapshot encodes only those that got a message since the last one.
 
 What must never happen: a member handles a message with another state than the others. So `receive` cannot wait
-(`casty.runtime.at_once`), and a state that cannot be restored ends Raft on this node.
+(`casty.runtime.no_await`), and a state that cannot be restored ends Raft on this node.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from types import MemberDescriptorType
 from typing import Any, Final, NoReturn, Protocol, TypeGuard, cast, get_origin
 
 from casty.actor import Actor, ActorRef, Context, Request, System
+from casty.base.exceptions import ENDS_PROGRAM, for_log, legible, text_of
+from casty.base.threads import run_in_thread
 from casty.errors import SerializationError, StorageError
 from casty.replication.machines import LogPosition, StateMachine
 from casty.replication.sessions import Response, Status
-from casty.runtime.at_once import WAITS, run_at_once
 from casty.runtime.construction import construct
-from casty.runtime.exceptions import ENDS_PROGRAM, for_log, legible, text_of
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import message_types
-from casty.runtime.threads import run_in_thread
+from casty.runtime.no_await import WAITS, run_at_once
 from casty.wire.packing import array_of_packed, pack, split_array, unpack
 
 logger = logging.getLogger(__name__)

@@ -1,7 +1,7 @@
 """`LeaseTable`, the state machine `$leases`: which node holds which lease. Pure.
 
 It knows no time. A node that takes a lease from another one names the last renewal that it has seen, and gets
-the lease only if there was no later one. `casty.cluster.lease_times` says when a node may try.
+the lease only if there was no later one. `casty.cluster.services.lease_times` says when a node may try.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Any, Final, cast
 
+from casty.base.arguments import checked_callable
+from casty.base.exceptions import legible
+from casty.base.threads import run_in_thread
 from casty.errors import SerializationError
 from casty.raft.types import Index, Millis, Term
 from casty.replication.divergence import Difference, ResultChecks
@@ -25,10 +28,7 @@ from casty.replication.snapshot_data import (
     as_failure,
     read_chunks,
 )
-from casty.runtime.arguments import checked_callable
-from casty.runtime.exceptions import legible
 from casty.runtime.message_types import argument_types
-from casty.runtime.threads import run_in_thread
 from casty.wire.packing import pack
 
 type ApplyCallback = Callable[[Any], object] | Callable[[Any, LogPosition], object]

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, Flag
 from typing import Any, Final, NamedTuple, cast
 
+from casty.base.text import shown
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import constant_defaults
-from casty.wire.error_text import shown
 from casty.wire.packing import extension, is_array, is_map, pack, unpack
 
 BYTES_MAX: Final = 1 << 18

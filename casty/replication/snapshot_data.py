@@ -9,9 +9,9 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
+from casty.base.exceptions import legible, text_of
 from casty.raft.types import Millis
 from casty.replication.requests import HEADER_START, MARK, header_of, read_header
-from casty.runtime.exceptions import legible, text_of
 from casty.wire.packing import array_of_packed, pack
 
 type Chunks = bytes | bytearray | Iterator[bytes]

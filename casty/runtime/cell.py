@@ -31,10 +31,8 @@ from functools import partial
 from typing import Any
 
 from casty.actor import Actor, ActorRef, Asker, Envelope, Group
-from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
-from casty.runtime.containers import OrderedSet, PendingSet, TreeNode
-from casty.runtime.context import MessageContext
-from casty.runtime.exceptions import (
+from casty.base.containers import OrderedSet, PendingSet, TreeNode
+from casty.base.exceptions import (
     ENDS_PROGRAM,
     for_asker,
     for_log,
@@ -44,6 +42,8 @@ from casty.runtime.exceptions import (
     line_of,
     text_of,
 )
+from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
+from casty.runtime.context import MessageContext
 from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE

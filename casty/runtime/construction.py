@@ -8,9 +8,9 @@ from types import MemberDescriptorType
 from typing import Any, cast
 
 from casty.actor import Actor
+from casty.base.arguments import checked_timeout
+from casty.base.exceptions import line_of, text_of
 from casty.errors import ActorStartError
-from casty.runtime.arguments import checked_timeout
-from casty.runtime.exceptions import line_of, text_of
 from casty.runtime.hooks import HOOKS, form_of
 
 CHECKED_MAX = 1024

@@ -6,11 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
-from casty.actor import Actor, ActorRef, Asker, Context, Envelope, System, Timer
+from casty.actor import Actor, ActorRef, Asker, Context, Envelope, Supervision, System, Timer
 from casty.runtime.host import Host
 from casty.runtime.timers import Timers
 from casty.runtime.watches import Watches
-from casty.supervision import Supervision
 
 
 class Owner(Protocol):

@@ -1,6 +1,6 @@
 """`Groups`: the groups of one system, and which of its actors have joined them.
 
-A node of a cluster adds the members on other nodes (`casty.cluster.remote_groups`).
+A node of a cluster adds the members on other nodes (`casty.cluster.remote.groups`).
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any, Final, cast
 from weakref import WeakValueDictionary
 
 from casty.actor import ActorRef, Group
+from casty.base import platform
+from casty.base.arguments import checked_count, checked_timeout, shown_value
+from casty.base.containers import OrderedSet
 from casty.errors import ActorNotFoundError, SystemStoppedError
-from casty.runtime import platform
-from casty.runtime.arguments import checked_count, checked_timeout, shown_value
 from casty.runtime.cell import Cell
-from casty.runtime.containers import OrderedSet
 from casty.runtime.host import Host
 from casty.runtime.local_ref import LocalRef
 from casty.wire._protocol import GROUP_MEMBERS_MAX

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from casty.actor import Actor, Context
-from casty.runtime.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, legible, line_of, text_of
+from casty.base.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, legible, line_of, text_of
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "receive": ("msg", "ctx"),

@@ -14,14 +14,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from casty.actor import Actor, ActorRef, Envelope, Operation, System
+from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervision, System
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import CastyError
-from casty.mailbox import Mailbox
-from casty.runtime.at_once import refuse_at_once
 from casty.runtime.mailbox import ASKS_MAX, maker_of
+from casty.runtime.no_await import refuse_at_once
 from casty.runtime.tracing import Tracing
-from casty.supervision import Supervision
 
 logger = logging.getLogger(__name__)
 

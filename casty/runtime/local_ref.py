@@ -7,9 +7,9 @@ import logging
 from typing import Any
 
 from casty.actor import ActorRef, Envelope, Progress, Terminated
+from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
 from casty.errors import ActorStoppedError, AskTimeoutError, CastyError, MailboxFullError, SerializationError
 from casty.runtime.cell import STOPPED, Cell
-from casty.runtime.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
 from casty.runtime.host import Host
 from casty.runtime.mailbox import ASKS_MAX, YIELD_SIZE, BoundedMailbox
 

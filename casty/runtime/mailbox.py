@@ -8,8 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from casty.actor import Envelope
-from casty.mailbox import Mailbox, WhenFull
+from casty.actor import Envelope, Mailbox, WhenFull
 from casty.runtime.deadlocks import Worker, circle_to_caller
 
 BATCH_SIZE = 128

@@ -9,7 +9,17 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from casty.actor import Actor, ActorRef, Envelope, System
+from casty.actor import (
+    Actor,
+    ActorRef,
+    Envelope,
+    Mailbox,
+    Supervision,
+    System,
+    checked_mailbox,
+    checked_strategy,
+)
+from casty.base.arguments import checked_text
 from casty.dead_letters import DeadLetters
 from casty.errors import (
     ActorFailedError,
@@ -18,8 +28,6 @@ from casty.errors import (
     NameTakenError,
     SystemStoppedError,
 )
-from casty.mailbox import Mailbox, checked_mailbox
-from casty.runtime.arguments import checked_text
 from casty.runtime.cell import LIVE, NESTED_MAX, Cell, stop_in_order
 from casty.runtime.construction import construct, give_context
 from casty.runtime.context import MessageContext
@@ -29,7 +37,6 @@ from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, make_room
 from casty.runtime.mailbox import BoundedMailbox, maker_of
 from casty.runtime.supervised_cell import SupervisedCell
 from casty.runtime.tracing import Tracing
-from casty.supervision import Supervision, checked_strategy
 
 logger = logging.getLogger(__name__)
 

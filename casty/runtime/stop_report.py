@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from casty.runtime.exceptions import for_actor, line_of
+from casty.base.exceptions import for_actor, line_of
 
 
 class Fault(NamedTuple):

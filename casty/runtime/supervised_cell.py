@@ -18,16 +18,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from casty.actor import Actor
-from casty.runtime import platform
+from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
+from casty.base import platform
+from casty.base.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, legible, line_of
 from casty.runtime.cell import Cell, stop_in_order
 from casty.runtime.construction import give_context
 from casty.runtime.context import MessageContext
-from casty.runtime.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, legible, line_of
 from casty.runtime.hooks import ENDED
 from casty.runtime.host import Host
 from casty.runtime.stop_report import Fault
-from casty.supervision import Escalate, Restart, Resume, Stop, Supervision
 
 logger = logging.getLogger(__name__)
 

@@ -6,8 +6,8 @@ import asyncio
 from typing import Any, Protocol
 
 from casty.actor import Envelope
-from casty.runtime.arguments import checked_seconds
-from casty.runtime.containers import PendingSet
+from casty.base.arguments import checked_seconds
+from casty.base.containers import PendingSet
 from casty.runtime.host import Host
 
 

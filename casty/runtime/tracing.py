@@ -16,9 +16,8 @@ from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, Token
 from typing import Any, Final, cast
 
-from casty.actor import Actor, ActorRef, Envelope, Interceptor, Operation
-from casty.mailbox import Mailbox
-from casty.runtime.arguments import checked_callable, shown_value
+from casty.actor import Actor, ActorRef, Envelope, Interceptor, Mailbox, Operation
+from casty.base.arguments import checked_callable, shown_value
 from casty.runtime.hooks import explained
 from casty.runtime.mailbox import BoundedMailbox
 

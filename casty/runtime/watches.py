@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Protocol, cast
 
 from casty.actor import Actor, ActorRef, Terminated
-from casty.runtime.arguments import shown_value
+from casty.base.arguments import shown_value
 from casty.runtime.host import Host
 
 

@@ -9,9 +9,9 @@ import re
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 
+from casty.base import descriptors
+from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
-from casty.runtime import descriptors
-from casty.storage.disk import Disk
 
 PIECE_BYTES = 1 << 20
 """How much one system call writes. A single call accepts at most 2 GiB."""

@@ -1,4 +1,4 @@
-"""`FileStore`: a `Store` in a directory. The format and its rules are in spec/storage.md.
+"""`FileStore`: a `Store` in a directory. The format and its rules are in storage.md.
 
 How it works. The log is a row of numbered segment files. `write` encodes all its writes as one record, appends
 it to the newest segment with one write and one fdatasync, and only then updates `_metadata`: the state without
@@ -28,23 +28,21 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from casty.base import platform
+from casty.base.disk import DEFAULT_SIZES, Disk, Sizes
+from casty.base.platform import absolute
 from casty.errors import StorageError, UnusableStoreError
 from casty.raft.log import UNLIMITED, size_of
 from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, SnapshotChunk, StoreId, Write
-from casty.runtime import platform
-from casty.runtime.platform import absolute
 from casty.storage import recovery, snapshots
 from casty.storage.directory import Directory
-from casty.storage.disk import Disk
 from casty.storage.removal import Remover
 from casty.storage.replayed_state import NO_CHANGE, Change, Metadata, change_of
 from casty.storage.scrub import PAUSE_SECONDS, Scrubber
 from casty.storage.segments import (
-    DEFAULT_SIZES,
     EntryIndex,
     Owner,
     SegmentedLog,
-    Sizes,
     begin_segment,
     segment_header,
 )

@@ -1,10 +1,11 @@
-"""Makes a directory of a new cluster from what is left of an old one, or from a backup (spec/storage.md)."""
+"""Makes a directory of a new cluster from what is left of an old one, or from a backup (storage.md)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from casty.base import platform
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import (
     ClusterId,
@@ -19,7 +20,6 @@ from casty.raft.types import (
     Term,
     Write,
 )
-from casty.runtime import platform
 from casty.storage.files import FileStore
 
 

@@ -1,6 +1,6 @@
 """Encodes and decodes the payloads of records as msgpack: changes, segment headers and snapshot headers.
 
-spec/storage.md lists the fields. A tuple becomes an array with the fields in the order of its class.
+storage.md lists the fields. A tuple becomes an array with the fields in the order of its class.
 """
 
 from __future__ import annotations

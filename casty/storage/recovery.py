@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from casty.base.disk import Sizes
 from casty.errors import UnusableStoreError
 from casty.raft.log import UNLIMITED
 from casty.raft.types import NodeId
@@ -23,7 +24,6 @@ from casty.storage.segments import (
     Owner,
     Segment,
     SegmentedLog,
-    Sizes,
     closed_name,
     open_name,
     segment_header,

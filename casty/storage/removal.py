@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from queue import SimpleQueue
 from threading import Thread
 
-from casty.runtime import platform
+from casty.base import platform
 from casty.storage.directory import Directory
 
 logger = logging.getLogger("casty.storage")

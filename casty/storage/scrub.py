@@ -12,8 +12,8 @@ from functools import partial
 from typing import Final
 from zlib import crc32
 
+from casty.base import platform
 from casty.raft.types import Snapshot
-from casty.runtime import platform
 from casty.storage import snapshots
 from casty.storage.directory import Directory
 from casty.storage.records import scan

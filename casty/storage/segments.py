@@ -12,6 +12,7 @@ from operator import attrgetter
 from threading import Lock
 from typing import NamedTuple
 
+from casty.base.disk import Sizes
 from casty.raft.types import Entry, Index, NodeId, StoreId
 from casty.storage.directory import Directory
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
@@ -24,23 +25,6 @@ class Owner(NamedTuple):
 
     node_id: NodeId
     store_id: StoreId
-
-
-class Sizes(NamedTuple):
-    """The sizes of segment files."""
-
-    segment_bytes_max: int = 16 << 20
-    """A new segment begins before a record that would exceed this. Larger segments need fewer fsyncs; smaller
-    ones are read faster, and a snapshot frees their space earlier."""
-    room_bytes: int = 256 << 10
-    """A file grows with zeros to the next multiple of this, in the same write as the record that needs the
-    space. An fdatasync costs about half if the size has not changed. Larger steps gain nothing and make some
-    writes slow."""
-    step_bytes: int = 1 << 20
-    """How much of a segment is read at a time. The store remembers one place for each such part."""
-
-
-DEFAULT_SIZES = Sizes()
 
 
 class Place(NamedTuple):

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
+from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
 from casty.raft.types import Snapshot
 from casty.storage.directory import PIECE_BYTES, Directory, UnfinishedFile
-from casty.storage.disk import Disk
 from casty.storage.record_codec import (
     FORMAT,
     SnapshotHeader,

@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import combinations
 from typing import Any
 
+from casty.base import platform
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
-from casty.runtime import platform
-from casty.testing.computers import Computers, Program
-from casty.testing.process import Host, Process
+from casty.testing.sim.computers import Computers, Program
+from casty.testing.sim.process import Host, Process
 from casty.testing.virtual_time import SYNC_SECONDS
 
 PORT = 4000

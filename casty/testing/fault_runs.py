@@ -21,8 +21,8 @@ from casty.errors import (
 from casty.replication.requests import ClientRequest, read_header
 from casty.replication.sessions import Response
 from casty.testing.cluster import Cluster, Setup
-from casty.testing.computers import TraceHandler
-from casty.testing.faults import FAULTS, Faults
+from casty.testing.sim.computers import TraceHandler
+from casty.testing.sim.faults import FAULTS, Faults
 from casty.testing.virtual_time import run
 
 CALLERS = 3

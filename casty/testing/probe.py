@@ -6,8 +6,8 @@ import asyncio
 from typing import Any
 
 from casty.actor import Actor, ActorRef, Context, Terminated
-from casty.runtime.arguments import checked_timeout
-from casty.wire.error_text import text_of
+from casty.base.arguments import checked_timeout
+from casty.base.text import text_of
 
 
 class Probe[M](Actor[M]):

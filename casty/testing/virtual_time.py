@@ -7,9 +7,9 @@ import random
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from casty.testing.clock import Clock
-from casty.testing.network import Network, Quality
-from casty.testing.process import Host, Process, awaited
+from casty.testing.sim.clock import Clock
+from casty.testing.sim.network import Network, Quality
+from casty.testing.sim.process import Host, Process, awaited
 
 ADDRESS = "127.1.0.0"
 SYNC_SECONDS = (0.0005, 0.005)

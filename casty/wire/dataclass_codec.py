@@ -18,8 +18,8 @@ from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeGuard
 
+from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
-from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.keys import has_generated
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)

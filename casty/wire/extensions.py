@@ -18,8 +18,8 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from casty.base.text import clipped, shown, text_of
 from casty.wire import _protocol as p
-from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.keys import check_keys
 from casty.wire.packing import is_array
 from casty.wire.zones import zone_class

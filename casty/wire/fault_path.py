@@ -6,8 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+from casty.base.text import shown, text_of
 from casty.wire._protocol import DEPTH_MAX
-from casty.wire.error_text import shown, text_of
 
 _PATH_SHOWN_MAX = 120
 """How many characters of a path are shown. In a cyclic value, a path has no end."""

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple, assert_never
 
+from casty.base.text import packable, shown
 from casty.errors import ProtocolError, SerializationError
 from casty.raft.messages import Message as RaftMessage
 from casty.raft.types import Boot, ClusterId, NodeId, StoreId
 from casty.wire import _protocol as p
-from casty.wire.error_text import packable, shown
 from casty.wire.frames import Frame, encode_frame
 from casty.wire.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map
 from casty.wire.raft_codec import decode_raft, encode_raft

@@ -21,8 +21,8 @@ from msgpack.exceptions import (
     StackError,
 )
 
+from casty.base.text import clipped, text_of
 from casty.wire._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
-from casty.wire.error_text import clipped, text_of
 from casty.wire.keys import check_keys
 
 type Extension = Any

@@ -12,6 +12,7 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final, assert_never
 
+from casty.base.text import shown
 from casty.errors import ProtocolError
 from casty.raft.configuration import decode_configuration, encode_configuration
 from casty.raft.messages import (
@@ -28,7 +29,6 @@ from casty.raft.messages import (
 )
 from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId, Term
 from casty.wire import _protocol as p
-from casty.wire.error_text import shown
 from casty.wire.packing import is_array, is_map, pack
 from casty.wire.schema import (
     NODE_ID_FORM,

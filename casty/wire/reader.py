@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, listed
-from casty.wire.error_text import shown
 from casty.wire.extensions import DECODERS, BodyError, array_of
 from casty.wire.packing import (
     TIMESTAMP,

@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
+from casty.base.text import shown
 from casty.errors import ProtocolError
 from casty.wire import _protocol as p
 from casty.wire._protocol import Field
-from casty.wire.error_text import shown
 from casty.wire.packing import NestingError, broken_rule, check_msgpack, check_value, is_map, unpack
 
 _ABSENT: Final = object()

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from enum import EnumType
 from types import ModuleType
 
+from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
-from casty.wire.error_text import shown
 from casty.wire.type_hints import classes_in
 
 _MAIN = "__main__"

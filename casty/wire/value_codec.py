@@ -12,10 +12,10 @@ from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, Protocol
 
+from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
-from casty.wire.error_text import clipped, shown, text_of
 from casty.wire.extensions import ENCODERS
 from casty.wire.fault_path import Parts, find_fault
 from casty.wire.keys import TEXTS

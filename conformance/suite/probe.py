@@ -23,7 +23,7 @@ from conformance.outcome import ExpectationFailed, HarnessError
 
 INVENTED: Final = "no-such-capability"
 UNSUPPORTED_STATUS: Final = 127
-REFERENCE_PRELOAD: Final = ("casty.cli.preload",)
+REFERENCE_PRELOAD: Final = ("casty.cli.node.preload",)
 _SECONDS: Final = 10.0
 _OUTPUT_MAX: Final = 65536
 _LOOK_SECONDS: Final = 0.02

@@ -24,7 +24,7 @@ A test is named by its file and its claim. *prevented* names the structure of th
 impossible.
 
 `python spec/generate.py` writes this page from [pitfalls.toml](pitfalls.toml). It fails if a test or a
-rule is missing. [raft.md](raft.md) explains the rules.
+rule is missing. [raft.md](../../../spec/raft.md) explains the rules.
 """
 
 
@@ -57,7 +57,7 @@ def load(path: Path) -> list[Pitfall]:
 
 def page(pitfalls: Sequence[Pitfall], protocol: Protocol) -> str:
     """The text of `pitfalls.md`. Raises `ValueError` if a row names a test or a rule that does not exist."""
-    rules = {rule.id: f"{rule.page}.md#{rule.anchor}" for rule in protocol.rules}
+    rules = {rule.id: f"../../../spec/{rule.page}.md#{rule.anchor}" for rule in protocol.rules}
     if problems := list(_problems(pitfalls, rules)):
         raise ValueError("\n".join(f"pitfalls.toml: {problem}" for problem in problems))
     parts = [_HEAD]

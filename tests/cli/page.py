@@ -1,4 +1,4 @@
-"""Runs the commands of `spec/running.md` in order, on machines that are directories.
+"""Runs the commands of `casty/docs/operations.md` in order, on machines that are directories.
 
 `python -m tests.cli.page` writes their output into the page. `test_docs.py` compares it.
 """
@@ -21,9 +21,9 @@ from unittest.mock import patch
 from tests.cli.commands import PAUSE_SECONDS, casty
 from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, NodeProcess, node
-from tests.support import run
+from tests.support import DOCS, run
 
-PAGE = Path(__file__).parents[2] / "spec" / "running.md"
+PAGE = DOCS / "operations.md"
 
 STEP = re.compile(
     r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]+) -->\n)?```console\n(?P<commands>.*?)```", re.DOTALL

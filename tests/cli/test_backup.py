@@ -12,7 +12,7 @@ from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, 
 from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty.storage.new_cluster import begin_new_cluster
-from tests.snapshots import with_data
+from tests.support.snapshots import with_data
 
 OLD = (ServerId(NodeId("n1"), StoreId(bytes(16))), ServerId(NodeId("n2"), StoreId(bytes(16))))
 SNAPSHOT = with_data(Snapshot(Index(7), Term(3), OLD, Configuration(ClusterId(bytes(16)), OLD)), b"state")

@@ -14,8 +14,9 @@ import pytest
 
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
-from tests.cluster.test_tls import authority
-from tests.processes.nodes import ALONE, ROOT, NodeProcess, kv, node
+from tests.cluster.network.test_tls import authority
+from tests.processes.nodes import ALONE, NodeProcess, kv, node
+from tests.support import ROOT
 
 pytestmark = pytest.mark.processes
 
@@ -23,7 +24,7 @@ MINIMAL = ROOT / "conformance" / "minimal"
 
 
 async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None:
-    """Each exit status has one meaning (spec/running.md)."""
+    """Each exit status has one meaning (casty/docs/operations.md)."""
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "notes").write_text("no backup")
     async with node(tmp_path, *ALONE) as n1:

@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from casty import DistributedActorSystem
-from casty.cluster.link import Link
 from casty.cluster.mixins import LogReplicationMixin
+from casty.cluster.network.connection import Link
 from casty.raft.types import NodeId
 
 CLUSTER = f"test {os.getpid()}"

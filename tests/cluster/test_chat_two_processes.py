@@ -10,9 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import run
-
-ROOT = Path(__file__).parent.parent.parent
+from tests.support import ROOT, run
 
 CHAT = '''
 import asyncio

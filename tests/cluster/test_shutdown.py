@@ -20,13 +20,13 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.cluster import link as link_module
-from casty.cluster.log_store import open_store
+from casty.cluster.network import connection as link_module
+from casty.cluster.raft_host.log_store import open_store
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within
-from tests.cluster.peers import Listener, clogged, peer_of
+from tests.support.peers import Listener, clogged, peer_of
 
 pytestmark = pytest.mark.event_loops
 

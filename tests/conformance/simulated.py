@@ -1,4 +1,4 @@
-"""Traces of the simulator in `tests/sim`, in the form in which a proxy would record them."""
+"""Traces of the simulator in `tests/simulation/core`, in the form in which a proxy would record them."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
 from conformance.trace.record import Record, Sent
 from conformance.wire.frame import FrameReader
-from tests.sim.network import Connection
-from tests.sim.plan import FORGETFUL, draw_plan
-from tests.sim.process import Process
-from tests.sim.run import _live_through  # pyright: ignore[reportPrivateUsage] -- a run whose messages we want
-from tests.sim.violation import Violation as SimViolation
-from tests.sim.world import World
+from tests.simulation.core.network import Connection
+from tests.simulation.core.plan import FORGETFUL, draw_plan
+from tests.simulation.core.process import Process
+from tests.simulation.core.run import _live_through  # pyright: ignore[reportPrivateUsage] -- a run whose messages we want
+from tests.simulation.core.violation import Violation as SimViolation
+from tests.simulation.core.world import World
 
 CODEC = MessageCodec(ValueCodec(TypeRegistry()))
 

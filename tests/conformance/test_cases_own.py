@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from casty.cli.services import CAPABILITIES
+from casty.cli.node.services import CAPABILITIES
 from conformance.case import CATALOGUE, Case, Layer, Level, load
 from conformance.harness.vectors import vectors
 from conformance.outcome import State

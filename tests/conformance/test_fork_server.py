@@ -263,7 +263,7 @@ def test_other_commands_are_no_programs_in_python(command: str) -> None:
 
 
 def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp_path: Path) -> None:
-    assert preload(casty(), None, 4.0) == (("casty.cli.preload",) if sys.platform == "linux" else ())
+    assert preload(casty(), None, 4.0) == (("casty.cli.node.preload",) if sys.platform == "linux" else ())
     older = tmp_path / "casty"
     older.mkdir()
     (older / "__init__.py").touch()
@@ -275,7 +275,7 @@ def test_only_the_reference_node_is_preloaded_by_default(command: list[str], tmp
 @pytest.mark.parametrize(
     ("options", "status", "said"),
     [
-        ([], 0, "casty node  (--preload casty.cli.preload)\n"),
+        ([], 0, "casty node  (--preload casty.cli.node.preload)\n"),
         (["--preload", "asyncio, json"], 0, "casty node  (--preload asyncio,json)\n"),
         (["--preload", ""], 0, "casty node\n"),
         (["--preload", "nothing"], 64, "conformance: --preload: cannot import nothing: ModuleNotFoundError"),

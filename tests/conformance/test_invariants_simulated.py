@@ -10,7 +10,7 @@ import pytest
 from conformance.trace.invariants import Checker
 from conformance.trace.record import Record
 from tests.conformance.simulated import simulate
-from tests.sim.plan import draw_plan
+from tests.simulation.core.plan import draw_plan
 from tests.support import seeds
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import conformance
-from casty.cli.services import Probe
+from casty.cli.node.services import Probe
 from casty.raft.types import NodeId
 from tests.cluster.harness import BOUND, CLUSTER, client, until, within
 from tests.conformance.nodes import case_runner

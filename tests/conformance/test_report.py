@@ -27,7 +27,7 @@ from conformance.report.results import badge, read_results
 from conformance.report.text import broken, failure, printable
 from tests.conformance.nodes import casty, conformance_run, fake_node, suite
 from tests.conformance.schemas import mistakes
-from tests.needs import browser
+from tests.support.needs import browser
 
 pytestmark = pytest.mark.processes
 

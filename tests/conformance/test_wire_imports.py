@@ -11,9 +11,8 @@ from pathlib import Path
 import pytest
 
 from conformance._rules import RULES, Rule
-from tests.support import for_each, syntax_tree
+from tests.support import ROOT, for_each, syntax_tree
 
-ROOT = Path(__file__).resolve().parents[2]
 SUITE = sorted([*(ROOT / "conformance").rglob("*.py"), *(ROOT / "tools" / "wire_dump").rglob("*.py")])
 WITHOUT_PYTEST = ("wire", "trace", "proxy", "history", "wire_dump")
 
@@ -58,7 +57,7 @@ def test_imports_are_found() -> None:
     """Else the tests above would show nothing."""
     assert imported(ROOT / "tests" / "wire" / "vectors.py")
     assert "casty" in {name for path in (ROOT / "tests" / "wire").glob("*.py") for name in imported(path)}
-    assert "pytest" in imported(ROOT / "tests" / "support.py")
+    assert "pytest" in imported(ROOT / "tests" / "support" / "__init__.py")
 
 
 def test_the_codec_loads_without_the_library() -> None:

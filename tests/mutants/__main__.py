@@ -29,7 +29,7 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from casty.cli.services import CAPABILITIES
+from casty.cli.node.services import CAPABILITIES
 from casty_console import program
 from conformance.case import Layer, load
 from conformance.harness.env import READY_SECONDS

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 
 from casty import DistributedActorSystem
-from casty.cli.services import offer
+from casty.cli.node.services import offer
 
 FORK = multiprocessing.get_context("fork")
 POOL = ProcessPoolExecutor(1, mp_context=FORK)

@@ -8,9 +8,9 @@ import sys
 from threading import Event
 from typing import Any
 
-from casty.cli.main import parse
-from casty.cli.node import run_node
-from casty.storage.disk import Disk
+from casty.base.disk import Disk
+from casty.cli.arguments import parse
+from casty.cli.node.run import run_node
 
 
 def hang(name: str, after: int) -> None:

@@ -10,8 +10,8 @@ import os
 import sys
 
 from casty import DistributedActorSystem
-from casty.cli.main import parse
-from casty.cli.node import run_node
+from casty.cli.arguments import parse
+from casty.cli.node.run import run_node
 
 _hoard: list[int] = []
 

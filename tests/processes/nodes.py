@@ -12,9 +12,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from tests.cluster.peers import Peer
-
-ROOT = Path(__file__).parents[2]
+from tests.support import ROOT
+from tests.support.peers import Peer
 
 BOUND = 30.0
 """Seconds within which a process has done whatever it is waited for, under strace and on a busy machine."""

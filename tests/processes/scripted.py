@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Self
 
-from casty.cluster.address import Address
+from casty.cluster.node.address import Address
 from casty.raft.configuration import encode_configuration
 from casty.raft.messages import (
     AppendEntriesRequest,

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.listener import RESERVE_MIN
+from casty.cluster.network.listener import RESERVE_MIN
 from casty.wire import _protocol as p
-from tests.cluster.peers import Peer, gone
 from tests.processes.nodes import NodeProcess, limited, node
 from tests.support import run
+from tests.support.peers import Peer, gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(150)]
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.peers import Peer
 from tests.processes.nodes import ALONE, injecting, kv, limited, node
 from tests.support import run
+from tests.support.peers import Peer
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

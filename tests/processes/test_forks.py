@@ -16,9 +16,9 @@ import pytest
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
 from tests.cluster.harness import BOUND, until
-from tests.cluster.peers import Peer
 from tests.processes.forker import WAYS
 from tests.processes.nodes import kv, node
+from tests.support.peers import Peer
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -83,7 +83,7 @@ async def test_a_forked_child_holds_nothing_of_a_killed_node(way: str, tmp_path:
 
 REUSED = """
 import os
-from casty.runtime import descriptors
+from casty.base import descriptors
 
 reading, writing = os.pipe()
 of_no_account = os.open(os.devnull, os.O_RDONLY)
@@ -127,7 +127,7 @@ def test_a_child_closes_only_files_of_the_node() -> None:
 
 DURING = """
 import os, sys, threading
-from casty.runtime import descriptors
+from casty.base import descriptors
 
 def opens():
     with descriptors.opening:

@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.processes.nodes import ALONE, BOUND, ROOT, NodeProcess, node
+from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
+from tests.support import ROOT
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -107,7 +108,7 @@ async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path
 
 FORKS = """
 import os, signal, sys
-from casty.cli import signals
+from casty.cli.node import signals
 
 signals.end_at_once()
 with signals.heard(lambda: print("told", flush=True)):

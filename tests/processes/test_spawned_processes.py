@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
+
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
-ROOT = Path(__file__).parents[2]
 MODULE = "tests.processes.greeting"
 SCRIPT = str(Path(__file__).with_name("greeting.py"))
 PROGRAMS = {

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from casty.wire import _protocol as p
-from tests.cluster.peers import Peer, gone
 from tests.processes.nodes import NodeProcess, node
 from tests.support import run
+from tests.support.peers import Peer, gone
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 

@@ -14,7 +14,7 @@ import logging
 from collections.abc import Iterable
 from random import Random
 
-from casty.cluster.notices import log_line
+from casty.cluster.raft_host.log_lines import log_line
 from casty.raft.events import (
     ChangeRequested,
     ChunkLoaded,
@@ -47,7 +47,7 @@ from casty.raft.notices import Notice
 from casty.raft.options import Options
 from casty.raft.types import Configuration, Index, Millis, Recovered, ServerId, Snapshot, Write, base_after
 from tests.raft.shorthand import CLUSTER, N1
-from tests.snapshots import DATA
+from tests.support.snapshots import DATA
 
 
 class Server:

@@ -31,7 +31,7 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
-from tests.snapshots import DATA, with_data
+from tests.support.snapshots import DATA, with_data
 
 ELECTION = 1000
 HEARTBEAT = 300

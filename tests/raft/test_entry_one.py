@@ -27,7 +27,7 @@ from tests.raft.shorthand import (
     snapshot,
     success,
 )
-from tests.snapshots import with_data
+from tests.support.snapshots import with_data
 
 
 def test_the_first_leader_writes_the_list_and_a_cluster_id_into_entry_one() -> None:

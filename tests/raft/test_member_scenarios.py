@@ -12,7 +12,7 @@ from tests.raft.cluster import Cluster, lists
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import ELECTION, N1, N2, N3, N4, N5, members, server
 from tests.raft.test_scenarios import formed_cluster, shown, squeezed
-from tests.snapshots import with_data
+from tests.support.snapshots import with_data
 
 COPY = server(3, store=9)
 """n3 after it lost its disk."""

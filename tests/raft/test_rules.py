@@ -8,13 +8,13 @@ import re
 import tomllib
 from pathlib import Path
 
-from tests.support import syntax_tree
+from tests.support import DOCS, syntax_tree
 
 HERE = Path(__file__).parent
 SPEC = HERE.parents[1] / "spec"
 
 ELSEWHERE = {
-    "COMMIT-5": "the state machine's: tests/cluster/test_skips.py",
+    "COMMIT-5": "the state machine's: tests/cluster/raft_host/test_skips.py",
     "COMMIT-6": "what is in commands: tests/wire/test_readable.py",
     "ELECT-4": "the shell's clock: tests/cluster",
     "FORM-14": "the store's ids: tests/storage/test_stores.py",
@@ -51,7 +51,7 @@ def rules() -> dict[str, str]:
 
 def test_every_test_cites_a_rule_that_exists() -> None:
     """A test without a rule is a rumour."""
-    storage = re.findall(r"\bSTORE-\d+\b", (SPEC / "storage.md").read_text(encoding="utf-8"))
+    storage = re.findall(r"\bSTORE-\d+\b", (DOCS / "internals" / "storage.md").read_text(encoding="utf-8"))
     known = {*rules(), *storage}
     assert [test for test, ids in cited().items() if not ids or not ids <= known] == []
 

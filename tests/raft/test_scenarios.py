@@ -12,7 +12,7 @@ from casty.raft.types import Index, Snapshot, Term
 from tests.raft.cluster import Cluster
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import N1, N2, N3, N4, N5, members
-from tests.snapshots import with_data
+from tests.support.snapshots import with_data
 
 RAFT_PAGE = Path(__file__).parents[2] / "spec" / "raft.md"
 

@@ -1,4 +1,4 @@
-"""Replicated actors without a cluster: what a member does with their messages (spec/actors.md)."""
+"""Replicated actors without a cluster: what a member does with their messages (guarantees.md)."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from casty.actor import ActorRef
 from casty.replication import actors as module
 from casty.replication.actors import ActorFamily
 from casty.replication.sessions import Status
-from casty.runtime.at_once import WAITS
+from casty.runtime.no_await import WAITS
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
 

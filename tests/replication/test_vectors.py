@@ -8,8 +8,8 @@ from typing import Any, cast
 
 import pytest
 
-from casty.cli.services import Replica
-from casty.cluster.state_machine import Applied, StateMachineRunner
+from casty.cli.node.services import Replica
+from casty.cluster.raft_host.applier import Applied, StateMachineRunner
 from casty.errors import StorageError
 from casty.raft.events import Committed, Restored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term

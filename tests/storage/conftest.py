@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from casty.testing.files import SimulatedDisk
+from casty.testing.sim.files import SimulatedDisk
 from tests.storage.stores import SOMEWHERE, FailingDisk, Machine, MachineWithFiles, MachineWithMemory
 
 

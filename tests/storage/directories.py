@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
 from casty.raft.types import Recovered, Write
-from casty.storage.disk import Disk
 from tests.storage.histories import append, commands
 from tests.storage.stores import file_store
 

@@ -24,7 +24,7 @@ from casty.raft.types import (
     Write,
     base_after,
 )
-from tests.snapshots import DATA, with_data
+from tests.support.snapshots import DATA, with_data
 
 ME = NodeId("node-1")
 SERVERS = tuple(ServerId(NodeId(f"node-{n}"), StoreId(bytes([n]) * 16)) for n in (1, 2, 3))

@@ -7,13 +7,12 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
+from casty.base.disk import Disk, Sizes
 from casty.raft.types import Recovered
 from casty.storage.api import Store
-from casty.storage.disk import Disk
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
-from casty.storage.segments import Sizes
-from casty.testing.files import SimulatedDisk
+from casty.testing.sim.files import SimulatedDisk
 from tests.storage.histories import ME
 
 SMALL = Sizes(segment_bytes_max=4096, room_bytes=1024, step_bytes=1000)

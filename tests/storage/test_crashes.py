@@ -20,11 +20,11 @@ import pytest
 from casty.errors import StorageError
 from casty.raft.types import Recovered, StoreId, Write
 from casty.storage.files import FileStore
-from casty.testing.files import SimulatedDisk, State, disk_with
-from tests.snapshots import save
+from casty.testing.sim.files import SimulatedDisk, State, disk_with
 from tests.storage.histories import KNOWN, Account, append, command, commands, compact, hard_state, next_write
 from tests.storage.stores import file_store
 from tests.support import SEEDS_FACTOR, seeds
+from tests.support.snapshots import save
 
 CUTS_MAX = 100
 """States tried of each moment; there are seldom more."""

@@ -16,16 +16,16 @@ from pathlib import Path
 
 import pytest
 
+from casty.base.disk import Disk
 from casty.errors import StorageError, UnusableStoreError
 from casty.raft.types import HardState, NodeId, StoreId, Term, Write
 from casty.storage.directory import PIECE_BYTES, SYNC_BYTES, Directory
-from casty.storage.disk import Disk
 from casty.storage.files import FileStore
 from casty.storage.records import Chain, RecordType
-from tests.snapshots import save
 from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, recovered_from, store_with
 from tests.storage.histories import KNOWN, ME, append, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
+from tests.support.snapshots import save
 
 consume = deque[None](maxlen=0).extend
 

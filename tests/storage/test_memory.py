@@ -9,8 +9,8 @@ import pytest
 from casty.errors import StorageError
 from casty.raft.types import Recovered, Write
 from casty.storage.memory import MemoryStore
-from tests.snapshots import save
 from tests.storage.histories import account, append, commands, hard_state, snapshot
+from tests.support.snapshots import save
 
 
 def memory_store() -> MemoryStore:

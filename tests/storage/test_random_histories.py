@@ -8,10 +8,10 @@ from casty.raft.log import Log, size_of
 from casty.raft.types import EntryKind, Index, Recovered, Write
 from casty.storage.api import Store
 from casty.storage.memory import MemoryStore
-from tests.snapshots import save
 from tests.storage.histories import Account, account, next_write
 from tests.storage.stores import Machine, loaded
 from tests.support import seeds
+from tests.support.snapshots import save
 
 
 def next_batch(random: Random, so_far: Account) -> list[Write]:

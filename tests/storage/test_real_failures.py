@@ -11,19 +11,19 @@ from pathlib import Path
 
 import pytest
 
+from casty.base.disk import Disk, sync_calls
 from casty.errors import StorageError
-from casty.storage.disk import Disk, sync_calls
 from casty.storage.files import FileStore
-from tests.snapshots import save
 from tests.storage.directories import contents_of, output_of
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
+from tests.support.snapshots import save
 
 UNTIL_FULL = """
 import resource, signal, sys
 from casty.errors import StorageError
 from casty.storage.files import FileStore
-from casty.storage.segments import Sizes
+from casty.base.disk import Sizes
 from tests.storage.histories import ME, append, commands
 
 path, limit = sys.argv[1], int(sys.argv[2])

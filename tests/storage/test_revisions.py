@@ -6,8 +6,8 @@ import shutil
 from itertools import pairwise
 from pathlib import Path
 
+from casty.base.disk import Disk
 from casty.raft.types import Boot, PeerRevision, Write
-from casty.storage.disk import Disk
 from casty.storage.replayed_state import BOOTS_MAX
 from casty.wire import _protocol
 from tests.storage.directories import ROLLED, contents_of, store_with

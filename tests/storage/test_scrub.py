@@ -10,9 +10,10 @@ from queue import Queue
 
 import pytest
 
+from casty.base.disk import Sizes
 from casty.raft.types import Snapshot
 from casty.storage.files import FileStore
-from casty.storage.segments import Sizes, closed_names
+from casty.storage.segments import closed_names
 from tests.storage.histories import ME, append, commands, compact
 
 FAST = 1 << 40

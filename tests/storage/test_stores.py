@@ -12,7 +12,6 @@ from casty.raft.types import HardState, Index, LogBase, PeerRevision, Recovered,
 from casty.storage.api import Store
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
-from tests.snapshots import save
 from tests.storage.histories import (
     SERVERS,
     account,
@@ -25,6 +24,7 @@ from tests.storage.histories import (
     snapshot,
 )
 from tests.storage.stores import Machine, found, loaded
+from tests.support.snapshots import save
 
 
 def after(machine: Machine, *writes: Write) -> Recovered:

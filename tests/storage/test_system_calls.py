@@ -16,8 +16,8 @@ SCRIPT = """
 import os, sys
 from casty.raft.types import Write
 from casty.storage.files import FileStore
-from casty.storage.segments import Sizes
-from tests.snapshots import save
+from casty.base.disk import Sizes
+from tests.support.snapshots import save
 from tests.storage.histories import ME, append, commands, compact, hard_state, snapshot
 
 def say(what):

@@ -7,16 +7,14 @@ import os
 import subprocess
 import sys
 from contextvars import ContextVar
-from pathlib import Path
 
 import pytest
 
 from casty import Actor, Context, DistributedActorSystem, LogPosition, StateMachine, SystemStoppedError
 from casty.testing import Cluster, Probe, run
+from tests.support import ROOT
 
 request = ContextVar("request", default=0)
-
-ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 class Total(StateMachine[int, int]):

@@ -9,10 +9,10 @@ from typing import Any, cast
 
 import pytest
 
-from casty.runtime import platform
-from casty.testing.clock import Clock
-from casty.testing.network import Network, Quality
-from casty.testing.process import Host, Process
+from casty.base import platform
+from casty.testing.sim.clock import Clock
+from casty.testing.sim.network import Network, Quality
+from casty.testing.sim.process import Host, Process
 
 PORT = 80
 WINDOW = 1000

@@ -49,7 +49,7 @@ def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def lie(*call: object) -> Response:
         return Response(Status.OK, pack(1))
 
-    monkeypatch.setattr("casty.cluster.log_client.LogClient.response_to", lie)
+    monkeypatch.setattr("casty.cluster.services.log_client.LogClient.response_to", lie)
     with pytest.raises(AssertionError, match="commands are lost, though callers got their results"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
 

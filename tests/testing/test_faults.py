@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from casty.testing import Cluster
-from casty.testing.faults import FAULTS, Faults
+from casty.testing.sim.faults import FAULTS, Faults
 
 
 async def test_a_cluster_survives_each_kind_of_fault(cluster: Cluster) -> None:

@@ -125,7 +125,7 @@ def test_another_thread_is_refused() -> None:
 
 
 def test_a_thread_that_waits_for_the_loop_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("casty.testing.threads.REAL_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("casty.testing.sim.threads.REAL_SECONDS_MAX", 0.05)
     event = threading.Event()
 
     async def main() -> None:

@@ -1,1 +1,2 @@
-"""Programs for type checkers, which nobody runs; `tests/test_typing.py` says what checkers make of them."""
+"""Programs for type checkers, which nobody runs; `tests/project/test_typing.py` says what checkers make of
+them."""

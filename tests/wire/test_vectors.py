@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.handshake import judge
-from casty.cluster.node import Identity
+from casty.cluster.network.handshake import judge
+from casty.cluster.node.node import Identity
 from casty.errors import ProtocolError, SerializationError, UnknownTypeError
 from casty.raft.types import NodeId, StoreId
 from casty.wire import _protocol as p

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import sys
 
-from casty.cli import signals
+from casty.cli.arguments import parse
 from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
-from casty.cli.main import parse
-from casty.cli.node import run_node
+from casty.cli.node import signals
+from casty.cli.node.run import run_node
 from casty.cluster.system import DistributedActorSystem
 from casty_console import program
 

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from casty.base.platform import absolute
 from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
 from casty.cli.demo.load import Load
 from casty.cli.demo.process import NodeProcess
@@ -20,7 +21,6 @@ from casty.cli.demo.view import LiveView, Row, Tally, View, open_view
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorUnavailableError, AskTimeoutError
-from casty.runtime.platform import absolute
 from casty_console import complain
 
 FIRST = ("n1", "n2", "n3")

@@ -1,0 +1,1 @@
+"""The commands of operators: status, members, transfer, backup, restore and recover."""

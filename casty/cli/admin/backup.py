@@ -1,0 +1,172 @@
+"""`casty backup`, `casty restore` and `casty recover`: save a cluster, and begin a new one with its state."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from casty.base.platform import absolute
+from casty.base.threads import run_in_thread
+from casty.cli.admin.status import look_at_one_cluster
+from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
+from casty.cluster.node.options import checked_node_id
+from casty.cluster.services.admin import ACTOR
+from casty.cluster.system import DistributedActorSystem
+from casty.errors import UnusableStoreError
+from casty.raft.configuration import decode_configuration
+from casty.raft.types import Entry, Index, Snapshot, Term, base_after
+from casty.replication.snapshot_data import read_chunks
+from casty.storage import snapshots
+from casty.storage.files import FileStore
+from casty.storage.new_cluster import begin_new_cluster
+from casty_console import complain
+
+PART_BYTES = 1 << 20
+"""How much of a log is in memory at a time."""
+
+ANSWER_SECONDS = 60.0
+"""How long the leader has for the first part of a snapshot: it must make the snapshot first."""
+
+
+async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
+    """Saves all that is committed now, with a checksum, in one file."""
+    path = absolute(arguments.file, "the file").resolve()  # the file behind a link
+    if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
+        raise ValueError(f"{path}: expected a new file or an older backup; a backup replaces nothing else")
+    leader = (await look_at_one_cluster(system)).leader
+    if leader is None:
+        complain("casty backup: the cluster has no leader now")
+        return EXIT_REFUSED
+    ref = system.ref(leader, ACTOR)
+    request: dict[str, Any] = {"op": "snapshot", "index": None, "offset": 0}
+    part: dict[str, Any] = await ref.ask(request, timeout=ANSWER_SECONDS)
+    if part["reason"]:
+        complain(f"casty backup: {part['reason']}")
+        return EXIT_REFUSED
+    snapshot = _snapshot_of(part)
+    try:
+        file = snapshots.begin_file(path, snapshot)
+        try:
+            file.append(part["data"])
+            while file.size < snapshot.size:
+                request = {"op": "snapshot", "index": snapshot.last_included_index, "offset": file.size}
+                part = await ref.ask(request, timeout=ANSWER_SECONDS)
+                if part["reason"]:
+                    complain(f"casty backup: {part['reason']}")
+                    return EXIT_REFUSED
+                file.append(part["data"])
+            snapshots.name_file(path, file, snapshot)
+        finally:
+            file.discard()
+    except OSError as error:
+        complain(f"casty backup: {path}: {error}")
+        return EXIT_DISK
+    print(f"{arguments.file}: the state after entry {snapshot.last_included_index:,}")
+    return 0
+
+
+def _may_be_replaced(file: Path) -> bool:
+    """Whether the file is empty, or a backup."""
+    try:
+        return not file.stat().st_size or bool(snapshots.read_file(file))
+    except UnusableStoreError:
+        return False
+
+
+def _snapshot_of(part: dict[str, Any]) -> Snapshot:
+    origin, configuration = (decode_configuration(part[name]) for name in ("origin", "configuration"))
+    index, term = Index(part["index"]), Term(part["term"])
+    return Snapshot(index, term, origin.voters, configuration, part["size"], part["checksum"])
+
+
+def run_offline(arguments: argparse.Namespace) -> int:
+    """Runs a command that works on files. Returns its exit status."""
+    try:
+        return _restore(arguments) if arguments.command == "restore" else _recover(arguments)
+    except ValueError as error:
+        status, text = EXIT_USAGE, str(error)
+    except OSError as error:  # also a StorageError, whose text names the file
+        status, text = EXIT_CONFIG, f"{error.filename}: {error.strerror}" if error.filename else str(error)
+    complain(f"casty {arguments.command}: {text}")
+    return status
+
+
+def _restore(arguments: argparse.Namespace) -> int:
+    """Makes the directory of the first node of a new cluster from a backup."""
+    node_id = checked_node_id(arguments.node_id)
+    snapshot, chunks = snapshots.read_file(absolute(arguments.file, "the file"))
+    place = absolute(arguments.directory, "the directory")
+    if place.exists() and any(file.name != "lost+found" for file in place.iterdir()):  # of a new file system
+        raise UnusableStoreError(f"{place}: not empty; expected an empty directory, or none")
+    begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, ())
+    print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
+    print(_NEXT)
+    return 0
+
+
+def _recover(arguments: argparse.Namespace) -> int:
+    """Makes a cluster of its own of one stopped node, because a majority of the disks is lost for good."""
+    place = absolute(arguments.directory, "the directory").resolve()  # behind a link, and on the same disk
+    if not _is_store(place):
+        raise UnusableStoreError(f"{place}: not the data directory of a node")
+    if place.is_mount():
+        raise UnusableStoreError(
+            f"{place}: a mount point cannot be renamed; copy its files to another directory, recover that one, "
+            "and put the result here"
+        )
+    new, old = place.with_name(f"{place.name}.new"), place.with_name(f"{place.name}.before-recovery")
+    for other in (new, old):
+        if other.exists():
+            raise UnusableStoreError(f"{other}: left by an earlier recovery; move it away first")
+    store = FileStore.open(place, None)
+    try:
+        found = store.load(PART_BYTES)
+        if not found.last_index:
+            raise UnusableStoreError(f"{place}: has no log; start the node as a new one")
+        print(
+            f"{arguments.directory}: node {store.node_id} has the log up to entry {found.last_index:,}.\n"
+            "What only the other nodes had is lost. What was not committed yet may take effect.\n"
+            "Never start the other nodes with their old directories again."
+        )
+        if not arguments.yes and not _is_confirmed(store.node_id):
+            complain("casty recover: not confirmed; nothing was changed")
+            return EXIT_REFUSED
+        snapshot, chunks = found.snapshot, iter([b""])
+        if snapshot is not None:
+            chunks = read_chunks(partial(store.read_chunk, snapshot), 0, snapshot.size)
+        log = _log_after(store, base_after(snapshot).index)
+        begin_new_cluster(new, store.node_id, found.hard_state.term, snapshot, chunks, log)
+    finally:
+        store.close()
+    place.rename(old)
+    new.rename(place)
+    print(f"The old directory is now {old.name}.\n{_NEXT}")
+    return 0
+
+
+def _log_after(store: FileStore, index: Index) -> Iterator[Sequence[Entry]]:
+    """The entries after `index`, in parts."""
+    while part := store.read_entries(Index(index + 1), PART_BYTES):
+        yield part
+        index = Index(index + len(part))
+
+
+_NEXT = """\
+Start this node; it leads a cluster of its own. Start the others with empty directories, and add them:
+  casty members add NODE… --seeds HOST:PORT"""
+
+
+def _is_store(place: Path) -> bool:
+    """Whether a node has written to the directory."""
+    return place.is_dir() and any(file.suffix in (".open", ".log") for file in place.iterdir())
+
+
+def _is_confirmed(node_id: str) -> bool:
+    try:
+        return input(f"Type the node's id ({node_id}) to go on: ") == node_id
+    except EOFError:
+        print()
+        return False

@@ -1,0 +1,98 @@
+"""The commands for a running cluster: connects to it, runs one command, and reports errors."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import os
+import shlex
+import time
+
+from casty.base import platform
+from casty.cli.admin.backup import back_up
+from casty.cli.admin.members import change_members, transfer
+from casty.cli.admin.status import ANSWER_SECONDS, show_status
+from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
+from casty.cli.node.settings import Settings, settings_from
+from casty.cluster.services.admin import ACTOR, PAUSE_SECONDS
+from casty.cluster.system import DistributedActorSystem
+from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
+from casty_console import complain
+
+FIND_ATTEMPTS = 5
+"""How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""
+
+NOWHERE = "127.0.0.1:1"
+"""The address that all commands announce. Nodes remember it for a while, and would otherwise dial each one."""
+
+COMMANDS = {"status": show_status, "members": change_members, "transfer": transfer, "backup": back_up}
+
+
+def run_operation(arguments: argparse.Namespace) -> int:
+    """Runs one command. Returns its exit status."""
+    logging.basicConfig(handlers=[logging.NullHandler()])  # the command itself says what matters
+    arguments.seeds = ",".join(getattr(arguments, "address", ())) or arguments.seeds
+    arguments.options = _options(arguments)
+    try:
+        settings = settings_from(arguments, os.environ)
+        if not settings.seeds:
+            raise ValueError("name a node of the cluster: --seeds HOST:PORT")
+        return asyncio.run(_run(arguments, settings))
+    except CommitUncertainError as error:
+        status, text = EXIT_UNCERTAIN, str(error)
+    except CastyError as error:
+        status, text = EXIT_REFUSED, str(error)
+    except (ValueError, OSError) as error:
+        status, text = EXIT_USAGE, str(error)
+    complain(f"casty {arguments.command}: {text}")
+    return status
+
+
+def _options(arguments: argparse.Namespace) -> str:
+    """The options that lead to this cluster, for the commands that a report proposes."""
+    names = ("seeds", "cluster", "config", "tls_cert", "tls_key", "tls_ca", "node_id")
+    given = {name: getattr(arguments, name) for name in names}
+    return "".join(
+        f" --{name.replace('_', '-')} {shlex.quote(value)}" for name, value in given.items() if value
+    )
+
+
+async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
+    """Joins the cluster as a node that only asks others, for as long as the command takes."""
+    node_id = arguments.node_id or f"operator-{platform.current().random.getrandbits(32):08x}"
+    async with DistributedActorSystem(
+        "127.0.0.1",
+        0,
+        settings.seeds,
+        node_id=node_id,
+        advertise=NOWHERE,
+        cluster=settings.cluster,
+        member=False,
+        tls=settings.tls,
+    ) as system:
+        why_not = await _find(system, len(settings.seeds))
+        if why_not is not None:
+            complain(
+                f"casty {arguments.command}: no node of cluster {settings.cluster!r} can be asked: {why_not}"
+            )
+            return EXIT_UNREACHABLE
+        end = time.monotonic() + ANSWER_SECONDS
+        while system.connections.address_book.is_reaching_seeds and time.monotonic() < end:
+            await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
+        return await COMMANDS[arguments.command](system, arguments)
+
+
+async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
+    """Waits until a node of the cluster can be asked. Returns why none can be, or None."""
+    refusals, reasons = system.connections.refusals, list[str]()
+    for _ in range(FIND_ATTEMPTS):
+        try:
+            await system.lookup(ACTOR, timeout=1.0)
+        except ActorNotFoundError:
+            reasons = [*refusals.reasons(), *refusals.troubles()]
+            if len(reasons) >= seeds:
+                break
+        else:
+            return None
+    return "; ".join(reasons) or "no node answers"

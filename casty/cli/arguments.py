@@ -1,0 +1,156 @@
+"""The command line of `casty`: its commands and their options."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Callable, Sequence
+from typing import NoReturn
+
+from casty import __version__
+from casty.cli.exit_status import EXIT_USAGE
+
+
+def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
+    """Parses a command line. If it is invalid, prints why and exits with status 64 (spec/launch.md)."""
+    return _parser().parse_args(arguments)
+
+
+class _Parser(argparse.ArgumentParser):
+    """An argument parser with the exit status that launchers expect."""
+
+    def error(self, message: str) -> NoReturn:
+        self.print_usage(sys.stderr)
+        self.exit(EXIT_USAGE, f"{self.prog}: {message}\n")
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = _Parser(prog="casty", description="Actors and a replicated log across machines")
+    parser.add_argument("--version", action="version", version=f"casty {__version__}")
+    commands = parser.add_subparsers(dest="command", required=True)
+    _add_node(commands.add_parser("node", help="run one node, with a replicated key-value store"))
+    _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
+    _add_operations(commands.add_parser)
+    _add_disaster_recovery(commands.add_parser)
+    return parser
+
+
+def _add_node(node: argparse.ArgumentParser) -> None:
+    node.add_argument(
+        "--node-id", help="permanent name of the node (default: the name stored in its directory)"
+    )
+    node.add_argument("--data-dir", help="directory for its log and snapshots (default: only in memory)")
+    node.add_argument("--host", help="address to listen on (127.0.0.1)")
+    node.add_argument("--port", help="port to listen on (0: a free one)")
+    node.add_argument(
+        "--advertise", help="address that other nodes get, if it differs from the one listened on"
+    )
+    node.add_argument("--seeds", help="addresses of other nodes, separated by commas")
+    node.add_argument("--size", dest="n", help="number of members of the cluster (3)")
+    node.add_argument(
+        "--join-only",
+        action="store_true",
+        default=None,  # None, so that the environment and the file can set it
+        help="wait to be added to a cluster, and never form one",
+    )
+    node.add_argument("--heartbeat-ms", help="heartbeat interval (300)")
+    node.add_argument("--election-ms", help="election timeouts are drawn from one to two times this (1000)")
+    node.add_argument("--cluster", help="the cluster's name (casty)")
+    node.add_argument(
+        "--kept-entries", help="log entries to keep behind a snapshot, for nodes that lack only a few"
+    )
+    node.add_argument(
+        "--replace-lost-disks",
+        action="store_true",
+        default=None,  # None, so that the environment and the file can set it
+        help="as leader, replace members that come back with an empty directory",
+    )
+    node.add_argument("--snapshot-every", help="take a snapshot after so many entries (100000; 0: never)")
+    node.add_argument("--seed", help="seed for random numbers, except those of identities")
+    node.add_argument(
+        "--skip-entry",
+        action="append",
+        metavar="INDEX:TERM:CHECKSUM",
+        help="do not apply this log entry, which no member can read; give it to every member",
+    )
+    node.add_argument(
+        "--tls-cert", metavar="FILE", help="certificate of the node (PEM); the node then uses TLS only"
+    )
+    node.add_argument("--tls-key", metavar="FILE", help="key of that certificate")
+    node.add_argument("--tls-ca", metavar="FILE", help="authority that signs the nodes' certificates")
+    node.add_argument(
+        "--tls-check-node-id",
+        action="store_true",
+        default=None,  # None, so that the environment and the file can set it
+        help="demand that certificates name the node id",
+    )
+    node.add_argument("--event-loop", help="uvloop or asyncio (auto: uvloop if it is installed)")
+    node.add_argument("--config", help="a JSON file with the same settings")
+    node.add_argument(
+        "--describe", action="store_true", help="print the capabilities of this node as JSON, and exit"
+    )
+    node.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
+
+
+def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
+    """The commands for a running cluster."""
+    status = command("status", help="show the nodes of a cluster, and what is wrong with it")
+    status.add_argument(
+        "address", nargs="*", metavar="HOST:PORT", help="a node of the cluster, instead of --seeds"
+    )
+    status.add_argument("--json", action="store_true", help="print the answers of all nodes as JSON")
+    status.add_argument("--watch", action="store_true", help="repeat it until it is interrupted")
+    members = command("members", help="add, remove or replace the members of a cluster")
+    changes = members.add_subparsers(dest="change", required=True)
+    add = changes.add_parser("add", help="give running nodes the log, and then a vote")
+    add.add_argument("--learner", action="store_true", help="only a copy of the log, without a vote")
+    replace = changes.add_parser("replace", help="put a running node in the place of a member")
+    replace.add_argument("old", help="the member")
+    replace.add_argument("new", nargs="?", help="the new node (default: the old one, with an empty directory)")
+    remove = changes.add_parser("remove", help="take members out of the cluster")
+    promote = changes.add_parser("promote", help="give learners a vote")
+    demote = changes.add_parser("demote", help="make learners of voters")
+    for parser in (add, remove, promote, demote):
+        parser.add_argument("node", nargs="+", help="a node id")
+    transfer = command("transfer", help="let another node lead")
+    transfer.add_argument("to", nargs="?", help="its node id (default: the one with the newest log)")
+    backup = command("backup", help="save the state of a running cluster in a file")
+    backup.add_argument("file")
+    for parser in (add, replace, remove, promote, demote, transfer):
+        parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait (30)")
+    for parser in (status, add, replace, remove, promote, demote, transfer, backup):
+        _add_connection(parser)
+
+
+def _add_connection(parser: argparse.ArgumentParser) -> None:
+    """The options that lead to a cluster. The environment and the file of a node have them, too."""
+    parser.add_argument("--seeds", help="addresses of nodes of the cluster, separated by commas")
+    parser.add_argument("--cluster", help="the cluster's name (casty)")
+    parser.add_argument("--tls-cert", metavar="FILE", help="certificate for the connection (PEM)")
+    parser.add_argument("--tls-key", metavar="FILE", help="key of that certificate")
+    parser.add_argument("--tls-ca", metavar="FILE", help="authority that signs the nodes' certificates")
+    parser.add_argument("--config", help="a JSON file with these settings, as for `casty node`")
+    parser.add_argument("--node-id", help="name for the connection, if certificates must name their node")
+
+
+def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:
+    """The commands that make a new cluster from the files of an old one."""
+    restore = command("restore", help="begin a new cluster with a backup")
+    restore.add_argument("file", help="a file that `casty backup` has written")
+    restore.add_argument("directory", help="the data directory of the new cluster's first node")
+    restore.add_argument("--node-id", required=True, help="the id of that node")
+    recover = command(
+        "recover",
+        help="begin a new cluster with the directory of one node, after a majority is lost for good",
+        description="The last resort: makes a new cluster of one stopped node. Commands that only the other "
+        "nodes had are lost. Choose the node with the highest COMMIT in `casty status`. Never start the others "
+        "with their old directories again. The old directory is kept.",
+    )
+    recover.add_argument("directory", help="the data directory of a node that has ended")
+    recover.add_argument("--new-cluster", action="store_true", required=True, help="give up the old cluster")
+    recover.add_argument("--yes", action="store_true", help="do not ask")
+
+
+def _add_demo(demo: argparse.ArgumentParser) -> None:
+    demo.add_argument("--plain", action="store_true", help="print lines instead of a live view")
+    demo.add_argument("--keep", metavar="DIR", help="keep the nodes' data and logs in DIR")

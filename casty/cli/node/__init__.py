@@ -1,0 +1,1 @@
+"""`casty node`: one node with a replicated key-value store."""

@@ -1,0 +1,147 @@
+"""`casty node`: runs one node with a replicated key-value store, as `spec/launch.md` defines."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import logging
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from casty import __version__
+from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
+from casty.cli.node import event_loop, signals
+from casty.cli.node.services import CAPABILITIES, offer
+from casty.cli.node.settings import Settings, settings_from
+from casty.cluster.system import DistributedActorSystem
+from casty.errors import StorageError, UnusableStoreError
+from casty.wire import _protocol as p
+from casty_console import complain
+
+logger = logging.getLogger(__name__)
+
+IMPLEMENTATION = f"casty/{__version__}"
+
+
+def description() -> dict[str, Any]:
+    """The output of `--describe`."""
+    return {"impl": IMPLEMENTATION, "protocol": p.PROTOCOL_VERSION, "caps": list(CAPABILITIES)}
+
+
+type Prepare = Callable[[DistributedActorSystem], Awaitable[None]]
+
+
+def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> int:
+    """Runs one node until a signal or the end of its standard input. Returns the exit status.
+
+    `prepare` gets the started system before the READY line, for example to spawn more actors.
+    """
+    if arguments.describe:
+        print(json.dumps(description()), flush=True)
+        return 0
+    logging.basicConfig(
+        stream=sys.stderr, level=arguments.log_level.upper(), format="%(asctime)s %(levelname)s %(message)s"
+    )
+    try:
+        settings = settings_from(arguments, dict(os.environ))
+        system = _system(settings)
+    except (ValueError, OSError) as error:
+        complain(f"casty node: {error}")
+        return EXIT_USAGE
+    unsupported = [cap for cap in settings.caps if cap not in CAPABILITIES]
+    if unsupported:
+        complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
+        return EXIT_UNSUPPORTED
+    try:
+        event_loop.run(_serve(system, settings, prepare), settings.event_loop)
+    except UnusableStoreError as error:
+        complain(f"casty node: {error}")
+        return EXIT_CONFIG
+    except StorageError as error:
+        complain(f"casty node: {error}")
+        return EXIT_DISK
+    except OSError as error:
+        complain(f"casty node: {error}")
+        return EXIT_USAGE
+    return 0
+
+
+def _system(settings: Settings) -> DistributedActorSystem:
+    return DistributedActorSystem(
+        settings.host,
+        settings.port,
+        settings.seeds,
+        settings.n,
+        node_id=settings.node_id,
+        persistence_dir=settings.data_dir,
+        advertise=settings.advertise,
+        cluster=settings.cluster,
+        join_only=settings.join_only,
+        heartbeat_interval=settings.heartbeat_ms / 1000,
+        election_timeout=settings.election_ms / 1000,
+        snapshot_every=settings.snapshot_every or None,
+        kept_entries=settings.kept_entries,
+        replace_lost_disks=settings.replace_lost_disks,
+        random_seed=settings.seed,
+        skip_entries=settings.skip_entry,
+        tls=settings.tls,
+    )
+
+
+async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Prepare | None) -> None:
+    """Runs the node until it is told to end. That may also happen while it starts."""
+    told = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    logger.info("the event loop is that of %s", event_loop.name_of(loop))
+    with signals.heard(
+        lambda: loop.call_soon_threadsafe(told.set)
+    ):  # asyncio's own handler would end the loop before the node
+        if settings.exit_on_eof:
+            _watch_standard_input(loop, told)
+        living = asyncio.create_task(_live(system, prepare))
+        hearing = asyncio.create_task(told.wait())
+        await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
+        hearing.cancel()
+        living.cancel()
+        try:
+            await living
+        except asyncio.CancelledError:
+            logger.info("node %s has shut down", system.node_id)
+
+
+async def _live(system: DistributedActorSystem, prepare: Prepare | None) -> None:
+    async with system:
+        await offer(system)
+        if prepare is not None:
+            await prepare(system)
+        ready = {"listen": str(system.listen), "node_id": system.node_id} | _named(description())
+        print(f"READY {json.dumps(ready)}", flush=True)
+        await asyncio.Event().wait()
+
+
+def _named(what: dict[str, Any]) -> dict[str, Any]:
+    return {name: what[name] for name in ("protocol", "impl", "caps")}
+
+
+def _watch_standard_input(loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
+    """Ends the node when its standard input ends, so that it does not outlive a launcher that was killed."""
+    try:
+        descriptor = sys.stdin.fileno()
+        loop.add_reader(descriptor, _read, descriptor, loop, told)
+    except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
+        told.set()
+
+
+def _read(descriptor: int, loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
+    try:
+        more = os.read(descriptor, 4096)
+    except BlockingIOError:
+        return
+    except OSError:
+        more = b""
+    if not more:
+        loop.remove_reader(descriptor)
+        told.set()

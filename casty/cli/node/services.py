@@ -1,0 +1,278 @@
+"""The actors of `casty node`: `$echo`, `$sleep`, `$kv`, `$raft` and probes (spec/launch.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from typing import Any, cast
+
+from casty.actor import Actor, Context
+from casty.base.text import shown
+from casty.base.threads import run_in_thread
+from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
+from casty.cluster.system import DistributedActorSystem
+from casty.errors import (
+    ApplyError,
+    CommitUncertainError,
+    MessageTooLargeError,
+    NotExecutedError,
+    OverloadedError,
+    SerializationError,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.raft.types import Index, ServerId, Term
+
+CAPABILITIES = (
+    "introspect",
+    "snapshot",
+    "prevote",
+    "checkquorum",
+    "reads",
+    "sessions",
+    "skip",
+    "members",
+    "actors",
+    "tls",
+    "mtls",
+)
+"""The optional capabilities that the node reports."""
+
+
+class Echo(Actor[Any]):
+    """Replies with the message."""
+
+    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+        ctx.reply(msg)
+
+
+class Sleep(Actor[int | float]):
+    """Replies with a number of seconds after that time. Several asks wait at the same time."""
+
+    async def receive(self, msg: int | float, ctx: Context[int | float]) -> None:
+        if isinstance(msg, bool) or not 0 <= msg <= SLEEP_MAX:
+            error = f"$sleep takes 0 to {SLEEP_MAX} seconds"  # the value may be a secret of the asker
+            raise ValueError(error)
+        asyncio.get_running_loop().call_later(msg, ctx.reply, msg)
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+
+SLEEP_MAX = 3600
+
+
+class Probe(Actor[dict[str, Any]]):
+    """An actor that other nodes can spawn here. It joins groups and ends as it is told."""
+
+    def __init__(self, value: Any = None) -> None:
+        self._value = value
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        answer = None
+        match msg:
+            case {"op": "value"}:
+                answer = self._value
+            case {"op": "join", "group": str(name)}:
+                ctx.system.group(name).join(ctx.self_ref)
+            case {"op": "leave", "group": str(name)}:
+                ctx.system.group(name).leave(ctx.self_ref)
+            case {"op": "stop"}:
+                ctx.stop()
+            case _:
+                error = f"a probe takes an op: value, join, leave or stop; not {shown(msg)}"
+                raise ValueError(error)
+        ctx.reply(answer)
+
+
+class Replica:
+    """The replicated store on one node."""
+
+    def __init__(self, system: DistributedActorSystem) -> None:
+        self.state = KeyValue()
+        self._system = system
+        system.set_apply_callback(self._apply)
+        system.set_snapshot_callbacks(lambda: self.state.copy().snapshot, self._restore)
+
+    async def run(self, request: dict[str, Any]) -> tuple[Scalar, Index, Term | None] | None:
+        """Applies a checked request on all nodes, or reads. Returns its result, index and term here; None if
+        this node is not the leader.
+
+        Raises BadRequestError if the state does not allow the request, and the errors of `append_command`.
+        """
+        host = self._system.raft_host
+        if request["op"] == "get":
+            return await self._read(request["key"])
+        applied = await host.proposals.append(request, SECONDS, has_header=False)
+        if applied is None:
+            return None
+        result = cast("Scalar | dict[str, str]", applied.result)
+        if isinstance(result, dict):
+            raise BadRequestError(result["text"])
+        return result, applied.index, self._term_at(applied.index)
+
+    async def _read(self, key: str) -> tuple[Scalar, Index, Term | None] | None:
+        """Reads without an entry in the log, if this node leads."""
+        if not self._system.is_leader:
+            return None
+        try:
+            await self._system.read_barrier(timeout=SECONDS)
+        except NotExecutedError:
+            return None
+        index = Index(self._system.last_applied)
+        return self.state.get(key), index, self._term_at(index)
+
+    def _term_at(self, index: Index) -> Term | None:
+        raft = self._system.raft_host.raft
+        return raft.log.term_at(index) if raft is not None else None
+
+    async def _restore(self, data: bytes) -> None:
+        await run_in_thread(self.state.restore, data)
+
+    def _apply(self, command: object) -> Scalar | dict[str, str]:
+        """Applies a command. It is checked again, because another implementation may have appended it
+        (KV-4)."""
+        try:
+            return self.state.apply(checked(command))
+        except BadRequestError as error:  # the same on every node, because the state is the same
+            return {"code": "bad_request", "text": str(error)}
+
+
+SECONDS = 5.0
+"""How long a request may take."""
+
+
+class KV(Actor[dict[str, Any]]):
+    """Answers requests to the store. Several requests are in the log at the same time."""
+
+    def __init__(self, system: DistributedActorSystem, replica: Replica) -> None:
+        self._system = system
+        self._replica = replica
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        task = asyncio.ensure_future(self._answer(msg, ctx))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def on_stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def _answer(self, request: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        ctx.reply(await self._outcome(request))
+
+    async def _outcome(self, request: dict[str, Any]) -> dict[str, Any]:
+        try:
+            done = await self._replica.run(checked(request))
+        except BadRequestError as error:
+            return self._no("bad_request", definite=True, text=str(error))
+        except CommitUncertainError as error:
+            return self._no("uncertain", definite=False, text=str(error))
+        except OverloadedError as error:
+            return self._no("overloaded", definite=True, text=str(error))
+        except (SerializationError, MessageTooLargeError) as error:
+            return self._no("bad_request", definite=True, text=str(error))
+        except (StorageError, ApplyError, SystemStoppedError) as error:
+            return self._no("stopped", definite=False, text=str(error))
+        if done is None:
+            return self._no("not_leader", definite=True, text="ask the leader")
+        value, index, term = done
+        return {"ok": True, "value": value, "index": index, "term": term}
+
+    def _no(self, code: str, *, definite: bool, text: str) -> dict[str, Any]:
+        leader = self._system.leader_id
+        return {"ok": False, "code": code, "definite": definite, "leader": leader, "text": text}
+
+
+class Introspection(Actor[dict[str, Any]]):
+    """Reports the state of the node's Raft (spec KV-3)."""
+
+    def __init__(self, system: DistributedActorSystem, replica: Replica) -> None:
+        self._system = system
+        self._replica = replica
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        match msg:
+            case {"op": "status"}:
+                ctx.reply(status(self._system))
+            case {"op": "log", "from": int(first), "to": int(last)}:
+                ctx.reply(await self._log(first, last))
+            case {"op": "digest"}:
+                await self._catch_up()
+                applied, state = self._system.last_applied, self._replica.state.copy()
+                ctx.reply({"last_applied": applied, "sha256": await run_in_thread(state.digest)})
+            case {"op": "snapshot"}:
+                ctx.reply({"ok": await self._system.create_snapshot()})
+            case _:
+                error = f"$raft takes an op: status, log (from, to), digest or snapshot; not {shown(msg)}"
+                raise ValueError(error)
+
+    async def _catch_up(self) -> None:
+        """Waits until all committed entries are applied, or a state machine that they need is missing."""
+        state_machine = self._system.raft_host.state_machine
+        applied = state_machine.applied(Index(self._system.commit_index))
+        while not applied.done() and state_machine.lack is None:
+            await asyncio.wait([applied], timeout=0.02)
+        if not applied.cancel():
+            applied.result()  # raises the error that has ended the state machine
+
+    async def _log(self, first: int, last: int) -> list[list[Any]]:
+        host, rows = self._system.raft_host, list[list[Any]]()
+        while (log := host.raft.log if host.raft is not None else None) is not None:
+            begin, end = Index(max(first, log.base_index + 1)), Index(min(last, log.last_index))
+            if begin > end:
+                break
+            if begin > log.memory_base:
+                entries = log.between(begin, end)
+            else:
+                entries = (await host.log_reader.entries(begin, 1 << 20))[: end - begin + 1]
+            for index, entry in enumerate(entries, begin):
+                digest = hashlib.sha256(entry.kind.encode() + b"\0" + entry.data).hexdigest()
+                rows.append([index, entry.term, digest])
+            first = begin + max(len(entries), 1)
+        return rows
+
+
+def status(system: DistributedActorSystem) -> dict[str, Any]:
+    """The `status` answer of `$raft`."""
+    raft = system.raft_host.raft
+    if raft is None:
+        return {"node_id": system.node_id, "standing": "none", "role": "none"}
+    now = raft.status()
+    configuration = raft.configuration
+    return {
+        "node_id": now.node_id,
+        "store_id": raft.me.store_id,
+        "standing": str(now.membership_state),
+        "role": str(now.role),
+        "term": now.term,
+        "leader": _server(now.leader),
+        "voted_for": _server(now.voted_for),
+        "commit_index": now.commit_index,
+        "last_applied": system.last_applied,
+        "durable_index": now.durable_index,
+        "last_log_index": now.last_log_index,
+        "last_log_term": now.last_log_term,
+        "snapshot_index": now.snapshot_index,
+        "snapshot_term": now.snapshot_term,
+        "cluster_id": configuration.cluster_id if configuration is not None else None,
+    }
+
+
+def _server(server: ServerId | None) -> list[Any] | None:
+    return None if server is None else [server.node_id, server.store_id]
+
+
+async def offer(system: DistributedActorSystem) -> Replica:
+    """Spawns all actors of this module. Returns the store."""
+    replica = Replica(system)
+    await system.spawn(Echo, name="$echo")
+    await system.spawn(Sleep, name="$sleep")
+    await system.spawn(KV, name="$kv", system=system, replica=replica)
+    system.register_actor(Probe, "probe")
+    await system.spawn(Introspection, name="$raft", system=system, replica=replica)
+    return replica

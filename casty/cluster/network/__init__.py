@@ -1,0 +1,1 @@
+"""Bytes and peers: connections, the handshake, discovery and TLS."""

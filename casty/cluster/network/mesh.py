@@ -1,0 +1,596 @@
+"""The connections of one node: it dials, accepts, greets and pings them, and dials again when they are lost.
+
+How it works. Two nodes have one connection for each lane (`actor`, `raft`) and direction. A node sends its own
+frames on the connections that it dialled, and its answers on the connection of the question (spec PEER-6). If
+it cannot dial the other node, it uses a connection that the other one dialled (spec PEER-13).
+
+A connection passes through these steps:
+
+- `link_made`: it exists, and is `pending`. If this node dialled, it sends its hello.
+- `Handshakes` reads the peer's hello: it accepts it, refuses it, or finds out which process owns a node id.
+- `_accept`: it is open. `AddressBook` notes it, and the observers hear of it.
+- `_sweep`: once a second, it pings silent peers; after five silent seconds the connection ends.
+- `link_lost`: it is gone. `AddressBook` says when to dial again.
+
+What must never happen:
+
+- a frame is handled, or anything but a hello is sent, before the peer's hello is accepted;
+- a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
+
+`handlers` has a function for each frame type, and `observers` hear of peers that come and go.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from casty.cluster.network.address_book import LANES, AddressBook, Dial
+from casty.cluster.network.connection import Link
+from casty.cluster.network.dialler import Dialler, hand_over
+from casty.cluster.network.handshake import (
+    FAULT_CHARS_MAX,
+    ClusterView,
+    Handshakes,
+    Refusals,
+    level_of,
+    shown_error,
+)
+from casty.cluster.network.listener import Listener
+from casty.cluster.network.routes import Links, address_of, remove_link
+from casty.cluster.network.tls import TLS, Certificates
+from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.node import Node
+from casty.cluster.node.options import JOIN_ONLY, is_loopback, random_from
+from casty.cluster.node.timer import Timer
+from casty.errors import MessageTooLargeError, ProtocolError
+from casty.raft.types import NodeId, ServerId, StoreId
+from casty.wire import _protocol as p
+from casty.wire.frames import Frame
+from casty.wire.messages import NODE_NAMED, AskResponse, ErrorFrame, Hello, Peer, Peers, Ping
+from casty.wire.schema import is_node_id
+
+logger = logging.getLogger(__name__)
+
+CONNECT_SECONDS = 5.0
+HELLO_SECONDS = 5.0
+"""Limits for making a connection, and for the peer's hello (spec HELLO-3)."""
+
+PENDING_MAX = 64
+"""Limit of accepted connections without a hello (spec limit pending_hellos_max)."""
+
+SWEEP_SECONDS = 1.0
+DEAD_SECONDS = 5.0
+"""A silent connection is pinged every second, and ended after five (spec PEER-9)."""
+
+ONE_WAY_SECONDS = 1.0
+"""If a node is connected, but could not be dialled for so long, its own connections are used (spec PEER-13)."""
+
+REDIAL_SECONDS = 0.05
+"""Attempts that fail within this time are repeated together, so that many dead addresses cost little (spec
+PEER-5)."""
+
+FLAPS_MAX = 10
+"""Log lines about one peer that connects and disconnects, before `Repeats` leaves them out."""
+
+KEEPS_CONNECTION = frozenset({"BAD_PAYLOAD"})
+"""Errors that concern one frame only. The connection stays open."""
+
+
+class ConnectionObserver:
+    """Gets the events of `Connections`. Every method does nothing unless it is overridden."""
+
+    def peer_up(self, link: Link) -> None:
+        """This connection is open: the peer's hello was accepted."""
+
+    def route_opened(self, link: Link, lane: str) -> None:
+        """This node's own frames to that peer now go on this connection, in that lane."""
+
+    def route_lost(self, node_id: NodeId) -> None:
+        """This node's own frames to that peer no longer go on the connection they went on."""
+
+    def link_lost(self, link: Link) -> None:
+        """The connection has ended. Its hello may or may not have been accepted."""
+
+    def dial_failed(self) -> None:
+        """An attempt to dial a node has failed."""
+
+    def refused(self) -> None:
+        """A peer refused this node, or this node a peer; `refusals` has the reason."""
+
+    def peers_listed(self, link: Link, message: Peers) -> None:
+        """A peer has sent its list of peers, and perhaps the revision of its data directory."""
+
+    def pong(self, link: Link, number: int) -> None:
+        """The pong with that number has arrived."""
+
+    def swept(self) -> None:
+        """A second has passed."""
+
+
+class Connections:
+    """Owns every connection of one node. All of it runs on the node's event loop."""
+
+    address_book: AddressBook
+    """Set by `start`, like `refusals`."""
+    refusals: Refusals
+
+    def __init__(
+        self, node: Node, seeds: Sequence[Address], cluster: ClusterView, tls: TLS | None, frame_bytes_max: int
+    ) -> None:
+        self.node = node
+        self.links = Links()
+        self.listener: Listener | None = None
+        self.observers: list[ConnectionObserver] = []
+        self.handlers: dict[int, Callable[[Link, Any], None]] = {
+            p.PEER_LIST: self._on_peers,
+            p.PING: self._on_ping,
+            p.ERROR: self._on_error,
+        }
+        """The function that handles each frame type, once the peer's hello is accepted."""
+        self._seeds = seeds
+        self._cluster = cluster
+        self._tls = tls
+        self._handshakes = Handshakes(
+            node,
+            self.links,
+            cluster,
+            tls,
+            accept=self._accept,
+            refuse=self.link_fault,
+            found_own=self._found_own,
+        )
+        self._certificates: Certificates | None = None
+        self._frame_bytes_max = frame_bytes_max
+        self._dialler = Dialler()
+        self._dial_timer = Timer(self._dial_due)
+        self._sweep_timer = Timer(self._sweep)
+
+    # ------------------------------------------------------------------------------- the start and the end
+
+    async def listen(self, address: Address) -> Address:
+        """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
+        if self._tls is not None:
+            self._certificates = Certificates(self._tls, self._note_certificates)
+        elif not is_loopback(address.host):
+            logger.warning(
+                "listening on %s without TLS: anyone who can reach it can join the cluster", address.host
+            )
+        self.listener = Listener(
+            lambda: Link(self),
+            self._has_room_for_pending,
+            tls=self._certificates.for_accepting if self._certificates is not None else None,
+            tls_seconds=HELLO_SECONDS,
+            note=lambda about, text: self.node.note(logger, logging.WARNING, about, text, state=""),
+        )
+        return await self.listener.listen(address)
+
+    def start(self, random_seed: int | None) -> None:
+        """Begins to accept connections and to dial the seeds."""
+        assert self.listener is not None, "the node listens before it starts"
+        me, advertise = self.node.identity, self.node.advertise
+        random = random_from(random_seed, me.node_id, "attempts")
+        self.address_book = AddressBook(me.node_id, advertise, self._seeds, member=me.member, random=random)
+        others = (seed for seed in self._seeds if seed != advertise)
+        self.refusals = Refusals(others, join_only=me.expected_size == JOIN_ONLY)
+        self.listener.start()
+        self._dial_due()
+        self._sweep()
+
+    async def end(self) -> None:
+        """Closes all connections after their queued frames have been sent."""
+        self._dial_timer.cancel()
+        self._sweep_timer.cancel()
+        if self.listener is not None:
+            await self.listener.close()
+        await self.links.close()
+
+    def _note_certificates(self, text: str, is_trouble: bool) -> None:
+        if not is_trouble:
+            self.node.repeats.settle("certificates")
+        level = logging.WARNING if is_trouble else logging.INFO
+        self.node.note(logger, level, ("certificates", is_trouble), f"this node {text}")
+
+    # -------------------------------------------------------------------------------------------- dialling
+
+    def _dial_due(self) -> None:
+        """Starts the attempts that are due, and sets the timer for the next."""
+        if self.node.is_ending:
+            return
+        for dial in self.address_book.due(self.node.loop.time()):
+            self.node.own(self._dial(dial))
+        self._dial_timer.set(self.node.loop, self.address_book.next_due())
+
+    async def _dial(self, dial: Dial) -> None:
+        """Connects to the host's address that answers first."""
+        context = self._certificates.for_dialling() if self._certificates is not None else None
+        try:
+            transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context)
+            hand_over(transport, Link(self, dial))
+        except (OSError, ValueError) as error:  # ValueError: an invalid host name
+            self._on_failed_dial(dial, error)
+
+    def _on_failed_dial(self, dial: Dial, error: Exception) -> None:
+        where = dial.address
+        if isinstance(error, ssl.SSLCertVerificationError):
+            level, said = logging.WARNING, f"{where} cannot be a peer: its certificate is not trusted: "
+            said += error.verify_message
+        elif isinstance(error, ssl.SSLError):
+            level = logging.WARNING
+            said = f"TLS with {where} fails: {error}; check that the node there uses TLS"
+        else:
+            level, said = logging.INFO, f"{where} cannot be reached: {_reason(error)}"
+        if self.address_book.lasts(where):
+            self.refusals.trouble(where, said)
+            self.node.note(logger, level, ("dial", where), said)
+        else:
+            logger.debug("%s", said)
+        self._fail_dial(dial)
+        self._dial_soon()
+        for observer in self.observers:
+            observer.dial_failed()
+        if isinstance(error, ssl.SSLCertVerificationError):
+            why = f"its certificate is not trusted: {error.verify_message}"
+            self._note_refusal(dial, "CERTIFICATE_MISMATCH", why)
+
+    def _fail_dial(self, dial: Dial) -> None:
+        """Notes a failed attempt. If the node there has dialled this one, that connection may now be used."""
+        self.address_book.failed(dial, self.node.loop.time())
+        for node_id in dict.fromkeys(who for who, _ in self.links.accepted):
+            if self.address_book.address_of(node_id) == dial.address:
+                self._go_reverse(node_id)
+
+    def _dial_soon(self) -> None:
+        soon = self.node.loop.time() + REDIAL_SECONDS
+        if soon < self._dial_timer.when and not self.node.is_ending:
+            self._dial_timer.set(self.node.loop, soon)
+
+    # -------------------------------------------------------------------------------------------- greeting
+
+    def _has_room_for_pending(self) -> bool:
+        """Whether one more connection without a hello may be accepted (spec limit pending_hellos_max)."""
+        assert self.listener is not None, "the listener asks"
+        return len(self.listener.arriving) + self._accepted_pending() < PENDING_MAX
+
+    def _accepted_pending(self) -> int:
+        return sum(link.dial is None for link in self.links.pending)
+
+    def link_made(self, link: Link) -> None:
+        """A connection is made, but its peer is not known yet. If this node dialled, it says hello."""
+        if self.listener is not None:
+            self.listener.arriving.discard(link)
+        if self.node.is_ending or (link.dial is None and self._accepted_pending() >= PENDING_MAX):
+            link.abort()
+            return
+        self.links.pending.add(link)
+        self.node.loop.call_later(HELLO_SECONDS, self._give_up_on, link)
+        if link.dial is not None:
+            link.send(self._handshakes.hello(link.dial.lane))
+
+    def _give_up_on(self, link: Link) -> None:
+        if link in self.links.pending and link not in self.links.contested:
+            text = f"no hello within {HELLO_SECONDS:g} s"
+            self.link_fault(link, ProtocolError("HELLO_TIMEOUT", "HELLO-3", text))
+
+    def _found_own(self, address: Address) -> None:
+        text = f"{address} is this node's own address"
+        self.node.note(logger, logging.INFO, ("own", address), text)
+        self.address_book.found_self(address)
+
+    def _accept(self, link: Link, hello: Hello) -> None:
+        """Opens the connection: the peer's hello is accepted."""
+        loop = self.node.loop
+        link.hello, link.node_id, link.cluster_id = hello, hello.node_id, hello.cluster_id
+        link.server = ServerId(hello.node_id, StoreId(hello.store_id))
+        link.accept_frames_up_to(self._frame_bytes_max)
+        link.is_open = True
+        self.links.pending.discard(link)
+        self.address_book.greet(hello.node_id, address_of(link, hello), member=hello.member, now=loop.time())
+        table = self.links.accepted if link.dial is None else self.links.dialled
+        lane = hello.lane if link.dial is None else link.dial.lane
+        older = table.get((hello.node_id, lane))
+        table[hello.node_id, lane] = link
+        if older is not None:
+            older.close()  # spec PEER-7
+        if link.dial is None:
+            link.send(self._handshakes.hello(hello.lane))
+        else:
+            self.address_book.opened(hello.node_id, link.dial, loop.time())
+        link.send(self._peers_known())
+        if older is not None:
+            self._leave_reverse(older)
+        if hello.member:
+            self.address_book.arrived(link.server)
+        for observer in self.observers:
+            observer.peer_up(link)
+        self.refusals.forget_stale(link.node_id, str(link.dial.address) if link.dial is not None else "")
+        if link.dial is None:
+            self.await_dial(link.node_id)
+        else:
+            self.refusals.forget(link.dial.address)
+            self.node.repeats.settle("dial", link.dial.address)
+            self._announce_route(link, lane)
+        text = f"{'accepted' if link.dial is None else 'reached'} node {link.node_id} ({lane} lane)"
+        self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
+        self._dial_due()
+
+    def _peers_known(self) -> bytes:
+        """A PEER_LIST with the nodes that can be reached, or with as many as fit into a frame (spec PEER-1)."""
+        connected = {link.node_id for link in self.links.all() if link.is_open}
+        recommended = self.address_book.recommended(connected)
+        known = tuple(Peer(who, str(address)) for who, address in recommended)
+        me, cluster = self.node.identity.node_id, self._cluster
+        state = cluster.cluster_id, cluster.leader_id, cluster.readable_commands  # perhaps newer than the hello
+        while True:
+            try:
+                return self.node.wire.encode(Peers(me, known, None, *state))
+            except MessageTooLargeError:  # an empty list fits every frame, so this ends
+                known = known[: len(known) * 3 // 4]
+
+    # ------------------------------------------------------------------------------------- one-way dialling
+
+    def _go_reverse(self, node_id: NodeId) -> None:
+        """PEER-13: uses connections that the other node dialled if this node cannot dial it."""
+        self.links.dial_limits.pop(node_id, None)
+        for lane in LANES:
+            link = self.links.reverse_to(node_id, lane)
+            if link is None or self.links.to(node_id, lane) is not None or self.node.is_ending:
+                continue
+            if lane == "raft" and not (self.node.identity.member and link.hello and link.hello.member):
+                continue
+            self.links.reverse[node_id, lane] = link
+            level = logging.INFO if link.hello is not None and link.hello.member else logging.DEBUG
+            text = f"node {node_id} cannot be dialled: frames for it go on a connection that it dialled"
+            self.node.note(logger, level, ("reverse", node_id), text)
+            self._announce_route(link, lane)
+
+    def await_dial(self, node_id: NodeId) -> None:
+        """Gives this node ONE_WAY_SECONDS to dial that one, from its last accepted or lost connection on."""
+        if (timer := self.links.dial_limits.get(node_id)) is not None:
+            timer.cancel()
+        limit = self.node.loop.call_later(ONE_WAY_SECONDS, self._go_reverse, node_id)
+        self.links.dial_limits[node_id] = limit
+
+    def _leave_reverse(self, link: Link) -> None:
+        """Replaces a connection that has ended by another one that the same node dialled."""
+        for lane in LANES:
+            if remove_link(self.links.reverse, (link.node_id, lane), link):
+                self._go_reverse(link.node_id)
+        if self.links.of(link.node_id):
+            self.await_dial(link.node_id)
+        for observer in self.observers:
+            observer.route_lost(link.node_id)
+
+    def _announce_route(self, link: Link, lane: str) -> None:
+        for observer in self.observers:
+            observer.route_opened(link, lane)
+
+    # ----------------------------------------------------------------------------------------------- frames
+
+    def link_frame(self, link: Link, frame: Frame) -> None:
+        """Gives a frame to its handler. Raises ProtocolError if the frame ends the connection."""
+        if link.hello is None:
+            if frame.type == p.ERROR:
+                self._on_refusal(link, frame)
+            else:
+                self._handshakes.read(link, frame)
+            return
+        handler = self.handlers.get(frame.type)
+        if handler is None:
+            self._skip(link, frame.type)
+            return
+        try:
+            if frame.type in NODE_NAMED and frame.name != link.node_id:
+                text = f"a frame of {frame.name!r:.80} on the connection of {link.node_id}"
+                raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
+            handler(link, self.node.wire.decode(frame))
+        except ProtocolError as fault:
+            if fault.code not in KEEPS_CONNECTION:
+                raise
+            self._complain(link, fault, about=fault.rule, silently=frame.type == p.ERROR)
+            if fault.rule == "PAYLOAD-6":
+                self._answer_ask(link, frame, fault)
+
+    def _answer_ask(self, link: Link, frame: Frame, fault: ProtocolError) -> None:
+        """Answers an ask whose message is nested too deep. Otherwise the asker would wait until its timeout
+        (spec MSG-3)."""
+        number = self.node.wire.ask_id(frame)
+        if number is not None:
+            response = AskResponse(number, code="BAD_MESSAGE", error_type="SerializationError", text=fault.text)
+            link.send(self.node.wire.encode(response))
+
+    def _skip(self, link: Link, kind: int) -> None:
+        """Skips a frame of an unknown type. The peer gets one ERROR for each type (spec FRAME-6, FRAME-7)."""
+        about = f"type {kind}"
+        if kind != p.HEARTBEAT and about not in link.complaints:
+            self._complain(link, ProtocolError("UNKNOWN_FRAME_TYPE", "FRAME-6", f"frame type {kind}"), about)
+
+    def _complain(self, link: Link, fault: ProtocolError, about: str, *, silently: bool = False) -> None:
+        """Answers a wrong frame with ERROR; a wrong ERROR gets no answer (spec ERROR-1).
+
+        The log has one line of each kind, however often the peer repeats the mistake.
+        """
+        if about not in link.complaints:
+            link.complaints.add(about)
+            subject = ("mistake", link.node_id, fault.code, about)
+            self.node.note(logger, logging.WARNING, subject, f"node {link.node_id}: {fault}", state="")
+        else:
+            logger.debug("node %s: %s", link.node_id, fault)
+        if not silently:
+            link.send(self.node.wire.encode_error(fault))
+
+    def _on_peers(self, link: Link, message: Peers) -> None:
+        for observer in self.observers:
+            observer.peers_listed(link, message)
+        if message.leader is not None:
+            self.address_book.is_up(message.leader, self.node.loop.time())
+        self.learn(message.peers)
+
+    def learn(self, peers: Iterable[tuple[str, str]]) -> None:
+        """Dials the nodes of these ids and addresses, unless it is connected with them."""
+        now = self.node.loop.time()
+        for node_id, text in peers:
+            try:
+                address = parse_address(text)
+            except ValueError as error:
+                logger.debug("node %s has an invalid address: %s", node_id, error)
+                continue
+            if is_node_id(node_id):
+                self.address_book.learn(NodeId(node_id), address, now)
+        self._dial_due()
+
+    def _on_ping(self, link: Link, message: Ping) -> None:
+        if not message.pong:
+            link.send(self.node.wire.encode(Ping(message.id, pong=True)))
+            return
+        for observer in self.observers:
+            observer.pong(link, message.id)
+
+    # ------------------------------------------------------------------------------------- faults and losses
+
+    def _on_error(self, link: Link, message: ErrorFrame) -> None:
+        text = f"node {link.node_id} says: {shown_error(message)}"
+        if link.is_news(text):
+            self.node.note(logger, logging.WARNING, ("said", text), text)
+        else:
+            logger.debug("%s", text)
+        if message.code == "STALE_DATA" and link.hello is not None and link.hello.member:
+            self._on_stale_data(link.node_id, message.text)
+
+    def _on_refusal(self, link: Link, frame: Frame) -> None:
+        """The peer rejected our hello with ERROR. An ERROR is not answered (spec ERROR-1)."""
+        said = self._refusal_in(frame)
+        where = link.place
+        text = f"{where} refuses this node: {shown_error(said) if said else 'it gives no reason'}"
+        link.has_failed = True
+        self.refusals.trouble(where, text)
+        code = said.code if said is not None else ""
+        self.node.note(logger, level_of(code), ("dial", where, code), text, state="")
+        if link.dial is not None and code == "SELF_CONNECTION":
+            self._found_own(link.dial.address)  # through a proxy, only the peer's ERROR shows it
+        link.close()
+        if said is None:
+            return
+        if code == "STALE_DATA" and link.dial is not None:
+            self._on_stale_data(str(link.dial.address), said.text)
+        else:
+            self._note_refusal(link.dial, code, said.text)
+
+    def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
+        """The content of an ERROR frame; None if it is malformed."""
+        try:
+            said = self.node.wire.decode(frame)
+        except ProtocolError:
+            return None
+        return said if isinstance(said, ErrorFrame) else None
+
+    def _on_stale_data(self, who: str, text: str) -> None:
+        """A peer reports that this node's data directory is an older copy. The node continues, because the peer
+        may be wrong. Its operator must check (spec HELLO-11)."""
+        if not self.node.identity.member:
+            return
+        if (news := self.refusals.note_stale(who, text)) is not None:
+            logger.error("%s: %s", self.node.known_as, news)
+        self._announce_refusal()
+
+    def _note_refusal(self, dial: Dial | None, code: str, text: str) -> None:
+        if dial is not None:
+            self.refusals.note(dial.address, code, text)
+            self._announce_refusal()
+
+    def _announce_refusal(self) -> None:
+        for observer in self.observers:
+            observer.refused()
+
+    def link_fault(self, link: Link, fault: ProtocolError) -> None:
+        """Ends a connection whose peer broke a rule. The node continues (spec ERROR-2, ERROR-3)."""
+        where, link.has_failed = link.place, True
+        said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
+        text = f"closing the connection with {link.node_id or where or 'an unknown peer'}: {shown_error(said)}"
+        if link.hello is None:
+            self.refusals.trouble(where, f"this node refuses {where}: {shown_error(said)}")
+        about = ("dial", where) if link.dial is not None else ("closing", where)
+        self.node.note(logger, level_of(fault.code), (*about, fault.code), text, state="")
+        link.send(self.node.wire.encode(said))
+        link.close()
+        if link.hello is None:
+            self._note_refusal(link.dial, fault.code, fault.text)
+
+    def link_cut(self, link: Link, what: str) -> None:
+        """Logs a connection that ended in the middle of a frame."""
+        self.node.note(logger, logging.INFO, ("cut", link.place), f"{link!r}: {what}", state="")
+
+    def link_unread(self, link: Link) -> None:
+        """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
+        text = f"{link!r} does not read: {link.backlog:,} unsent bytes; closing it"
+        self.node.note(logger, logging.WARNING, ("unread", link.node_id), text, state="")
+
+    def link_lost(self, link: Link) -> None:
+        """Removes a connection that has ended. If this node dialled it, it dials again."""
+        self.links.pending.discard(link)
+        now = self.node.loop.time()
+        if link.hello is None or link.server is None:
+            if link.dial is not None:
+                self._note_silence(link, link.dial)
+                self._dialler.was_useless(link.dial.address, link.peer_host)
+                self._fail_dial(link.dial)
+        elif link.dial is None:
+            remove_link(self.links.accepted, (link.node_id, link.hello.lane), link)
+        elif remove_link(self.links.dialled, (link.node_id, link.dial.lane), link):
+            self.address_book.closed(link.node_id, link.dial, now)
+        if link.server is not None and not any(other.server == link.server for other in self.links.all()):
+            self.address_book.departed(link.server, now)
+            text = f"lost node {link.node_id}"
+            self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
+        if link.server is not None:
+            self._leave_reverse(link)
+        self._dial_soon()
+        for observer in self.observers:
+            observer.link_lost(link)
+
+    def _note_silence(self, link: Link, dial: Dial) -> None:
+        """Logs a dialled connection that ended without a hello and without an ERROR."""
+        if link.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
+            return
+        if self._certificates is not None:
+            hint = f"check that it trusts this node's certificate. {link.cause or ''}".rstrip()
+        else:
+            hint = "check that a node listens there, and that it does not use TLS"
+        text = f"{dial.address} closes the connection without a hello: {hint}"
+        self.refusals.trouble(dial.address, text)
+        self.node.note(logger, logging.WARNING, ("dial", dial.address), text)
+
+    def _sweep(self) -> None:
+        """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
+        now = self.node.loop.time()
+        ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Readiness` uses the other numbers
+        for link in self.links.all():
+            if not link.is_open:
+                continue
+            link.note_progress()
+            self.address_book.still_here(link.node_id, now)
+            silent = now - link.heard_at
+            if link.pinged_at is not None and now - link.pinged_at >= DEAD_SECONDS - SWEEP_SECONDS:
+                text = f"node {link.node_id} has been silent for {silent:.1f} s"
+                about = ("silent", link.node_id)
+                self.node.note(logger, logging.WARNING, about, text, state="", burst=FLAPS_MAX)
+                link.abort()
+            elif silent >= SWEEP_SECONDS:
+                # The time counts from the ping, because this node itself may have been blocked until now.
+                link.pinged_at = link.pinged_at or now
+                link.send(ping)
+        for observer in self.observers:
+            observer.swept()
+        self._dial_due()  # the members may be others now
+        self._sweep_timer.set(self.node.loop, now + SWEEP_SECONDS)
+
+
+def _reason(error: Exception) -> str:
+    """The system's error text. asyncio replaces it by the arguments of the call."""
+    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
+        return os.strerror(error.errno)
+    return said or type(error).__name__

@@ -1,0 +1,60 @@
+"""`Pings` says when all has arrived that a peer had sent before it heard from this node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from functools import partial
+
+from casty.cluster.network.connection import Link
+from casty.cluster.node.node import Node
+from casty.cluster.node.open_requests import OpenRequests
+from casty.wire.messages import Ping
+
+
+class Pings:
+    """The pings whose pongs somebody waits for.
+
+    Frames keep their order. So when the pong arrives, the peer has read all that was sent before the ping, and
+    all that it had sent until then has arrived here.
+    """
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._open: OpenRequests[Callable[[], None]] = OpenRequests()
+
+    def __len__(self) -> int:
+        return len(self._open)
+
+    def send(self, link: Link, then: Callable[[], None]) -> int:
+        """Pings the peer, and calls `then` when the pong arrives or the connection ends. Returns the number."""
+        number = self._open.open(link, then)
+        link.send(self._node.wire.encode(Ping(number, pong=False)))
+        return number
+
+    async def reach(self, links: Iterable[Link]) -> None:
+        """Waits until these peers have read what this node has sent."""
+        pongs: list[asyncio.Future[None]] = []
+        for link in links:
+            if link.is_open:
+                pongs.append(pong := self._node.loop.create_future())
+                self.send(link, partial(_settle, pong))
+        await asyncio.gather(*pongs)
+
+    def drop(self, link: Link, number: int) -> None:
+        """Forgets a ping, because nobody waits for the pong."""
+        self._open.close(link, number)
+
+    def hear_pong(self, link: Link, number: int) -> None:
+        then = self._open.close(link, number)
+        if then is not None:
+            then()
+
+    def link_lost(self, link: Link) -> None:
+        for then in self._open.lost(link):
+            then()
+
+
+def _settle(pong: asyncio.Future[None]) -> None:
+    if not pong.done():
+        pong.set_result(None)

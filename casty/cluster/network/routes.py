@@ -1,0 +1,98 @@
+"""The tables of a node's connections, by node and lane (`actor` or `raft`)."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from casty.base.containers import OrderedSet
+from casty.cluster.network.connection import LINGER_SECONDS, Link
+from casty.cluster.node.address import Address, parse_address
+from casty.raft.types import ClusterId, NodeId, ServerId
+from casty.wire.messages import Hello
+
+
+@dataclass(slots=True)
+class Links:
+    """The connections of one node: `dialled` by it, and `accepted` from others."""
+
+    dialled: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
+    accepted: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
+    reverse: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
+    """The accepted connections that carry this node's own frames, because it cannot dial the other node
+    (PEER-13)."""
+    pending: OrderedSet[Link] = field(default_factory=OrderedSet["Link"])
+    """The connections whose hello is not accepted yet."""
+    contested: set[Link] = field(default_factory=set[Link])
+    """The pending connections that claim a node id which another connection has (spec HELLO-7)."""
+    dial_limits: dict[NodeId, asyncio.TimerHandle] = field(default_factory=dict["NodeId", asyncio.TimerHandle])
+    """Until when this node may try to dial each connected node before it uses the connections of that one."""
+
+    def all(self) -> list[Link]:
+        return [*self.pending, *self.dialled.values(), *self.accepted.values()]
+
+    def of(self, node_id: NodeId) -> list[Link]:
+        """The connections with that node, dialled and accepted."""
+        both = [*self.dialled.items(), *self.accepted.items()]
+        return [link for (who, _), link in both if who == node_id]
+
+    async def close(self) -> None:
+        """Closes all connections. Waits up to LINGER_SECONDS until their queued frames are sent."""
+        links = self.all()
+        for link in links:
+            link.close()
+        try:
+            async with asyncio.timeout(LINGER_SECONDS):
+                await asyncio.gather(*(link.closed() for link in links))
+        except TimeoutError:
+            for link in links:
+                link.disown()
+
+    def to(self, node_id: NodeId, lane: str) -> Link | None:
+        """The open connection for this node's own frames to that node; None if there is none (spec PEER-6,
+        PEER-13).
+
+        In the lane `actor`, a reverse connection stays in use while it is open, even if the node can be dialled
+        now. Otherwise a later frame could overtake an earlier one. The Raft core begins anew on a new
+        connection (LEADER-7), so it always uses the one that this node dialled.
+        """
+        dialled = self.dialled.get((node_id, lane))
+        if dialled is not None and not dialled.is_open:
+            dialled = None
+        if self.reverse and (dialled is None or lane != "raft"):
+            reverse = self.reverse.get((node_id, lane))
+            if reverse is not None and reverse.is_open:
+                return reverse
+        return dialled
+
+    def to_all(self, lane: str) -> list[Link]:
+        """The connections for this node's own frames to all nodes, one for each node."""
+        nodes = {who: None for who, each in [*self.dialled, *self.reverse] if each == lane}
+        links = (self.to(who, lane) for who in nodes)
+        return [link for link in links if link is not None]
+
+    def reverse_to(self, node_id: NodeId, lane: str) -> Link | None:
+        """An open connection that the other node dialled for this lane or for all lanes; None if there is
+        none."""
+        links = (self.accepted.get((node_id, each)) for each in (lane, "all"))
+        return next((link for link in links if link is not None and link.is_open), None)
+
+    def clusters(self) -> dict[ServerId, ClusterId]:
+        """The clusters to which connected members have announced to belong."""
+        members = (link for link in self.all() if link.hello is not None and link.hello.member)
+        return {link.server: link.cluster_id for link in members if link.server and link.cluster_id}
+
+
+def address_of(link: Link, hello: Hello) -> Address:
+    """The address in a hello. A wildcard host is replaced by the host that the node connects from (spec
+    PEER-4)."""
+    address = parse_address(hello.address)  # `judge` has checked it
+    return Address(link.peer_host, address.port) if address.is_wildcard else address
+
+
+def remove_link(table: dict[tuple[NodeId, str], Link], key: tuple[NodeId, str], link: Link) -> bool:
+    """Removes the link from the table, unless a newer one has replaced it. Returns whether it did."""
+    if table.get(key) is not link:
+        return False
+    del table[key]
+    return True

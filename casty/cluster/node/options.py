@@ -1,0 +1,132 @@
+"""Checks the options of a node, and makes Raft's options and random number generators of them."""
+
+from __future__ import annotations
+
+import re
+from ipaddress import ip_address
+from random import Random
+from typing import Final
+
+from casty.base import platform
+from casty.base.arguments import checked_count, checked_seconds
+from casty.cluster.node.address import Address
+from casty.raft.options import Options
+from casty.raft.types import NodeId
+from casty.wire import _protocol as p
+from casty.wire.schema import is_node_id
+
+FRAME_BYTES_MIN = 64 << 10
+"""The smallest allowed frame size limit: an entry, an answer or an error's text must fit."""
+
+FRAME_BYTES_MAX = 1 << 30
+"""The largest allowed frame size limit. A frame is decoded in one step on the event loop."""
+
+INTERVAL_SECONDS_MIN = 0.001
+"""The core counts in whole milliseconds."""
+
+ANNOUNCE_MS = 2
+"""A busy leader sends new entries within this time. They carry the commit index, so that it needs no request of
+its own, which costs each node as much as the entries do."""
+
+INTERVAL_SECONDS_MAX = 3600.0
+"""An hour. A longer election timeout is probably in the wrong unit."""
+
+CLUSTER_BYTES_MAX = 255
+"""A hello has at most 4096 bytes (spec limit hello_bytes_max), and an error may quote the name."""
+
+
+JOIN_ONLY = p.MEMBERS_MAX + 1
+"""The expected size of a node that only joins a cluster. No cluster forms with so many members, and nodes that
+form one refuse this size (spec HELLO-4)."""
+
+
+def core_options(
+    expected_size: int,
+    *,
+    join_only: bool,
+    heartbeat_interval: float,
+    election_timeout: float,
+    frame_bytes_max: int,
+    kept_entries: int,
+    replace_lost_disks: bool,
+) -> Options:
+    """Raft's options. Times are in seconds. Raises TypeError and ValueError for invalid values."""
+    checked_count("expected_cluster_size", expected_size, least=1, most=p.MEMBERS_MAX)
+    checked_count("max_frame_size", frame_bytes_max, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes")
+    least, most = INTERVAL_SECONDS_MIN, INTERVAL_SECONDS_MAX
+    heartbeat = checked_seconds("heartbeat_interval", heartbeat_interval, least=least, most=most)
+    election = checked_seconds("election_timeout", election_timeout, least=least, most=most)
+    return Options(
+        expected_size=JOIN_ONLY if join_only else expected_size,
+        election_ms=round(election * 1000),
+        heartbeat_ms=round(heartbeat * 1000),
+        announce_ms=ANNOUNCE_MS,
+        kept_entries=kept_entries,
+        replace_lost_disks=replace_lost_disks,
+        batch_bytes_max=min(p.BATCH_BYTES_MAX, frame_bytes_max // 2),
+        chunk_bytes_max=min(p.CHUNK_BYTES_MAX, frame_bytes_max // 2),
+    )
+
+
+EVERY_MEMBER: Final = ":"
+"""The id of no node. It stands for the node in a ref to a replicated actor (spec REPLICA-2)."""
+
+
+def checked_node_id(text: str) -> NodeId:
+    """The same text as a node id. Raises ValueError if it is invalid (spec HELLO-5)."""
+    if not is_node_id(text) or text == EVERY_MEMBER:
+        limit = p.NODE_ID_BYTES_MAX
+        msg = f"a node id is 1 to {limit} of the characters A-Z a-z 0-9 . _ : -, not {text!r:.100}"
+        raise ValueError(msg)
+    return NodeId(text)
+
+
+def checked_cluster_name(text: str) -> str:
+    """The same text. Raises ValueError if it is no valid cluster name (spec HELLO-3)."""
+    if not text or not text.isprintable() or len(text.encode()) > CLUSTER_BYTES_MAX:
+        msg = f"a cluster's name is 1 to {CLUSTER_BYTES_MAX} bytes of printable characters, not {text!r:.100}"
+        raise ValueError(msg)
+    return text
+
+
+def default_node_id(address: Address, machine: str) -> NodeId:
+    """A node id made of the address. The machine's name replaces a wildcard host."""
+    host = machine if address.is_wildcard else address.host
+    return NodeId(re.sub(r"[^A-Za-z0-9._:-]", "-", f"{host}:{address.port}")[-p.NODE_ID_BYTES_MAX :])
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine can connect to the host."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def random_from(seed: int | None, node_id: str, purpose: str) -> Random:
+    """Random numbers for one purpose of one node. They are repeatable if `seed` is given, and differ for each
+    node and purpose."""
+    if seed is None:  # a system call for each number would be slow: a follower needs one for each request
+        return _Seeded(platform.current().random.randbytes(32))
+    return _Seeded(f"{seed} {node_id} {purpose}")
+
+
+class _Seeded(Random):
+    """The same numbers for the same seed. Bytes are always real random ones, because identities must never
+    repeat."""
+
+    def randbytes(self, n: int) -> bytes:
+        return platform.current().random.randbytes(n)
+
+
+def check_options(
+    snapshot_every: int | None, kept_entries: int, scrub_rate: int | None, random_seed: int | None
+) -> None:
+    """Raises TypeError and ValueError for invalid ones."""
+    if snapshot_every is not None:
+        checked_count("snapshot_every", snapshot_every, least=1)
+    checked_count("kept_entries", kept_entries, least=0)
+    if scrub_rate is not None:
+        checked_count("scrub_rate", scrub_rate, least=1, unit=" bytes a second")
+    if random_seed is not None:
+        checked_count("random_seed", random_seed, least=None)

@@ -1,0 +1,643 @@
+"""`StateMachineRunner` applies what is committed to the state machines, and takes and restores their snapshots.
+
+The functions of the state machines run in one task of their own, so a slow one does not delay Raft or cause an
+election.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import Any, Final, cast
+
+from casty.base.exceptions import (
+    ENDS_PROGRAM,
+    for_log,
+    is_cancelled,
+    is_torn_down,
+    legible,
+    line_of,
+    raise_from_loop,
+    text_of,
+)
+from casty.base.threads import run_in_thread
+from casty.cluster.node.log_limiter import Repeats
+from casty.cluster.raft_host.reentrancy import CallbackCalls
+from casty.cluster.raft_host.skips import Skips, name_of, unreadable
+from casty.cluster.raft_host.snapshotter import SnapshotSchedule
+from casty.errors import (
+    ApplyError,
+    CastyError,
+    CommitUncertainError,
+    OverloadedError,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.raft.events import Committed, Restored, Stored
+from casty.raft.types import Entry, EntryKind, Index, Snapshot
+from casty.replication.machines import (
+    ApplyCallback,
+    CreateSnapshot,
+    RestoreSnapshot,
+    StateMachine,
+    StateMachines,
+)
+from casty.replication.requests import ClientRequest, decode_request
+from casty.replication.sessions import Response, Status
+from casty.replication.snapshot_data import SnapshotData, as_failure, read_contents
+from casty.wire._protocol import FRAME_BYTES_MAX
+
+logger = logging.getLogger(__name__)
+
+WAIT_SHARE: Final = 0.75
+"""The share of its timeout that a command may be expected to take. Under overload each accepted command takes
+so long, so without a reserve most would end as uncertain."""
+
+FORGET_SECONDS: Final = 5.0
+"""After so long without a command the estimate is forgotten, because the next commands may be different."""
+
+WINDOW: Final = 16
+"""About so many measurements make the average."""
+
+OUTLIER_FACTOR: Final = 8
+"""A measurement counts at most as so many times the average, unless the one before it was as high."""
+
+FAST_SECONDS: Final = 0.0001
+"""A lower estimate refuses almost nothing, so it is not worth correcting."""
+
+
+class ApplyTime:
+    """The recent average time of a command."""
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self.is_slow = False
+        """Whether single commands should be measured, too, so that an old high value does not stay."""
+        self._last = 0.0
+
+    def age(self, idle_seconds: float) -> None:
+        """Forgets the estimate if the state machines have been idle for long."""
+        if idle_seconds > FORGET_SECONDS:
+            self.seconds, self._last, self.is_slow = 0.0, 0.0, False
+
+    def note(self, seconds: float) -> None:
+        """Adds a measurement. A single high value counts little, because it may be a snapshot or a pause."""
+        limit = max(self._last, self.seconds * OUTLIER_FACTOR)
+        self.seconds += (min(seconds, limit) - self.seconds) / WINDOW
+        self._last = seconds
+        self.is_slow = max(seconds, self.seconds) > FAST_SECONDS
+
+
+AHEAD_MAX = 65_536
+AHEAD_BYTES_MAX = 64 << 20
+"""Limits of what may wait to be applied. Further commands are refused, because they would only fill the
+memory."""
+
+LOAD_BYTES: Final = 1 << 20
+"""How much is read from the store at a time."""
+
+RESULT_BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
+"""A longer result would not fit the answer to another node. It is the same on all members (spec SESSION-3)."""
+
+YIELD_EVERY = 512
+YIELD_SECONDS = 0.005
+"""Limits of commands, and of time, after which other tasks run. Callbacks that never await must not block the
+loop."""
+
+
+@dataclass(slots=True)  # created for each command, and a frozen one takes five times as long
+class Applied:
+    """What the caller of a proposal gets when its command is committed and applied."""
+
+    index: Index
+    response: Response
+    """For a request of a session; otherwise that of None."""
+    result: object = None
+    """What the state machine returned."""
+
+
+class StateMachineRunner:
+    """Applies committed entries. It keeps those for a state machine that is not there yet (spec COMMIT-3).
+
+    `decode` reads the commands; `encode` writes what the state machines return. `read` reads committed entries
+    that are not in memory, like `Store.read_entries`. `save` stores a snapshot of the state after an index, and
+    compacts the log; `read_chunk` is `Store.read_chunk`. `fatal` ends Raft on this node: it is called if a
+    state cannot be restored or a command cannot be read, because the state would then be wrong. `skips` names
+    the entries to leave out. `snapshot_every` and `random` are those of `SnapshotSchedule`.
+    """
+
+    def __init__(
+        self,
+        decode: Callable[[bytes], object],
+        encode: Callable[[object], bytes],
+        read: Callable[[Index, int], Awaitable[tuple[Entry, ...]]],
+        save: Callable[[Index, SnapshotData], Awaitable[bool]],
+        read_chunk: Callable[[Snapshot, int, int], bytes],
+        fatal: Callable[[StorageError], None],
+        *,
+        snapshot_every: int | None = None,
+        skips: Skips | None = None,
+        random: Random | None = None,
+    ) -> None:
+        self.last_applied = Index(0)
+        self.machines = StateMachines()
+        self.calls = CallbackCalls()
+        self.proposed: dict[object, ClientRequest] = {}
+        """The requests that this node appends for a caller, by proposal. It need not decode them."""
+        self._decode = decode
+        self._encode = encode
+        self._read = read
+        self._save = save
+        self._read_chunk = read_chunk
+        self._fatal = fatal
+        self._skips = skips or Skips()
+        self._schedule = SnapshotSchedule(snapshot_every, random)
+        self._repeats = Repeats()
+        self._work: deque[Committed | Stored | Restored] = deque()
+        self._restoring: Snapshot | None = None
+        self._awaited: str | None = None
+        """The name of the state machine that the next entry or snapshot needs, if it was not there."""
+        self._wanted: asyncio.Future[bool] | None = None
+        self._saving: asyncio.Task[bool] | None = None
+        self._wake: asyncio.Future[None] | None = None
+        self._ended: CastyError | None = None
+        self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
+        """The callers that wait until everything up to an index is applied."""
+        self._in_a_row = 0
+        """Entries handled since other tasks last ran."""
+        self._yield_at = 0.0
+        self._apply_time = ApplyTime()
+        self._waiting_bytes = 0
+        """The size of the committed entries that are not applied yet."""
+
+    # ----------------------------------------------------------------------------------- what others call
+
+    @property
+    def lack(self) -> str | None:
+        """What the next item needs that this node does not have; None if nothing is missing."""
+        if not self._work or self._is_ready_for(self._work[0]):
+            return None
+        name = self._awaited or ""
+        if isinstance(self._work[0], Restored):
+            return f"a snapshot needs {f'replicate({name!r}, ...)' if name else 'set_snapshot_callbacks()'}"
+        if name.startswith("$"):
+            return "the next entry needs a newer version of Casty"
+        return f"the next entry needs {f'replicate({name!r}, ...)' if name else 'set_apply_callback()'}"
+
+    @property
+    def unrestored(self) -> list[Snapshot]:
+        """The snapshots whose data is still needed here."""
+        waiting = [item.snapshot for item in self._work if isinstance(item, Restored)]
+        return waiting if self._restoring is None else [self._restoring, *waiting]
+
+    def set_apply_callback(self, callback: ApplyCallback) -> None:
+        """See `StateMachines.set_apply_callback`."""
+        self.machines.set_apply_callback(callback)
+        self._rouse()
+
+    def set_snapshot_callbacks(self, create: CreateSnapshot, restore: RestoreSnapshot) -> None:
+        """See `StateMachines.set_snapshot_callbacks`."""
+        self.machines.set_snapshot_callbacks(create, restore)
+        self._rouse()
+
+    def add(self, name: str, machine: StateMachine[Any, Any]) -> None:
+        """See `StateMachines.add`."""
+        self.machines.add(name, machine)
+        self._rouse()
+
+    def submit(self, item: Committed | Stored | Restored) -> None:
+        """Queues what Raft hands over. Without a state machine of the user, a command for one is done when it
+        is committed.
+
+        If too much waits already, entries that no caller waits for leave the memory, and are read again later.
+        """
+        if isinstance(item, Committed) and not self.machines.is_active:
+            for index, proposal in item.proposals.items():
+                entry = item.entries[index - item.first_index]
+                if not self.machines.applies(_machine_of(entry)):
+                    _settle(proposal, Applied(index, NOTHING))
+        if isinstance(item, Committed) and self._waiting_bytes > AHEAD_BYTES_MAX and not item.proposals:
+            item = Stored(item.first_index, Index(item.first_index + len(item.entries) - 1))
+        if isinstance(item, Committed):
+            self._waiting_bytes += sum([len(entry.data) for entry in item.entries])
+        elif isinstance(item, Stored) and self._work and isinstance(last := self._work[-1], Stored):
+            self._work.pop()
+            item = Stored(last.first_index, item.last_index)
+        self._work.append(item)
+        self._rouse()
+
+    def refuse_load(self, ahead: int, seconds: float | None) -> None:
+        """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
+        if not self.machines.is_active:
+            return
+        if self._apply_time.is_slow and self._wake is not None:
+            self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
+        wait = ahead * self._apply_time.seconds
+        if ahead > AHEAD_MAX or self._waiting_bytes > AHEAD_BYTES_MAX:
+            text = f"{ahead:,} commands, {self._waiting_bytes:,} bytes of them committed,"
+            raise OverloadedError(f"{text} are not applied yet; nothing was appended")
+        if wait and seconds is not None and wait + self._apply_time.seconds > seconds * WAIT_SHARE:
+            text = f"{ahead:,} commands wait for the apply callback, about {wait:.1f} s by the last ones"
+            raise OverloadedError(f"{text}; the timeout is {max(seconds, 0):.3g} s; nothing was appended")
+
+    def applied(self, index: Index) -> asyncio.Future[None]:
+        """A future that is done when everything up to `index` is applied; at once if there is no state machine.
+
+        It fails with the error that ends this runner. Each call has its own future, so the caller may cancel
+        it.
+        """
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        if self._ended is not None:
+            done.set_exception(self._ended)
+        elif not self.machines.is_active or self.last_applied >= index:
+            done.set_result(None)
+        else:
+            self._waiting.append((index, done))
+        return done
+
+    def _note_applied(self, index: Index) -> None:
+        self.last_applied = index
+        for wanted, done in self._waiting:
+            if wanted <= index and not done.done():
+                done.set_result(None)
+        self._waiting = [(wanted, done) for wanted, done in self._waiting if not done.done()]
+
+    def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
+        error = snapshot.exception() if not snapshot.cancelled() else None
+        if error is None:
+            self._repeats.settle("snapshot")
+        elif not isinstance(error, SystemStoppedError):
+            text = f"the snapshot failed: {text_of(error, repr)}"
+            added = self._repeats.tell(("snapshot",), text, snapshot.get_loop().time())
+            logger.log(logging.DEBUG if added is None else logging.ERROR, "%s%s", text, added or "")
+
+    def create_snapshot(self) -> asyncio.Future[bool]:
+        """Requests a snapshot of the state between two commands. Calls that overlap share one.
+
+        The future is True when the snapshot is saved, and False if nothing was applied since the last one. It
+        raises the exception of the callback, TypeError if the callback returns no bytes, and the error that
+        ends this runner. The future is shared, so the caller must shield it from its own cancellation.
+        """
+        if self._ended is not None:
+            raise self._ended
+        if not self.machines.saves:
+            msg = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
+            raise RuntimeError(msg)
+        self.calls.refuse_itself("create_snapshot()")
+        return self._want_snapshot()
+
+    def replace_snapshot(self) -> asyncio.Future[bool]:
+        """Like `create_snapshot`, but also if nothing was applied since the last one, whose data is damaged."""
+        self._schedule.last_index = Index(0)
+        return self.create_snapshot()
+
+    def _want_snapshot(self) -> asyncio.Future[bool]:
+        if self._wanted is None:
+            self._wanted = asyncio.get_running_loop().create_future()
+            self._wanted.add_done_callback(_look_at)
+            self._rouse()
+        return self._wanted
+
+    def end(self, error: CastyError) -> None:
+        """Ends this runner after the current command. All waiting calls get this error."""
+        self._ended = self._ended or error
+        self._work.clear()
+        waiting, self._waiting = self._waiting, []
+        for _, done in waiting:
+            if not done.done():
+                done.set_exception(self._ended)
+        if self._wanted is not None:
+            self._conclude(self._wanted, error)
+        if self._saving is not None:  # a callback may keep `run` from ending
+            self._saving.cancel()
+        self._rouse()
+
+    async def run(self) -> None:
+        """Applies commands and takes snapshots until ended or cancelled."""
+        self.calls.task = asyncio.current_task()
+        try:
+            while self._ended is None:
+                if self._work and self._is_ready_for(self._work[0]):
+                    await self._do(self._work.popleft())
+                elif self._wanted is None or self._is_saving:
+                    if self._in_a_row and self._apply_time.is_slow:
+                        self._measure()
+                    self._wake = asyncio.get_running_loop().create_future()
+                    self.calls.is_idle = True
+                    await self._wake
+                    self.calls.is_idle = False
+                    self._wake = None
+                    self._others_ran()
+                if self._snapshot_is_due():
+                    self._want_snapshot().add_done_callback(self._log_failure)
+                if self._wanted is not None and not self._is_saving:
+                    await self._take_snapshot(self._wanted)
+        finally:
+            if self._saving is not None:
+                self._saving.cancel()
+
+    # ------------------------------------------------------------------------------------------- applying
+
+    def _rouse(self) -> None:
+        if self._wake is not None and not self._wake.done():
+            self._wake.set_result(None)
+
+    def _is_ready_for(self, item: Committed | Stored | Restored) -> bool:
+        """Whether the state machines are there that this item needs next, as far as it was read."""
+        has = self.machines.restores if isinstance(item, Restored) else self.machines.applies
+        return self._awaited is None or has(self._awaited)
+
+    async def _do(self, item: Committed | Stored | Restored) -> None:
+        match item:
+            case Stored():
+                await self._load(item)
+            case Restored(snapshot):
+                self._restoring = snapshot
+                await self._restore(snapshot)
+                self._restoring = None
+            case Committed():
+                await self._apply(item)
+
+    async def _load(self, item: Stored) -> None:
+        """Reads the first entries of the item from the store, and puts them before the rest of it."""
+        first, last = item
+        try:
+            entries = (await self._read(first, LOAD_BYTES))[: last - first + 1]
+        except StorageError as error:
+            if self._ended is None:
+                self._fail(str(error), error)
+            return
+        if self._ended is not None:
+            return
+        if not entries:  # the next snapshot to restore has replaced them, and all other entries before it
+            while self._work and not isinstance(self._work[0], Restored):
+                self._drop(self._work.popleft())
+            return
+        if first + len(entries) <= last:
+            self._work.appendleft(Stored(Index(first + len(entries)), last))
+        self._waiting_bytes += sum(len(entry.data) for entry in entries)
+        self._work.appendleft(Committed(first, entries, {}))
+
+    def _drop(self, item: Committed | Stored | Restored) -> None:
+        """Forgets entries that will not be applied, because a snapshot contains them."""
+        if isinstance(item, Committed):
+            self._waiting_bytes -= sum(len(entry.data) for entry in item.entries)
+            for proposal in item.proposals.values():
+                _settle(proposal, CommitUncertainError("only a snapshot contains the outcome of the command"))
+
+    async def _apply(self, item: Committed) -> None:
+        """Applies entries, until one needs a state machine that is not there yet."""
+        first_index, entries, proposals = item
+        time, schedule = asyncio.get_running_loop().time, self._schedule
+        for place, entry in enumerate(entries):
+            index = Index(first_index + place)
+            await self._apply_one(index, entry, proposals.get(index))
+            if self._is_stopped:
+                if self._awaited is not None:
+                    self._work.appendleft(Committed(index, entries[place:], proposals))
+                return
+            self.last_applied = index
+            if self._waiting:
+                self._note_applied(index)
+            schedule.bytes += (size := len(entry.data))
+            self._waiting_bytes -= size
+            self._in_a_row += 1
+            if self._in_a_row >= YIELD_EVERY or time() >= self._yield_at:
+                await self._let_others_run()
+                if self._ended is not None:
+                    return
+
+    @property
+    def _is_stopped(self) -> bool:
+        """Whether the next entry cannot be applied, or not yet."""
+        return self._ended is not None or self._awaited is not None
+
+    async def _let_others_run(self) -> None:
+        """Lets other tasks run. That is due after YIELD_EVERY commands or YIELD_SECONDS."""
+        self._measure()
+        self.calls.is_idle = True
+        await asyncio.sleep(0)
+        self.calls.is_idle = False
+        self._others_ran()
+
+    def _measure(self) -> None:
+        now = asyncio.get_running_loop().time()
+        self._apply_time.note((now - self._yield_at + YIELD_SECONDS) / self._in_a_row)
+
+    def _others_ran(self) -> None:
+        self._in_a_row = 0
+        self._yield_at = asyncio.get_running_loop().time() + YIELD_SECONDS
+
+    def _is_skipped(self, index: Index, entry: Entry, proposal: object | None) -> bool:
+        try:
+            is_skipped = self._skips.skips(index, entry)
+        except ValueError as error:
+            self._fail(str(error))
+            return False
+        if is_skipped:
+            _settle(proposal, ApplyError(f"entry {index} is committed, but was skipped, as skip_entries says"))
+        return is_skipped
+
+    async def _apply_one(self, index: Index, entry: Entry, proposal: object | None) -> None:
+        """Applies a command, unless its session has executed it before, or notes the state machine that it
+        needs and that is not there yet."""
+        self._awaited = None
+        if self._skips and self._is_skipped(index, entry, proposal):
+            logger.warning("entry %s is skipped, as skip_entries says", name_of(index, entry))
+            return
+        if entry.kind is not EntryKind.COMMAND or self._ended is not None:
+            return
+        machines = self.machines
+        if not machines.is_active and not machines.knows(name := _machine_of(entry)):
+            self._awaited = name  # an entry that cannot be read does no harm yet
+            return
+        try:
+            request = self.proposed.get(proposal) or decode_request(entry.data)
+            if not machines.knows(request.machine):
+                self._awaited = request.machine
+                return
+            at = machines.position(index, entry.term, request.time)
+            response = machines.answer(index, request)
+            command = self._decode(request.command) if response is None else None
+        except BaseException as problem:  # the class of a command may run its own code
+            self._fail(unreadable(index, entry, text_of(problem)), problem)
+            return
+        result, session = None, request.session
+        if response is None:
+            try:
+                result = machines.apply(request.machine, command, at)
+                if result is not None and inspect.isawaitable(result):
+                    result = await self.calls.run_callback(result)
+            except BaseException as raised:
+                error = legible(raised)
+                if self._passes(error):
+                    raise
+                where = f"state machine {request.machine!r}" if request.machine else "the apply callback"
+                response = self._note_error(index, where, error, None if session else proposal)
+            else:
+                response = NOTHING if result is None or not session else self._response(result)
+            if session:
+                machines.sessions.executed(request, response)
+                machines.results.note(index, machines.kind_of(request.machine, command), response)
+        if proposal is not None:
+            _settle(proposal, Applied(index, response, result))
+
+    def _response(self, result: object) -> Response:
+        """The response for what a state machine returned. Replicated actors return it themselves."""
+        try:
+            response = result if isinstance(result, Response) else Response(Status.OK, self._encode(result))
+        except Exception as problem:
+            text = f"the result, of type {type(result).__qualname__}, cannot be sent: {text_of(problem)}"
+            return Response(Status.FAILED, text.encode())
+        if len(response.data) > RESULT_BYTES_MAX:
+            size = f"{len(response.data):,} bytes; the limit is {RESULT_BYTES_MAX:,}"
+            return Response(Status.FAILED, f"MessageTooLargeError: the result has {size}".encode())
+        return response
+
+    def _note_error(self, index: Index, where: str, error: BaseException, proposal: object | None) -> Response:
+        """Reports that a state machine raised, and returns the response for that."""
+        text = "%s raised %s on entry %d, which is committed"
+        logger.error(text, where, line_of(error), index, exc_info=for_log(error))
+        what = text_of(error, repr)
+        failure = ApplyError(f"entry {index} is committed, but {where} raised {what}")
+        failure.__cause__ = error
+        _settle(proposal, failure)
+        if isinstance(error, StorageError):
+            self._fail(f"entry {index} cannot be applied: {what}", error)
+        if isinstance(error, ENDS_PROGRAM):
+            # The callback may have made half of its change, on this node only.
+            self._fail(f"the program ended while {where} handled entry {index}", error)
+        return Response(Status.FAILED, what.encode(errors="replace"))
+
+    async def _restore(self, snapshot: Snapshot) -> None:
+        """Restores a snapshot, or notes the state machine that it needs and that is not there yet."""
+        index, read = snapshot.last_included_index, partial(self._read_chunk, snapshot)
+        try:
+            contents = await run_in_thread(read_contents, read, snapshot.size)
+            missing = (name for name in contents.states if not self.machines.restores(name))
+            self._awaited = next(missing, None)
+            if self._awaited is not None:
+                if self.machines.is_active:
+                    logger.error(
+                        "a snapshot came, but there is no callback to restore it: see set_snapshot_callbacks"
+                    )
+                self._work.appendleft(Restored(snapshot))
+                return
+            await self.machines.restore(read, contents)
+        except BaseException as raised:
+            error = legible(raised)
+            if self._passes(error):
+                raise
+            self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
+            return
+        self._schedule.last_index, self._schedule.last_bytes = index, snapshot.size
+        self._note_applied(index)
+        for name in self._skips.up_to(index):
+            text = "entry %s is not skipped here: the state is that of a snapshot that ends at %d"
+            logger.warning(text, name, index)
+
+    def _passes(self, error: BaseException) -> bool:
+        """Whether this exception ends the task itself, and is not an error of the user's callback."""
+        return is_cancelled(error) or is_torn_down(error, self.calls.task)
+
+    def _fail(self, why: str, cause: BaseException | None = None) -> None:
+        """Ends Raft on this node, because later commands must not be applied to a wrong state."""
+        failure = StorageError(why)
+        failure.__cause__ = cause
+        self.end(failure)
+        self._fatal(failure)
+        if isinstance(cause, ENDS_PROGRAM):
+            raise_from_loop(cause)
+
+    # ------------------------------------------------------------------------------------------ snapshots
+
+    @property
+    def _is_saving(self) -> bool:
+        return self._saving is not None and not self._saving.done()
+
+    def _snapshot_is_due(self) -> bool:
+        if not self._schedule.is_due(self.last_applied):
+            return False
+        is_possible = self._ended is None and self._wanted is None and not self._is_saving
+        return is_possible and (self.machines.saves or not self.machines.is_active)
+
+    async def _take_snapshot(self, wanted: asyncio.Future[bool]) -> None:
+        """Gets the state between two commands. Saving it continues beside the next commands, and so does making
+        the bytes if the callback returned a function or an iterator.
+
+        A snapshot that is requested while another is being saved is taken afterwards. Commands do not wait for
+        it.
+        """
+        index = self.last_applied
+        self._schedule.begin(index)
+        try:
+            data = await self.machines.snapshot() if index > self._schedule.last_index else None
+        except BaseException as raised:
+            error = legible(raised)
+            if self._passes(error):
+                raise
+            self._conclude(wanted, as_failure(error))
+            if isinstance(error, ENDS_PROGRAM):
+                raise_from_loop(error)
+            return
+        if data is None:
+            self._conclude(wanted, False)
+            return
+        self._saving = asyncio.ensure_future(self._save_state(index, data))
+        self._saving.add_done_callback(lambda saving: self._saved(wanted, index, saving))
+        self._wanted = None
+
+    async def _save_state(self, index: Index, data: SnapshotData) -> bool:
+        is_saved = await self._save(index, data)
+        self._schedule.last_bytes = data.size
+        return is_saved
+
+    def _saved(self, wanted: asyncio.Future[bool], index: Index, saving: asyncio.Task[bool]) -> None:
+        if saving.cancelled():
+            _settle(wanted, self._ended or SystemStoppedError("the node ended while the snapshot was saved"))
+        elif (error := saving.exception()) is not None:
+            _settle(wanted, error)
+        else:
+            if saving.result():
+                self._schedule.last_index = max(self._schedule.last_index, index)
+            _settle(wanted, saving.result())
+        self._rouse()  # another snapshot may be due
+
+    def _conclude(self, wanted: asyncio.Future[bool], outcome: bool | BaseException) -> None:
+        self._wanted = None
+        _settle(wanted, outcome)
+
+
+def _machine_of(entry: Entry) -> str:
+    """The name of the state machine that gets this command; empty if it cannot be read."""
+    try:
+        return decode_request(entry.data).machine
+    except ValueError:
+        return ""
+
+
+def _settle(call: object, outcome: object) -> None:
+    """Ends the call, if there is one that still waits: with the outcome, which may be an exception."""
+    future = cast("asyncio.Future[object]", call)
+    if not isinstance(call, asyncio.Future) or future.done():
+        return
+    if isinstance(outcome, BaseException):
+        future.set_exception(outcome)
+    else:
+        future.set_result(outcome)
+
+
+def _look_at(snapshot: asyncio.Future[bool]) -> None:
+    """Marks the error as seen: asyncio must not log it if the caller was cancelled."""
+    if not snapshot.cancelled():
+        snapshot.exception()
+
+
+NOTHING: Final = Response(Status.OK, b"\xc0")
+"""The response for None."""

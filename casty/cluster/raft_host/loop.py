@@ -1,0 +1,102 @@
+"""`RaftLoop` decides when the Raft core steps, and hands each `Ready` to `RaftHost`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+
+from casty.cluster.node.timer import Timer
+from casty.raft.events import Event, Ready, Ticked
+from casty.raft.node import Raft
+from casty.raft.types import Millis
+
+
+def millis(loop: asyncio.AbstractEventLoop) -> Millis:
+    """The time of the event loop in the core's milliseconds."""
+    return Millis(int(loop.time() * 1000))
+
+
+class RaftLoop:
+    """Steps the core at most once in each turn of the event loop, through all events posted until then.
+
+    So all events that arrived together need one write, one fsync and one request for each peer. `perform`
+    carries out the core's effects. If the core or `perform` raises, `failed` gets the exception, and the loop
+    ends.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        loop: asyncio.AbstractEventLoop,
+        perform: Callable[[Ready], None],
+        failed: Callable[[Exception], None],
+    ) -> None:
+        self._raft = raft
+        self._loop = loop
+        self._perform = perform
+        self._failed = failed
+        self._inbox: deque[Event] = deque()
+        self._timer = Timer(self._ring)
+        self._is_due = False
+        """The core is being stepped, or will be in the next turn of the event loop."""
+        self._is_over = False
+
+    def post(self, event: Event) -> None:
+        """Adds an event for the next step."""
+        self._inbox.append(event)
+        if not self._is_due:
+            self._run_soon()
+
+    def post_now(self, event: Event) -> None:
+        """Steps the core in this call, unless it will be stepped soon in any case.
+
+        For an event that came alone, this saves a turn of the event loop.
+        """
+        self._inbox.append(event)
+        if not self._is_due:
+            self.run()
+
+    def run(self) -> None:
+        """Steps the core now, and sets the timer to its next deadline."""
+        self._is_due = True  # events that `perform` posts, such as a finished write, belong to this step
+        try:
+            has_more = self._step()
+        except Exception as error:
+            self.end()
+            self._failed(error)
+            return
+        self._is_due = False
+        if not self._is_over:
+            if has_more:
+                self._run_soon()
+            deadline = self._raft.deadline
+            self._timer.set(self._loop, None if deadline is None else deadline / 1000)
+
+    def _step(self) -> bool:
+        """Returns whether the core must be stepped again for the next requests to nodes that are far behind."""
+        raft, inbox, now = self._raft, self._inbox, millis(self._loop)
+        has_more = False
+        while not self._is_over:
+            while inbox:
+                raft.step(inbox.popleft(), now)
+            ready = raft.ready()
+            if ready is not None:
+                has_more = ready.has_more
+                self._perform(ready)
+            if not inbox:
+                break
+        return has_more
+
+    def _run_soon(self) -> None:
+        self._is_due = True
+        self._loop.call_soon(self.run)
+
+    def end(self) -> None:
+        """Ends the loop: the core is not stepped again."""
+        self._is_over = True
+        self._inbox.clear()
+        self._timer.cancel()
+
+    def _ring(self) -> None:
+        self.post_now(Ticked())

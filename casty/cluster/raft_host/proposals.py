@@ -1,0 +1,244 @@
+"""`Proposals`: the commands that this node appends as the leader, and the callers that wait for them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine, Iterable
+from typing import Any, Protocol, cast
+
+from casty.base import platform
+from casty.cluster.node.node import Node
+from casty.cluster.node.open_requests import OpenRequests
+from casty.cluster.node.timer import Timer
+from casty.cluster.raft_host.applier import Applied, StateMachineRunner
+from casty.errors import (
+    CastyError,
+    CommitUncertainError,
+    MessageTooLargeError,
+    NotExecutedError,
+    OverloadedError,
+    ReentrancyError,
+)
+from casty.raft.events import Event, Proposed, Ready, Role
+from casty.raft.node import Raft
+from casty.raft.options import Options
+from casty.raft.types import Millis
+from casty.replication.compatibility import Admission
+from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
+from casty.replication.sessions import Limits
+from casty.wire.packing import pack
+from casty.wire.value_codec import ValueCodec
+
+COMMAND_OVERHEAD = 1024
+"""Bytes that an AppendEntries request with one entry needs besides the command, its header included."""
+
+
+class Host(Protocol):
+    """The part of `RaftHost` that this module uses."""
+
+    options: Options
+    state_machine: StateMachineRunner
+    admission: Admission
+
+    @property
+    def raft(self) -> Raft | None: ...
+    def post(self, event: Event) -> None: ...
+
+
+class Proposals:
+    """Appends commands, and ends their calls with what became of each."""
+
+    def __init__(self, host: Host, node: Node, commands: ValueCodec, frame_bytes_max: int) -> None:
+        """`commands` encodes the commands, with types that every member can read."""
+        self._host = host
+        self._node = node
+        self._commands = commands
+        self._bytes_max = frame_bytes_max - COMMAND_OVERHEAD
+        self._open: OpenRequests[asyncio.Future[Applied]] = OpenRequests()
+        self._timer = Timer(self._end_overdue)
+        """For all deadlines, because a timer for each call would cost as much as its entry in the log."""
+
+    async def append(
+        self, command: object, seconds: float | None, *, has_header: bool = True
+    ) -> Applied | None:
+        """See `LogReplicationMixin.append_command`. Returns None if the command was certainly not appended.
+
+        Without a header the entry has no time of its own. It has none if an old member could not read it.
+        """
+        await self._node.require_running("append_command()")
+        if not self.leads:
+            await asyncio.sleep(0)  # a loop of retries must let others run
+            return None
+        machines = self._host.state_machine.machines
+        if machines.is_active and not machines.applies(""):
+            msg = "append_command() needs set_apply_callback(); for other state machines use execute(to=...)"
+            raise RuntimeError(msg)
+        await self._host.state_machine.calls.outlive_callback("append_command()")
+        request = ClientRequest(self._fitted("", self._commands.encode(command)))
+        if has_header and not self._host.admission.old_members:
+            request = request.at(_now())
+        self._refuse_load(seconds)
+        deadline = self._node.loop.time() + seconds if seconds is not None else None
+        try:
+            return await self._append(request, deadline)
+        except NotExecutedError:
+            return None
+        except CastyError:  # some of them are TimeoutErrors, too
+            raise
+        except TimeoutError:
+            text = f"the command was not committed and applied within {seconds:g} s; it may still be"
+            raise CommitUncertainError(text) from None
+
+    def execute(
+        self, request: ClientRequest, deadline: float | None, seconds: float | None, *, is_remote: bool = False
+    ) -> Coroutine[Any, Any, Applied]:
+        """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
+
+        `seconds` is how long the client still waits; None if the request must not be refused for that.
+
+        This node must lead: see `leads`. Raises NotExecutedError if it does not, or if a member lacks the state
+        machine; SerializationError, OverloadedError, MessageTooLargeError and CommitUncertainError; and
+        TimeoutError if there is no response at the deadline, by the clock of the event loop.
+
+        This is no coroutine function, because each command would pay for one more.
+        """
+        if request.machine not in self._host.admission.settled:
+            request = self._admitted(request)
+        self._refuse_load(seconds)
+        return self._append(request.at(_now()), deadline, is_awaited=is_remote)
+
+    def _admitted(self, request: ClientRequest) -> ClientRequest:
+        """The request as all members can read it."""
+        machine, admission = request.machine, self._host.admission
+        if machine != SESSIONS and not self._host.state_machine.machines.applies(machine):
+            what = f"state machine {machine!r}" if machine else "apply callback; see to="
+            raise NotExecutedError(f"the leader, {self._node.known_as}, has no {what}")
+        if old := admission.old_members:
+            raise NotExecutedError(f"execute() needs a newer version of Casty on {', '.join(old)}")
+        if machine == SESSIONS:
+            return request._replace(command=pack(Limits()))
+        request = request._replace(command=self._fitted(machine, request.command))
+        admission.settle(machine)
+        return request
+
+    def require_leading(self) -> None:
+        """Raises NotExecutedError if this node does not lead."""
+        if not self.leads:
+            raise self._not_leading()
+
+    def _not_leading(self) -> NotExecutedError:
+        return NotExecutedError(f"node {self._node.known_as} does not lead")
+
+    def compare_results(self) -> None:
+        """If this node leads, lets the members compare their latest results when that is due (REQUEST-7)."""
+        results = self._host.state_machine.machines.results
+        if not self._host.admission.is_uniform:
+            results.clear()  # results of different versions may differ
+        elif self.leads:
+            check = results.check_due(self._node.identity.node_id, self._node.loop.time())
+            if check is not None:
+                self._node.own(self._append_check(ClientRequest(check, machine=RESULTS)))
+
+    async def _append_check(self, check: ClientRequest) -> None:
+        with contextlib.suppress(CastyError):  # another one will follow
+            self._refuse_load(None)
+            await self._append(check.at(_now()), None)
+
+    def check_size(self, command: bytes) -> None:
+        """Raises MessageTooLargeError for a command that would not fit a frame."""
+        if len(command) > self._bytes_max:
+            text = f"the command has {len(command):,} bytes; the limit is {self._bytes_max:,}"
+            raise MessageTooLargeError(text)
+
+    def check(self, machine: str, data: bytes) -> None:
+        """Checks a command that another node has encoded.
+
+        Raises SerializationError if some member could not read it, or if the state machine does not take it,
+        and MessageTooLargeError.
+        """
+        self.check_size(data)
+        command = self._commands.decode(data)
+        self._commands.encode(command)
+        self._host.state_machine.machines.check(machine, command)
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node leads."""
+        raft = self._host.raft
+        return raft is not None and raft.role is Role.LEADER
+
+    def _fitted(self, machine: str, command: bytes) -> bytes:
+        """The command as all members can read it. Raises what `Admission` raises, and MessageTooLargeError."""
+        self.check_size(command)
+        self._host.admission.check_machine(machine)
+        return self._host.admission.fit(command)
+
+    async def _append(
+        self, request: ClientRequest, deadline: float | None, *, is_awaited: bool = False
+    ) -> Applied:
+        loop, calls = self._node.loop, self._host.state_machine.calls.open
+        proposed = self._host.state_machine.proposed
+        proposal: asyncio.Future[Applied] = loop.create_future()
+        number = self._open.open(None, proposal, deadline)
+        calls[proposal], proposed[proposal] = asyncio.current_task(), request
+        if deadline is not None and deadline < self._timer.when:
+            self._timer.set(loop, deadline)
+        self._host.post(Proposed(proposal, encode_request(request), is_awaited))
+        try:
+            return await proposal
+        finally:
+            del calls[proposal], proposed[proposal]
+            self._open.close(None, number)
+
+    def _refuse_load(self, seconds: float | None) -> None:
+        raft, state_machine = self._host.raft, self._host.state_machine
+        last = raft.log.last_index if raft is not None else 0
+        state_machine.refuse_load(max(last - state_machine.last_applied, len(self._open)), seconds)
+
+    # -------------------------------------------------------------------------------------- how the calls end
+
+    def settle(self, ready: Ready) -> None:
+        """Ends the calls whose commands were not appended, and those whose outcome this node cannot know."""
+        for proposal in _waiting(ready.refused):
+            proposal.set_exception(self._not_leading())
+        for proposal in _waiting(ready.overloaded):
+            most = self._host.options.uncommitted_bytes_max
+            text = f"more than {most:,} bytes of commands are not committed yet; nothing was appended"
+            proposal.set_exception(OverloadedError(text))
+        for proposal in _waiting(ready.lost):
+            text = "leadership was lost before the command was committed; it may still be committed"
+            proposal.set_exception(CommitUncertainError(text))
+
+    def end(self, error: CastyError) -> None:
+        """Ends all calls with this error."""
+        self._timer.cancel()
+        for proposal in _waiting(self._open.drain()):
+            proposal.set_exception(error)
+
+    def _end_overdue(self) -> None:
+        for proposal in _waiting(self._open.overdue(self._node.loop.time())):
+            proposal.set_exception(TimeoutError())
+        self._timer.set(self._node.loop, self._open.next_deadline())
+
+    def end_deadlocks(self) -> None:
+        """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
+        for call in self._host.state_machine.calls.stuck_calls():
+            text = (
+                "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
+            )
+            if any(call is proposal for _, proposal in self._open.waiting.values()):
+                error = CommitUncertainError(f"{text}; the command is appended, and may be committed")
+                call.set_exception(error)
+            else:
+                call.set_exception(ReentrancyError(text))
+
+
+def _now() -> Millis:
+    return Millis(int(platform.current().time() * 1000))
+
+
+def _waiting(proposals: Iterable[object]) -> list[asyncio.Future[Applied]]:
+    """The calls among them that still wait."""
+    calls = (cast("asyncio.Future[Applied]", proposal) for proposal in proposals)
+    return [call for call in calls if not call.done()]

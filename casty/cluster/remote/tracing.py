@@ -1,0 +1,81 @@
+"""`RemoteContext`: the context variables of messages between nodes (spec MSG-13).
+
+They travel in a frame of their own, directly before the message. What cannot be sent or read is logged and left
+out: a trace must never cost a message.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from casty.cluster.network.connection import Link
+from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.node.node import Node
+from casty.errors import SerializationError
+from casty.runtime.tracing import Tracing
+from casty.wire import _protocol as p
+from casty.wire.messages import SenderContext
+
+logger = logging.getLogger(__name__)
+
+
+class RemoteContext(ConnectionObserver):
+    """Creates and reads the frames."""
+
+    def __init__(self, node: Node, connections: Connections, tracing: Tracing) -> None:
+        """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
+        self._node = node
+        self._tracing = tracing
+        self._values: dict[Link, dict[object, object]] = {}
+        """For the next message of each connection."""
+        handlers = connections.handlers
+        handlers[p.CONTEXT] = self._on_context
+        for kind in (p.ACTOR_MSG, p.ASK_REQ):
+            handlers[kind] = partial(self._handle, handlers[kind])
+        connections.observers.append(self)
+
+    def frame(self, node_id: str) -> bytes:
+        """The frame for a message of the caller to that node. Empty if there is nothing to send."""
+        headers = self._tracing.headers()
+        if not headers:
+            return b""
+        encode = self._node.wire.values.encode
+        try:
+            values = encode(headers)
+        except SerializationError:
+            headers = dict(headers)
+            for name, value in list(headers.items()):
+                try:
+                    encode(value)
+                except SerializationError as error:
+                    self._left_out(f"to node {node_id}", str(error), f"the context variable {name}")
+                    del headers[name]
+            values = encode(headers)
+        if len(values) > p.CONTEXT_BYTES_MAX:
+            return self._left_out(
+                f"to node {node_id}", f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}"
+            )
+        return self._node.wire.encode(SenderContext(values))
+
+    def _on_context(self, link: Link, message: SenderContext) -> None:
+        try:
+            values = self._node.wire.values.decode(message.values)
+        except SerializationError as error:
+            self._left_out(f"from node {link.node_id}", str(error))
+        else:
+            if isinstance(values, dict):
+                self._values[link] = values
+
+    def _left_out(self, whose: str, why: str, what: str = "the context") -> bytes:
+        text = f"{what} of a message {whose} was left out: {why}"
+        self._node.note(logger, logging.ERROR, ("context", what, whose), text, state="")
+        return b""
+
+    def _handle(self, handler: Callable[[Link, Any], None], link: Link, message: Any) -> None:
+        self._tracing.run_with(self._values.pop(link, {}), partial(handler, link, message))
+
+    def link_lost(self, link: Link) -> None:
+        self._values.pop(link, None)

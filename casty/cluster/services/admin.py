@@ -1,0 +1,298 @@
+"""Calls that only the leader can carry out, from any node: changes of the members, and of the leader itself.
+
+Each member has an actor `$cluster`, which carries out the requests that other nodes send. All requests may be
+repeated, because a change that is already true changes nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Literal, NamedTuple
+
+from casty.actor import Actor, Context
+from casty.base.text import shown
+from casty.base.threads import run_in_thread
+from casty.cluster.network.mesh import Connections
+from casty.cluster.node.node import Node
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.errors import (
+    ActorUnavailableError,
+    AskTimeoutError,
+    ChangeRefusedError,
+    CommitUncertainError,
+    HandshakeError,
+    SystemStoppedError,
+)
+from casty.raft.configuration import encode_configuration
+from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
+from casty.raft.node import Raft
+from casty.raft.types import Configuration, Millis, NodeId, ServerId
+
+type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
+
+
+class Member(NamedTuple):
+    """One server of the cluster. The leader knows more about the others than they know about each other."""
+
+    node_id: str
+    role: MemberRole
+    """A `voter` decides about leaders and commits. While a change is joint (paper §6), an `incoming` one
+    counts only among the new voters, and an `outgoing` one only among the old. A `learner` has a copy of the
+    log. So has a `newcomer`, which is about to become a voter."""
+    store_id: bytes
+    """Identifies its data directory. A node with another one is not this member (spec FORM-1)."""
+    address: str | None
+    """Where it can be reached, as host:port; None if this node does not know."""
+    is_connected: bool
+    match: int | None = None
+    """The last log index that is durable there. None if this node does not know."""
+    lag: int | None = None
+    """The committed entries that it still lacks. None if this node does not know."""
+    silent: float | None = None
+    """The seconds since its last answer to the leader. None if this node does not lead, and for itself."""
+
+
+def members_of(raft: Raft, node: Node, connections: Connections) -> tuple[Member, ...]:
+    """The members that the configuration in force names, sorted by role and node id."""
+    configuration = raft.configuration
+    if configuration is None:
+        return ()
+    addresses = dict(connections.address_book.known()) | {raft.me.node_id: node.advertise}
+    here = {link.server for link in connections.links.all() if link.is_open} | {raft.me}
+    progress = {follower.server: follower for follower in raft.followers()}
+
+    def member(server: ServerId, role: MemberRole) -> Member:
+        address, follower = addresses.get(server.node_id), progress.get(server)
+        where = str(address) if address is not None else None
+        match = follower.match if follower is not None else None
+        if server == raft.me:
+            match = raft.status().durable_index
+        lag = max(0, raft.leader_commit - match) if match is not None else None
+        silent = follower.silent / 1000 if follower is not None else None
+        return Member(server.node_id, role, server.store_id, where, server in here, match, lag, silent)
+
+    new, old = configuration.voters, configuration.outgoing or configuration.voters
+    return (
+        *(member(server, "voter") for server in new if server in old),
+        *(member(server, "incoming") for server in new if server not in old),
+        *(member(server, "outgoing") for server in old if server not in new),
+        *(member(server, "learner") for server in configuration.learners),
+        *(member(server, "newcomer") for server in configuration.newcomers),
+    )
+
+
+ACTOR: Final = "$cluster"
+
+PAUSE_SECONDS = 0.1
+"""Between two attempts, while there is no leader, or while the leader is busy."""
+
+ATTEMPT_SECONDS = 1.0
+"""How long a node that does not lead has to say so."""
+
+
+class LeaderCalls:
+    """Finds the leader and repeats a request until the leader has carried it out."""
+
+    def __init__(self, node: Node, connections: Connections, remote: RemoteMessaging, host: RaftHost) -> None:
+        self._node = node
+        self._connections = connections
+        self._remote = remote
+        self._host = host
+
+    async def transfer(self, to: NodeId | None, seconds: float) -> None:
+        """Lets another voter lead, and waits until this node follows it."""
+        await self._host.state_machine.calls.refuse_callbacks("transfer_leadership()")
+        deadline = self._node.loop.time() + seconds
+        await self.call({"op": "transfer", "to": to}, seconds)
+        if self._host.raft is not None:
+            try:
+                await self._host.readiness.wait(max(0.0, deadline - self._node.loop.time()))
+            except (TimeoutError, HandshakeError) as error:
+                raise CommitUncertainError(f"the old leader has handed over, but {error}") from error
+
+    async def call(self, request: dict[str, Any], seconds: float) -> None:
+        """Raises ChangeRefusedError if nothing has changed, and CommitUncertainError if that is not known."""
+        await self._node.require_running("this call")
+        deadline = self._node.loop.time() + seconds
+        reason, is_certain, turn = "no leader is known", True, 0
+        hint: str | None = None  # the leader, according to the node that was asked last
+        while (rest := deadline - self._node.loop.time()) > 0:
+            target, was_hint = hint or self._candidate(turn), hint is not None
+            turn, hint = turn + 1, None
+            if target is not None:
+                answer = await self._ask(target, {**request, "seconds": rest}, rest)
+                result = answer["result"]
+                if result == Result.DONE:
+                    return
+                if result == Result.REFUSED:
+                    raise ChangeRefusedError(answer["reason"])
+                if result == Result.UNCERTAIN or answer["leader"] == target:
+                    reason = answer["reason"]
+                is_certain = is_certain and result == Result.BUSY
+                hint = answer["leader"] if answer["leader"] != target else None
+                if hint is not None and not was_hint:
+                    continue
+            await asyncio.sleep(min(PAUSE_SECONDS, rest))
+        if is_certain:
+            raise ChangeRefusedError(f"not done within {seconds:g} s: {reason}")
+        raise CommitUncertainError(
+            f"not known to be done within {seconds:g} s: {reason}; you may repeat the call"
+        )
+
+    def _candidate(self, turn: int) -> NodeId | None:
+        """The node to ask: the leader if it is known, then the connected nodes in turn, then all again."""
+        links, leader = self._connections.links, self._host.leader_id
+        nodes = sorted({node_id for node_id, _ in [*links.dialled, *links.accepted]} - {leader})
+        candidates = [leader, *nodes] if leader is not None else nodes
+        return candidates[turn % len(candidates)] if candidates else None
+
+    async def _ask(self, target: str, request: dict[str, Any], rest: float) -> dict[str, Any]:
+        try:
+            if target == self._node.identity.node_id:
+                async with asyncio.timeout(rest):
+                    return await self.perform(request)
+            answer: dict[str, Any] = await self._remote.ref(NodeId(target), ACTOR).ask(request, timeout=rest)
+        except (ActorUnavailableError, AskTimeoutError) as error:
+            return _answer(Result.UNCERTAIN, str(error))
+        except TimeoutError:
+            return _answer(Result.UNCERTAIN, "this node leads, and has not finished it")
+        return answer
+
+    async def perform(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Carries out a request if this node leads. Raises ValueError for an invalid one."""
+        make = _event_of(request)
+        raft = self._host.raft
+        if raft is None:
+            return _answer(Result.BUSY, f"node {self._node.known_as} takes no part in Raft")
+        try:
+            outcome = await self._host.request(make)
+        except SystemStoppedError as error:
+            outcome = Outcome(None, Result.UNCERTAIN, str(error))
+        leader = raft.leader.node_id if raft.leader is not None else None
+        has_no_leader = outcome.result is Result.BUSY and leader is None
+        return _answer(outcome.result, "no node leads" if has_no_leader else outcome.reason, leader)
+
+
+def _answer(result: Result, reason: str, leader: str | None = None) -> dict[str, Any]:
+    return {"result": str(result), "reason": reason, "leader": leader}
+
+
+def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | TransferRequested]:
+    match request:
+        case {"op": "change", "add": [*add], "learn": [*learn], "remove": [*remove], "seconds": float(seconds)}:
+            lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
+            patience = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
+            return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], patience)
+        case {"op": "transfer", "to": None | str() as to}:
+            return lambda key: TransferRequested(key, NodeId(to) if to is not None else None)
+        case _:
+            ops = "change (add, learn, remove, seconds), transfer (to), or status"
+            msg = f"{ACTOR} takes an op: {ops}; not {shown(request)}"
+            raise ValueError(msg)
+
+
+PART_BYTES = 1 << 20
+"""The most data in one answer."""
+
+SNAPSHOT_SECONDS = 30.0
+"""How long this node may take to apply everything before it makes a snapshot for a backup."""
+
+
+class Operations(Actor[dict[str, Any]]):
+    """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
+
+    def __init__(self, host: RaftHost, calls: LeaderCalls) -> None:
+        self._host = host
+        self._calls = calls
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        if msg.get("op") == "status":
+            ctx.reply(status(self._host))
+            return
+        answer = self._part(msg) if msg.get("op") == "snapshot" else self._calls.perform(msg)
+        task = asyncio.ensure_future(_reply(ctx, answer))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _part(self, request: dict[str, Any]) -> dict[str, Any]:
+        """A part of a snapshot. Without an index, it is a new one with all that is committed now."""
+        index, offset, raft = request.get("index"), int(request.get("offset", 0)), self._host.raft
+        if index is None and raft is not None:
+            await self._host.readiness.wait(SNAPSHOT_SECONDS)
+            await self._host.create_snapshot()
+            self._host.snapshots.backup = raft.snapshot
+        snapshot = self._host.snapshots.backup
+        if snapshot is None or index not in (None, snapshot.last_included_index):
+            return {"reason": "there is no such snapshot; begin again"}
+        data = await run_in_thread(self._host.snapshots.read, snapshot, offset, PART_BYTES)
+        if offset + len(data) == snapshot.size:
+            self._host.snapshots.backup = None
+        return {
+            "reason": "",
+            "index": snapshot.last_included_index,
+            "term": snapshot.last_included_term,
+            "origin": encode_configuration(Configuration(snapshot.configuration.cluster_id, snapshot.origin)),
+            "configuration": encode_configuration(snapshot.configuration),
+            "size": snapshot.size,
+            "checksum": snapshot.checksum,
+            "data": data,
+        }
+
+    async def on_stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+
+async def _reply(ctx: Context[dict[str, Any]], answer: Awaitable[dict[str, Any]]) -> None:
+    """Replies when the answer is there. Meanwhile the actor answers others."""
+    try:
+        ctx.reply(await answer)
+    except Exception as error:
+        ctx.reply({"result": "refused", "reason": str(error) or repr(error), "leader": None})
+
+
+def status(host: RaftHost) -> dict[str, Any]:
+    """The state of one node, for `casty status`."""
+    raft, node, connections = host.raft, host.node, host.connections
+    identity = node.identity
+    answer: dict[str, Any] = {
+        "node": identity.node_id,
+        "address": str(node.advertise),
+        "cluster": identity.cluster,
+        "cluster_id": host.cluster_id,
+        "disk": host.directory is not None,
+        "failure": str(node.failure.error) if node.failure.error is not None else None,
+        "difference": host.difference,
+        "stale": connections.refusals.stale,
+        "leader": host.leader_id,
+        "role": "none",
+        "store": identity.store_id,
+        "servers": sorted(server.node_id for server in connections.address_book.discovered(node.loop.time())),
+        "members": [],
+        "outlook": None,
+    }
+    if raft is not None:
+        answer["members"] = [
+            [each.node_id, each.role, each.store_id, each.address, each.is_connected]
+            for each in members_of(raft, node, connections)
+        ]
+        now, machine = raft.status(), host.state_machine
+        if raft.leader is None:
+            answer["outlook"] = ": ".join(host.readiness.prospects(raft))
+        answer |= {
+            "state": str(now.membership_state),
+            "role": str(now.role),
+            "term": now.term,
+            "last": now.last_log_index,
+            "commit": now.commit_index,
+            "applied": machine.last_applied if machine.machines.is_active else now.commit_index,
+            "snapshot": now.snapshot_index,
+            "replaces": host.options.replace_lost_disks,
+        }
+    return answer

@@ -1,0 +1,312 @@
+"""`Lease`, and `LeaseClient`, which gets the leases of this node, renews them and gives them back.
+
+The log has the table of all leases (`casty.replication.lease_table`). This node waits for a lease by watching
+its own copy of the table. `casty.cluster.services.lease_times` says why two nodes never hold one lease.
+
+What must never happen: a lease is given back while its user may still act. So this is done only after the block
+has ended that uses it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncGenerator, Callable
+from typing import Final
+
+from casty.base import platform
+from casty.base.arguments import SECONDS_MAX
+from casty.base.containers import OrderedSet
+from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.node.node import Node
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.services.lease_times import Tenure, free_at
+from casty.cluster.services.log_client import LogClient
+from casty.errors import CastyError, LeaseLostError
+from casty.raft.events import Role
+from casty.replication.lease_table import LEASES, Grant
+
+logger = logging.getLogger(__name__)
+
+CHECK_SECONDS: Final = 1.0
+"""How often a holder looks at the clock: its timers stand still while the computer is suspended."""
+
+RETRY: Final = 0.05
+"""Until the next attempt after an error, in parts of the duration."""
+
+FORGET_SECONDS: Final = 60.0
+"""After a node could take a lease, until the leader frees it: nothing waits for it."""
+
+DRAIN_SECONDS: Final = 1.0
+"""How long a node that ends waits until it has given its leases back."""
+
+
+class Lease:
+    """A lease that this node holds: `async with system.lease("reports") as lease:`."""
+
+    __slots__ = ("_now", "_tenure", "name", "token")
+
+    def __init__(self, name: str, token: int, tenure: Tenure, now: Callable[[], float]) -> None:
+        self.name = name
+        self.token = token
+        """Higher than the token of every holder before. So a store that refuses lower tokens than the highest
+        that it has seen is safe from a holder that was stopped for a while and has not noticed yet."""
+        self._tenure = tenure
+        self._now = now
+
+    @property
+    def is_held(self) -> bool:
+        """Whether it is certain that no other node has this lease now. Any thread may read it."""
+        return self._now() < self._tenure.ends_at
+
+    @property
+    def seconds_left(self) -> float:
+        """How long it stays certain if the lease is not renewed; 0 if it has ended."""
+        return max(0.0, self._tenure.ends_at - self._now())
+
+    def __repr__(self) -> str:
+        return f"<Lease {self.name!r}, token {self.token}>"
+
+
+class _Keeper:
+    """Renews one lease. If that fails for too long, cancels the block that uses it before the lease ends."""
+
+    def __init__(self, client: LeaseClient, lease: Lease, tenure: Tenure, scope: asyncio.Timeout) -> None:
+        self._client = client
+        self._lease = lease
+        self.tenure = tenure
+        self._scope = scope
+        self.reason = "there is no answer yet"
+        """Why the lease could not be renewed, or was lost."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._task = client.node.own(self._renew())
+        self._check()
+
+    def _check(self) -> None:
+        left = self.tenure.stops_at - self._client.now()
+        if left <= 0:
+            self.lose(f"it was not renewed in time: {self.reason}")
+        else:
+            self._timer = self._client.node.loop.call_later(min(left, CHECK_SECONDS), self._check)
+
+    async def _renew(self) -> None:
+        name, token, tenure = self._lease.name, self._lease.token, self.tenure
+        while True:
+            await asyncio.sleep(tenure.renews_at - self._client.now())
+            asked_at = self._client.now()
+            try:
+                is_renewed = await self._client.execute("renew", name, token, seconds=tenure.duration)
+            except CastyError as error:
+                self.reason = str(error)
+                await asyncio.sleep(RETRY * tenure.duration)
+                continue
+            if not is_renewed:
+                tenure.end()
+                self.lose("another node has taken it")
+                return
+            tenure.renewed(asked_at)
+
+    def lose(self, reason: str) -> None:
+        """Cancels the block, unless that has been done."""
+        self.end()
+        if self._scope.when() is None:
+            self.reason = reason
+            self._scope.reschedule(self._client.node.loop.time())
+
+    def end(self) -> None:
+        """Renews the lease no more."""
+        self._task.cancel()
+        if self._timer is not None:
+            self._timer.cancel()
+
+
+class LeaseClient(ConnectionObserver):
+    """The leases that this node holds and waits for."""
+
+    def __init__(self, node: Node, connections: Connections, host: RaftHost, log: LogClient) -> None:
+        self.node = node
+        self.now = platform.current().uptime
+        self._host = host
+        self._log = log
+        self.table = host.state_machine.machines.leases
+        self.table.on_change = self._note_change
+        self._applied_at: dict[str, float] = {}
+        """When this node has applied the last renewal of each lease, or restored a snapshot with it. The oldest
+        is first."""
+        self._changes: dict[str, asyncio.Future[None]] = {}
+        """The next change of each lease that calls wait for."""
+        self._keepers: OrderedSet[_Keeper] = OrderedSet()
+        self._in_use = 0
+        """The leases that were granted and not given back yet."""
+        self._unused = asyncio.Event()
+        self._unused.set()
+        self._forgetting: asyncio.Task[None] | None = None
+        self._ended: CastyError | None = None
+        connections.observers.append(self)
+
+    def _note_change(self, name: str) -> None:
+        self._applied_at.pop(name, None)
+        if name in self.table.grants:
+            self._applied_at[name] = self.now()
+        change = self._changes.pop(name, None)
+        if change is not None:
+            change.set_result(None)
+
+    def next_change(self, name: str) -> asyncio.Future[None]:
+        """A future that is done when the lease changes in this node's table, or when this node ends. It is
+        shared."""
+        if name not in self._changes:
+            self._changes[name] = self.node.loop.create_future()
+        return self._changes[name]
+
+    async def execute(self, what: str, name: str, *values: object, seconds: float = SECONDS_MAX) -> int:
+        """Executes a command of the table. Returns 0 if it has changed nothing."""
+        index: int = await self._log.execute([what, name, *values], LEASES, seconds)
+        return index
+
+    async def require_log(self, call: str) -> None:
+        """Raises RuntimeError on a node that does not get the log, and what `Node.require_running` raises."""
+        await self.node.require_running(call)
+        if self._host.raft is None:
+            msg = (
+                f"{call} needs a node that has the log. Start this one without member=False; with "
+                "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
+            )
+            raise RuntimeError(msg)
+
+    # --------------------------------------------------------------------------------------------- getting one
+
+    @contextlib.asynccontextmanager
+    async def hold(self, name: str, duration: float, timeout: float | None) -> AsyncGenerator[Lease]:
+        """See `LogReplicationMixin.lease`."""
+        await self.require_log("lease()")
+        try:
+            async with asyncio.timeout(timeout):
+                token, tenure = await self._acquire(name, duration)
+        except CastyError:
+            raise  # some of them are also a TimeoutError
+        except TimeoutError:
+            grant = self.table.grants.get(name)
+            why = f"node {grant.holder} has it" if grant is not None else "no leader has granted it"
+            raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
+        lease = Lease(name, token, tenure, self.now)
+        scope, keeper = asyncio.timeout(None), None
+        try:
+            async with scope:
+                keeper = _Keeper(self, lease, tenure, scope)
+                self._keepers.add(keeper)
+                yield lease
+        except TimeoutError as error:
+            if keeper is None or not (scope.expired() and isinstance(error.__cause__, asyncio.CancelledError)):
+                raise
+            raise LeaseLostError(f"the lease {name!r} was lost: {keeper.reason}") from None
+        finally:
+            if keeper is not None:
+                keeper.end()
+                self._keepers.discard(keeper)
+            tenure.end()
+            self._give_back(name, token, duration)
+
+    async def _acquire(self, name: str, duration: float) -> tuple[int, Tenure]:
+        """Waits until the lease is free, or was not renewed for too long, and takes it."""
+        while self._ended is None:
+            change, grant = self.next_change(name), self.table.grants.get(name)
+            if grant is not None and not self._is_of_earlier_boot(grant):
+                left = free_at(grant.millis / 1000, self._applied_at[name]) - self.now()
+                if left > 0:
+                    await asyncio.wait([change], timeout=left)
+                    continue
+            asked_at = self.now()
+            token = await self._take(name, grant.revision if grant is not None else 0, duration)
+            if token:
+                tenure = Tenure(duration, asked_at)
+                if self.now() < tenure.stops_at:
+                    return token, tenure
+                self._give_back(name, token, duration)
+            await asyncio.wait([change])  # this table is older than the answer
+        raise self._ended
+
+    def _is_of_earlier_boot(self, grant: Grant) -> bool:
+        """Whether the holder was an earlier process of this node. It has ended, because it had locked the data
+        directory that this one uses."""
+        me = self.node.identity
+        return grant.store == me.store_id and grant.boot != me.boot_id
+
+    async def _take(self, name: str, revision: int, duration: float) -> int:
+        """Returns the token, or 0. If the caller is cancelled, the lease is given back when it is granted."""
+        granted: asyncio.Future[int] = self.node.loop.create_future()
+        self.node.own(self._ask_for(granted, name, revision, duration))
+        try:
+            return await granted
+        except asyncio.CancelledError:
+            if not granted.cancelled() and granted.exception() is None:
+                self._give_back(name, granted.result(), duration)
+            raise
+
+    async def _ask_for(self, granted: asyncio.Future[int], name: str, revision: int, duration: float) -> None:
+        me, millis = self.node.identity, int(duration * 1000)
+        try:
+            token = await self.execute("take", name, revision, me.node_id, me.store_id, me.boot_id, millis)
+        except CastyError as error:
+            if not granted.done():
+                granted.set_exception(error)
+            return
+        if token:
+            self._in_use += 1
+            self._unused.clear()
+        if granted.done():
+            self._give_back(name, token, duration)
+        else:
+            granted.set_result(token)
+
+    def _give_back(self, name: str, token: int, duration: float) -> None:
+        """Lets another node take the lease at once."""
+        if token and not self.node.loop.is_closed():
+            self.node.own(self._release(name, token, duration), at_once=True)
+
+    async def _release(self, name: str, token: int, duration: float) -> None:
+        try:
+            await self.execute("release", name, token, seconds=free_at(duration, 0))
+        except CastyError as error:
+            logger.info("lease %r was not given back; it ends by itself: %s", name, error)
+        finally:
+            self._in_use -= 1
+            if not self._in_use:
+                self._unused.set()
+
+    # --------------------------------------------------------------------------------------- abandoned leases
+
+    def swept(self) -> None:
+        """If this node leads, frees the lease that was not renewed for the longest time, if nothing wants
+        it."""
+        is_leader = self._host.raft is not None and self._host.raft.role is Role.LEADER
+        if not is_leader or not self._applied_at or not (self._forgetting is None or self._forgetting.done()):
+            return
+        name, applied_at = next(iter(self._applied_at.items()))
+        if self.now() > free_at(self.table.grants[name].millis / 1000, applied_at) + FORGET_SECONDS:
+            self._forgetting = self.node.own(self._forget(name))
+
+    async def _forget(self, name: str) -> None:
+        with contextlib.suppress(CastyError, TimeoutError):
+            async with self.hold(name, FORGET_SECONDS, FORGET_SECONDS):
+                pass
+
+    # -------------------------------------------------------------------------------------------------- the end
+
+    def end(self, error: CastyError) -> None:
+        """Ends all leases of this node, and the calls that wait for one."""
+        self._ended = self._ended or error
+        for keeper in list(self._keepers):
+            keeper.lose(str(error))
+        changes, self._changes = self._changes, {}
+        for change in changes.values():
+            change.set_result(None)
+
+    async def drain(self) -> None:
+        """Waits until this node has given its leases back, but not for long. After that it has none."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_SECONDS):
+                await self._unused.wait()
+        for keeper in self._keepers:
+            keeper.tenure.end()  # this node may start again, and take the lease at once

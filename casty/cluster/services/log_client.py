@@ -1,0 +1,573 @@
+"""`LogClient` executes commands of this node on the replicated log, each exactly once, and reads from it.
+
+How it works. The node opens a session before its first command; each command has the next serial number. The
+client sends a command to the leader, and again to the next leader until it has a response. Members recognise
+the copies (`casty.replication.sessions`). Commands that wait for a leader are sent again in the order of their
+serials. So are commands that an overloaded leader has refused, but only some at a time (`SendWindow`).
+
+What must never happen: a command that the client has given up takes effect after a later one of this node. So
+members execute the requests of a session in the order of their serials only.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Iterable
+from typing import Any, Final, NoReturn
+
+from casty.cluster.node.node import Node
+from casty.cluster.raft_host.applier import NOTHING, Applied
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.services.log_service import ACTOR, applied_of, index_of, message_of
+from casty.errors import (
+    ActorUnavailableError,
+    ApplyError,
+    CastyError,
+    CommitUncertainError,
+    MessageTooLargeError,
+    NotExecutedError,
+    OverloadedError,
+    ReentrancyError,
+    SerializationError,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.raft.types import Index, Millis, NodeId
+from casty.replication.requests import SESSIONS, ClientRequest
+from casty.replication.sessions import Response, Status
+from casty.wire.packing import pack
+from casty.wire.value_codec import ValueCodec
+
+
+class SendWindow:
+    """Counts the requests of a client, and limits them while the leader is overloaded.
+
+    After a refusal the client sends in rounds. A round begins when all requests have their answers, because a
+    request has no effect while an earlier one of its session is missing. A round has twice as many requests as
+    the leader has executed in the one before, and at least one. So the leader must refuse few requests.
+    """
+
+    def __init__(self) -> None:
+        self.is_limited = False
+        self.unanswered = 0
+        self.executed = 0
+        """In this round."""
+
+    def limit(self) -> None:
+        """Notes that the leader has refused a request because it is overloaded."""
+        if not self.is_limited:
+            self.is_limited, self.executed = True, 0
+
+    def release(self, waiting: int) -> int:
+        """How many of the waiting requests may be sent now. The limit ends when all of them may."""
+        if not self.is_limited:
+            return waiting
+        if self.unanswered:
+            return 0
+        size, self.executed = max(1, 2 * self.executed), 0
+        self.is_limited = size < waiting
+        return min(size, waiting)
+
+
+PAUSE_SECONDS = 0.05
+"""Until the next attempt, if no leader becomes known before."""
+
+LAST_SHARE: Final = 0.1
+"""A command stops waiting for an overloaded leader when only this share of its timeout is left. A later attempt
+would often end as uncertain."""
+
+SENT_MAX = 1000
+"""So many commands of a session may be sent, counted from the first one without a response; others wait. A
+session must not forget a response before its client has it (`Limits.responses`)."""
+
+BEGUN_MAX = 128
+"""So many commands of one call begin in a turn of the event loop. With thousands, this node could lose its
+office."""
+
+IDLE_SECONDS = 1800.0
+"""A session that was not used for so long is replaced, because members may soon end it (`Limits.idle`)."""
+
+_UNKNOWN: Final = Millis(0)
+"""The time of a request that no leader has appended."""
+
+
+class _Session:
+    """A session of this node, and the numbers of its requests."""
+
+    def __init__(self, number: int, now: float) -> None:
+        self.number = number
+        self._used = now
+        """When it got its latest request, by the clock of the event loop."""
+        self._last = 0
+        self._open: OrderedDict[int, None] = OrderedDict()
+        """The requests without a response, in order. In a dict, the first would soon be slow to find."""
+        self._given_up: dict[int, int] = {}
+        """Requests without a response that nothing waits for, each with the one before it."""
+
+    def is_idle(self, now: float) -> bool:
+        """Whether members may soon end it, or have ended it."""
+        return not self._open and now - self._used > IDLE_SECONDS
+
+    def begin(self, command: bytes, machine: str, now: float) -> ClientRequest | None:
+        """Numbers one more request. Returns None if it must wait for a response to one of the others."""
+        requests, serial = self._open, self._last + 1
+        first_open = next(iter(requests), serial)
+        if serial - first_open >= SENT_MAX:
+            return None
+        before = next(reversed(requests), 0)
+        requests[serial] = None
+        self._last, self._used = serial, now
+        return ClientRequest(command, _UNKNOWN, machine, self.number, serial, first_open, before)
+
+    def again(self, request: ClientRequest) -> ClientRequest:
+        """The same request, with what has changed since it was sent: others were executed or given up."""
+        first_open, before = next(iter(self._open)), request.after
+        while before in self._given_up:
+            before = self._given_up[before]
+        return request._replace(first_open=first_open, after=before if before >= first_open else 0)
+
+    def end(self, request: ClientRequest, *, is_executed: bool) -> None:
+        """The request has a response, or nothing waits for it any longer."""
+        del self._open[request.serial]
+        if not is_executed:
+            self._given_up[request.serial] = request.after
+        if self._given_up and len(self._given_up) > len(self._open):
+            # `again` needs only those after the first open one.
+            first_open = next(iter(self._open), self._last)
+            self._given_up = {each: before for each, before in self._given_up.items() if each > first_open}
+
+
+class _Attempts:
+    """What is known about the attempts to execute one command."""
+
+    __slots__ = ("deadline", "is_held", "may_have_effect", "reason")
+
+    def __init__(self, deadline: float | None = None) -> None:
+        self.deadline = deadline
+        """By the clock of the event loop; None for no limit."""
+        self.is_held = False
+        """The latest wait was for an overloaded leader."""
+        self.may_have_effect = False
+        """One of them may have been appended."""
+        self.reason = ""
+        """Why the last one failed; empty before the first."""
+
+
+class LogClient:
+    """Sends the commands and reads of this node to the leader."""
+
+    def __init__(
+        self,
+        node: Node,
+        remote: RemoteMessaging,
+        host: RaftHost,
+        commands: ValueCodec,
+        results: ValueCodec,
+    ) -> None:
+        """`commands` encodes what this node executes, `results` decodes what the state machines return."""
+        self._node = node
+        self._remote = remote
+        self._host = host
+        self._commands = commands
+        self._results = results
+        self._session: _Session | None = None
+        self._line: deque[tuple[asyncio.Future[tuple[_Session, ClientRequest]], bytes, str]] = deque()
+        """The commands that wait for their numbers, in the order of the calls, each with its state machine."""
+        self._read: asyncio.Future[Index] | None = None
+        """The reads that share the next question to the leader."""
+        self._is_reading = False
+        self._is_opening = False
+        """A session is being opened."""
+        self._opening = _Attempts()
+        """To open the session."""
+        self._paused: dict[tuple[int, int], asyncio.Future[None]] = {}
+        """The requests that wait for the next attempt, by session and serial."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._window = SendWindow()
+        self._asked: dict[asyncio.Timeout, NodeId] = {}
+        """The questions to leaders that have no answer yet."""
+        self._ended: CastyError | None = None
+        host.leader_observers.append(self._follow_leader)
+
+    def end(self, error: CastyError) -> None:
+        """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
+        self._ended = self._ended or error
+        self._window.is_limited = False
+        self._go_on()
+
+    # ------------------------------------------------------------------------------------------- commands
+
+    async def execute(self, command: object, machine: str, seconds: float) -> Any:
+        """See `LogReplicationMixin.execute`."""
+        data = self.encode(command)
+        self._host.state_machine.machines.check(machine, command)
+        response = await self.response_to(data, machine, seconds)
+        if response is NOTHING:  # frequent on the leader
+            return None
+        if response.status is Status.OK:
+            return self._results.decode(response.data)
+        raise ApplyError(f"the command is committed, but the state machine failed: {response.data.decode()}")
+
+    async def execute_many(self, commands: Iterable[object], machine: str, seconds: float) -> list[Any]:
+        """See `LogReplicationMixin.execute_many`."""
+        loop, calls = asyncio.get_running_loop(), list[asyncio.Task[Any]]()
+        deadline = loop.time() + seconds
+        try:
+            for command in commands:
+                calls.append(loop.create_task(self.execute(command, machine, seconds)))
+                if len(calls) % BEGUN_MAX == 0:
+                    await asyncio.sleep(0)
+                    seconds = round(max(0.0, deadline - loop.time()), 2)
+            results = await asyncio.gather(*calls, return_exceptions=True)
+        except BaseException:
+            for call in calls:
+                call.cancel()
+            raise
+        for place, result in enumerate(results):
+            if isinstance(result, BaseException):
+                _raise_for_all(result, place, results)
+        return results
+
+    def encode(self, command: object) -> bytes:
+        """The bytes of a command. Raises SerializationError if some member could not read it, and
+        MessageTooLargeError."""
+        data = self._host.admission.fit(self._commands.encode(command))  # an older leader cannot do it
+        self._host.proposals.check_size(data)
+        return data
+
+    async def response_to(self, command: bytes, machine: str, seconds: float) -> Response:
+        """Like `execute`, but the status of the response may be FAILED.
+
+        The command belongs to this node's session, or to a new one if that has ended before the command. Each
+        wait has a timeout of its own. One around all of them would cost much, and the most frequent wait, for a
+        command that this node appends, needs none.
+        """
+        state_machine = self._host.state_machine
+        await self._node.require_running("execute()")
+        await state_machine.calls.outlive_callback("execute()")
+        now = self._node.loop.time()
+        attempts = _Attempts(deadline := now + seconds)
+        try:
+            while True:
+                session, request = self._session, None
+                if session is not None and not self._line and not session.is_idle(now):
+                    request = session.begin(command, machine, now)
+                if session is None or request is None:
+                    session, request = await self._wait_for_number(command, machine, deadline)
+                is_executed = False
+                try:
+                    if self._paused:
+                        await self._wait_for_turn(request, attempts, seconds)  # the others go first
+                        request = session.again(request)
+                    while (applied := await self._attempt(request, attempts)) is None:
+                        await self._wait_for_turn(request, attempts, seconds)
+                        request = session.again(request)
+                    if state_machine.last_applied < applied.index and self._host.gets_log:
+                        async with asyncio.timeout_at(deadline):
+                            await state_machine.applied(applied.index)
+                    is_executed = True
+                finally:
+                    session.end(request, is_executed=is_executed)
+                    if self._line:
+                        self._move_line()
+                response = applied.response
+                if response.status in _DONE:
+                    return response
+                if response.status is Status.EXPIRED and self._session is session:
+                    self._session = None
+                if response.status is not Status.EXPIRED or attempts.may_have_effect:
+                    text = "the command may have been applied; the cluster no longer knows the response"
+                    raise CommitUncertainError(f"{text} ({response.status})")
+                now = self._node.loop.time()
+        except (TimeoutError, SystemStoppedError, StorageError) as error:
+            raise self._outcome(error, attempts, seconds) from None
+
+    def _outcome(self, error: Exception, attempts: _Attempts, seconds: float) -> Exception:
+        """The error of a command that got no response in time, or before this node ended."""
+        if isinstance(error, CommitUncertainError):  # a TimeoutError, too
+            return error
+        late = isinstance(error, TimeoutError)
+        why = attempts.reason or self._opening.reason or "there is no answer yet"
+        reason = f"within {seconds:g} s: {why}" if late else f"before this node ended: {error}"
+        if attempts.may_have_effect:
+            return CommitUncertainError(f"the command may have taken effect, but there was no result {reason}")
+        if late and (attempts.is_held or self._window.is_limited):
+            why = attempts.reason or "earlier commands of this node wait; nothing was appended"
+            return OverloadedError(f"the leader has too much to do for a timeout of {seconds:g} s: {why}")
+        return NotExecutedError(f"no leader took the command {reason}") if late else error
+
+    async def _wait_for_turn(self, request: ClientRequest, attempts: _Attempts, seconds: float) -> None:
+        """Waits until the next attempt. Raises TimeoutError if the command must be given up."""
+        end, attempts.is_held = attempts.deadline, self._window.is_limited
+        if end is not None and attempts.is_held and not attempts.may_have_effect:
+            end -= seconds * LAST_SHARE
+        try:
+            await self._pause(request, end)
+        finally:
+            self._paused.pop((request.session, request.serial), None)
+
+    async def _wait_for_number(
+        self, command: bytes, machine: str, deadline: float | None
+    ) -> tuple[_Session, ClientRequest]:
+        """Numbers a command as soon as this node has a session with room for one more request."""
+        turn: asyncio.Future[tuple[_Session, ClientRequest]] = self._node.loop.create_future()
+        self._line.append((turn, command, machine))
+        self._move_line()
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await turn
+        except (asyncio.CancelledError, TimeoutError):
+            if turn.done() and not turn.cancelled() and turn.exception() is None:
+                session, request = turn.result()
+                session.end(request, is_executed=False)
+                self._move_line()
+            raise
+
+    def _move_line(self) -> None:
+        """Numbers as many waiting commands as fit into the session. Opens a session if necessary."""
+        session = self._session
+        if session is not None and not session.is_idle(self._node.loop.time()):
+            self._number(session)
+        elif not self._is_opening:
+            self._is_opening = True
+            self._node.own(self._open_session())
+
+    def _number(self, session: _Session) -> None:
+        now = self._node.loop.time()
+        while self._line:
+            turn, command, machine = self._line[0]
+            if not turn.done():
+                request = session.begin(command, machine, now)
+                if request is None:
+                    return
+                turn.set_result((session, request))
+            self._line.popleft()
+
+    async def _attempt(self, request: ClientRequest, attempts: _Attempts) -> Applied | None:
+        """Sends a request to the leader once. Returns None if it must be repeated.
+
+        Raises the error of a request that the leader refuses for good, and TimeoutError at the deadline.
+        """
+        before, attempts.may_have_effect = attempts.may_have_effect, True
+        deadline, window = attempts.deadline, self._window
+        # The leader must not refuse a repeat by its timeout: only the response ends the uncertainty.
+        seconds = None if before or deadline is None else deadline - self._node.loop.time()
+        window.unanswered += 1
+        try:
+            if self._host.proposals.leads:
+                applied = await self._host.proposals.execute(request, deadline, seconds)
+            else:
+                applied = await self._forward(message_of(request, seconds), deadline)
+        except OverloadedError as error:
+            attempts.may_have_effect, attempts.reason = before, str(error)
+            window.limit()
+        except (NotExecutedError, *_REFUSALS) as error:
+            attempts.may_have_effect, attempts.reason = before, str(error)
+            if isinstance(error, _REFUSALS) and not before:
+                raise
+        except CastyError as error:
+            attempts.reason = str(error)
+        else:
+            if applied.response.status in _DONE:
+                window.executed += 1
+                return applied
+            attempts.may_have_effect = before
+            if applied.response.status is not Status.EARLY:
+                return applied
+        finally:
+            window.unanswered -= 1
+            if window.is_limited and window.executed and not window.unanswered:
+                self._node.loop.call_soon(self._go_on)  # the next round needs no pause
+        return None
+
+    async def _forward(self, message: object, deadline: float | None) -> Applied:
+        """Sends a request to another node, which leads."""
+        leader = self._leader()
+        try:
+            return applied_of(await self._ask(leader, message, deadline=deadline))
+        except MessageTooLargeError as error:  # the answer: `encode` has checked the size of the command
+            raise CommitUncertainError(str(error)) from None
+
+    async def _ask(
+        self, leader: NodeId, message: object, actor: str = ACTOR, *, deadline: float | None = None
+    ) -> object:
+        """Asks the leader. Raises TimeoutError at the deadline, and CommitUncertainError if another node takes
+        over before it answers."""
+        scope = asyncio.timeout_at(deadline)
+        try:
+            async with scope:
+                self._asked[scope] = leader
+                return await self._remote.ref(leader, actor).ask(message, timeout=None)
+        except TimeoutError:
+            if scope.when() == deadline:
+                raise
+            raise CommitUncertainError(f"node {leader} no longer leads") from None
+        finally:
+            self._asked.pop(scope, None)
+
+    def _leader(self) -> NodeId:
+        """The leader. Raises NotExecutedError if there is none that can be asked."""
+        leader = self._host.leader_id
+        if leader is None:
+            raise NotExecutedError("no leader is known")
+        if leader != self._node.identity.node_id and not self._remote.reaches(leader):
+            raise NotExecutedError(f"the leader, {leader}, is not connected")
+        return leader
+
+    async def _open_session(self) -> None:
+        """Opens a session. If that fails for good, the commands that wait for it get the error."""
+        self._opening = _Attempts()
+        try:
+            while (applied := await self._attempt(_OPEN, self._opening)) is None:
+                await self._pause(_OPEN)
+        except CastyError as error:
+            line, self._line = self._line, deque()
+            for turn, _, _ in line:
+                if not turn.done():
+                    turn.set_exception(error)
+        else:
+            self._opening.reason = ""
+            self._session = _Session(applied.index, self._node.loop.time())
+            self._number(self._session)
+        finally:
+            self._is_opening = False
+
+    # ---------------------------------------------------------------------------------------------- reads
+
+    async def read_barrier(self, seconds: float) -> None:
+        """See `LogReplicationMixin.read_barrier`."""
+        await self._node.require_running("read_barrier()")
+        await self._host.state_machine.calls.refuse_callbacks("read_barrier()")
+        if self._host.raft is None:
+            msg = "read_barrier() needs a node that takes part in Raft (member=True)"
+            raise RuntimeError(msg)
+        try:
+            async with asyncio.timeout(seconds):
+                if self._read is None:
+                    self._read = self._node.loop.create_future()
+                    if not self._is_reading:
+                        self._node.own(self._read_for_all())
+                index = await asyncio.shield(self._read)
+                await self._host.state_machine.calls.outcome(self._host.state_machine.applied(index))
+        except TimeoutError:
+            raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
+
+    async def ask_leader(self, actor: str, query: object, seconds: float) -> Any:
+        """Asks an actor of the leader, and that of the next leader if necessary. The query must change nothing.
+
+        Raises NotExecutedError if no leader has answered within `seconds`.
+        """
+        await self._node.require_running("ask()")
+        reason = "there is no answer yet"
+        try:
+            async with asyncio.timeout(seconds):
+                while True:
+                    try:
+                        return await self._ask(self._leader(), query, actor)
+                    except (NotExecutedError, CommitUncertainError, ActorUnavailableError) as error:
+                        reason = str(error)
+                        await self._pause(_READ)
+        except TimeoutError:
+            raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}") from None
+
+    async def _read_for_all(self) -> None:
+        """Asks the leader for all reads that have come, again and again while there are more."""
+        self._is_reading = True
+        try:
+            while self._read is not None:
+                waiting, self._read = self._read, None
+                await _settle(waiting, self._read_index())
+        finally:
+            self._is_reading = False
+
+    async def _read_index(self) -> Index:
+        """The leader's commit index, confirmed by a majority after this call (thesis §6.4)."""
+        while True:
+            try:
+                leader = self._leader()
+                if leader == self._node.identity.node_id:
+                    return await self._host.read_index()
+                return index_of(await self._ask(leader, {"op": "read"}))
+            except (NotExecutedError, CommitUncertainError, ActorUnavailableError):
+                await self._pause(_READ)
+
+    # ------------------------------------------------------------------------------------------- the leader
+
+    async def _pause(self, request: ClientRequest, deadline: float | None = None) -> None:
+        """Waits until the leader changes, or for a moment. Raises TimeoutError at the deadline."""
+        if self._ended is not None:
+            raise self._ended
+        place = request.session, request.serial
+        turn = self._paused.get(place)
+        if turn is None:
+            turn = self._paused[place] = self._node.loop.create_future()
+        if self._timer is None:
+            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._go_on)
+        async with asyncio.timeout_at(deadline):
+            await asyncio.shield(turn)
+        if self._ended is not None:
+            raise self._ended
+
+    def _go_on(self) -> None:
+        """Continues with paused requests, in the order of their serials: tasks run as they are woken."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        paused = self._paused
+        if (shared := paused.pop((0, 0), None)) is not None:  # reads, and the request that opens a session
+            shared.set_result(None)
+        for place in sorted(paused)[: self._window.release(len(paused))]:
+            paused.pop(place).set_result(None)
+        if paused:
+            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._go_on)
+
+    def _follow_leader(self) -> None:
+        """Gives up what a former leader was asked, because it may never answer, and asks the new one."""
+        leader = self._host.leader_id
+        if leader is None:
+            return
+        for scope, asked in self._asked.items():
+            if asked != leader and not scope.expired():
+                scope.reschedule(self._node.loop.time())
+        self._window.is_limited = False
+        self._go_on()
+
+
+def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoReturn:
+    """Raises the first error of `execute_many`, but never one that denies the effect of other commands."""
+    done = sum(isinstance(each, ApplyError) or not isinstance(each, BaseException) for each in results)
+    unknown = sum(isinstance(each, CommitUncertainError) for each in results)
+    text = f"{done:,} of {len(results):,} commands have taken effect, and {unknown:,} more may have"
+    text += f"; the first error is that of commands[{place}]"
+    if (done or unknown) and isinstance(error, NotExecutedError | OverloadedError):
+        raise CommitUncertainError(f"{text}, which has no effect ({type(error).__name__})") from error
+    error.add_note(text)
+    raise error
+
+
+async def _settle[T](future: asyncio.Future[T], work: Awaitable[T]) -> None:
+    """Ends the future with what the work returns or raises."""
+    try:
+        result = await work
+    except CastyError as error:
+        if not future.done():
+            future.set_exception(error)
+            future.exception()  # marks it as seen: asyncio must not log it if nothing waits
+    else:
+        if not future.done():
+            future.set_result(result)
+
+
+_OPEN: Final = ClientRequest(pack(None), Millis(0), SESSIONS)
+"""Opens a session."""
+
+_REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError)
+"""The errors of a request that was certainly not appended, and that another attempt would get, too."""
+
+_DONE: Final = (Status.OK, Status.FAILED)
+"""Of a request that has taken effect."""
+
+_READ: Final = ClientRequest(b"", Millis(0))
+"""Stands for the reads among the paused requests."""

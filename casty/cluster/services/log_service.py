@@ -1,0 +1,138 @@
+"""`$log`, an actor on every member: the leader's one takes commands and reads of other nodes (spec
+SESSION-7)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from casty.actor import Actor, Context
+from casty.base.text import shown
+from casty.cluster.raft_host.applier import Applied
+from casty.cluster.raft_host.host import RaftHost
+from casty.errors import (
+    CastyError,
+    CommitUncertainError,
+    MessageTooLargeError,
+    NotExecutedError,
+    OverloadedError,
+    ProtocolError,
+    SerializationError,
+)
+from casty.raft.types import Index, Millis
+from casty.replication.requests import SESSIONS, ClientRequest, are_counts
+from casty.replication.sessions import Response, Status
+
+ACTOR: Final = "$log"
+
+TIMEOUT_SECONDS_MAX: Final = 86_400.0
+"""A longer timeout is not sent to the leader, because it may not fit an integer of the protocol."""
+
+_ERRORS: Final[dict[str, type[CastyError]]] = {
+    "not_executed": NotExecutedError,
+    "uncertain": CommitUncertainError,
+    "overloaded": OverloadedError,
+    "invalid": SerializationError,
+}
+"""The codes of requests that have no response. After the second one the request may still take effect."""
+
+
+class LogService(Actor[dict[str, Any]]):
+    """Passes requests to the log if this node leads. Several are in the log at the same time."""
+
+    def __init__(self, host: RaftHost) -> None:
+        self._host = host
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        task = asyncio.ensure_future(self._answer(msg, ctx))  # they begin in the order of the messages
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def on_stop(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    async def _answer(self, message: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        try:
+            match message:
+                case {"op": "read"}:
+                    ctx.reply({"index": await self._host.read_index()})
+                case {"op": "execute"}:
+                    request, seconds = _request_in(message), _seconds_in(message)
+                    self._host.proposals.check(request.machine, request.command)
+                    self._host.proposals.require_leading()
+                    applied = await self._host.proposals.execute(request, None, seconds, is_remote=True)
+                    status, data = applied.response
+                    ctx.reply({"index": applied.index, "status": str(status), "data": data})
+                case _:
+                    raise SerializationError(f"{ACTOR} takes the op execute or read, not {shown(message)}")
+        except CastyError as error:
+            fault = SerializationError(str(error)) if isinstance(error, MessageTooLargeError) else error
+            code = next((code for code, kind in _ERRORS.items() if isinstance(fault, kind)), "uncertain")
+            ctx.reply({"code": code, "text": str(error)})
+
+
+def message_of(request: ClientRequest, seconds: float | None = None) -> dict[str, Any]:
+    """The message for `$log` that executes a request. `seconds` is how long the client still waits."""
+    fields = request._asdict()
+    del fields["time"]
+    if seconds is not None and seconds < TIMEOUT_SECONDS_MAX:
+        fields["timeout_ms"] = int(seconds * 1000) if seconds > 0 else 0
+    return {"op": "execute", **fields}
+
+
+def _seconds_in(message: dict[str, Any]) -> float | None:
+    """How long the client still waits; None if the message does not say."""
+    timeout = message.get("timeout_ms")
+    return timeout / 1000 if isinstance(timeout, int) else None
+
+
+def _request_in(message: dict[str, Any]) -> ClientRequest:
+    """The request in a message. Raises SerializationError unless all members can read it (spec REQUEST-2)."""
+    match message:
+        case {
+            "command": bytes(command),
+            "machine": str(machine),
+            "session": session,
+            "serial": serial,
+            "first_open": first_open,
+            "after": after,
+        } if are_counts([session, serial, first_open, after]) and (session == 0) == (machine == SESSIONS):
+            return ClientRequest(command, Millis(0), machine, session, serial, first_open, after)
+        case _:
+            expected = "command (bin), machine (str), an open session, serial, first_open and after"
+            raise SerializationError(f"execute needs {expected}, not {shown(message)}")
+
+
+def applied_of(answer: object) -> Applied:
+    """What `$log` has answered. Raises the error for its code, and ProtocolError for any other answer."""
+    match answer:
+        case {"index": int(index), "status": str(status), "data": bytes(data)} if status in _STATUSES:
+            return Applied(Index(index), Response(Status(status), data))
+        case _:
+            raise error_of(answer)
+
+
+def index_of(answer: object) -> Index:
+    """The index for a read that `$log` has answered. Raises like `applied_of`."""
+    match answer:
+        case {"index": int(index)}:
+            return Index(index)
+        case _:
+            raise error_of(answer)
+
+
+def error_of(answer: object) -> CastyError:
+    """The error in an answer of `$log`."""
+    match answer:
+        case {"code": str(code), "text": str(text)} if code in _ERRORS:
+            return _ERRORS[code](text)
+        case _:
+            return ProtocolError("BAD_MESSAGE", "SESSION-7", f"{ACTOR} has answered {shown(answer)}")
+
+
+_STATUSES: Final = frozenset(Status)

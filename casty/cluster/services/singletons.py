@@ -1,0 +1,226 @@
+"""`Singletons`: actors of which the whole cluster runs one at a time, on a node that holds the lease for it.
+
+Every node that may run the actor waits for the lease. The one that gets it spawns the actor, and stops it
+before the lease ends. When the actor has ended for another reason, the node gives the lease back, so that the
+next node spawns one at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, Final
+
+from casty.actor import Actor, ActorRef, Supervision, Terminated
+from casty.base.exceptions import text_of
+from casty.cluster.node.node import Node
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.services.leases import Lease, LeaseClient
+from casty.dead_letters import DeadLetter
+from casty.errors import (
+    ActorNotFoundError,
+    ActorStoppedError,
+    CastyError,
+    LeaseLostError,
+    NameTakenError,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.raft.types import NodeId
+from casty.runtime.cell import Cell
+from casty.runtime.local_ref import LocalRef
+
+logger = logging.getLogger(__name__)
+
+CANCELS: Final = 4
+"""How often an actor is cancelled that does not stop, until its lease ends."""
+
+LATE_SECONDS: Final = 0.1
+"""After the end of the lease, until the log says that the actor still runs."""
+
+PAUSE_SECONDS: Final = 0.1
+"""Until an ask looks again for an actor that does not run yet."""
+
+
+class SingletonRef[M](ActorRef[M]):
+    """A ref that follows the actor from node to node. It works on nodes that have the log."""
+
+    __slots__ = ("_singletons",)
+
+    def __init__(self, singletons: Singletons, name: str) -> None:
+        self._singletons = singletons
+        self.address = name
+
+    @property
+    def node_id(self) -> str | None:
+        """The node that runs the actor, as far as this node knows; this node if there is none."""
+        return self._singletons.node_of(self.address)
+
+    @property
+    def _home(self) -> object:
+        return self._singletons
+
+    async def send(self, msg: M) -> None:
+        await self._singletons.send(self.address, msg)
+
+    async def _ask(self, msg: M, timeout: float | None) -> Any:
+        return await self._singletons.ask(self.address, msg, timeout)
+
+    async def terminated(self) -> Terminated:
+        """Waits until the actor has ended on the node that runs it now."""
+        target = self._singletons.target(self.address)
+        if target is None:
+            await asyncio.sleep(0)  # so that a loop of calls does not block the event loop
+            return Terminated(self, "unknown", f"no node runs {self.address}")
+        return replace(await target.terminated(), ref=self)
+
+
+class Singletons:
+    """The singletons that this node may run, and the way to those that others run."""
+
+    def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient) -> None:
+        self._node = node
+        self._remote = remote
+        self._leases = leases
+        self._names: set[str] = set()
+
+    async def add(
+        self,
+        name: str,
+        make: Callable[[Lease], Actor[Any]],
+        duration: float,
+        supervision: Supervision | None,
+    ) -> ActorRef[Any]:
+        """Lets this node run the actor when it gets the lease. Raises NameTakenError for a second call, or if
+        another actor has the name."""
+        await self._leases.require_log("singleton()")
+        if name in self._names:
+            raise NameTakenError(f"singleton({name!r}, ...) was called on this node before")
+        if self._node.registry.find(name) is not None:  # it would get messages for the singleton
+            raise NameTakenError(f"singleton({name!r}, ...) needs the name of an actor that lives on this node")
+        self._names.add(name)
+        self._node.own(self._run(name, make, duration, supervision))
+        return SingletonRef(self, name)
+
+    # ------------------------------------------------------------------------------------------ the actor
+
+    async def _run(
+        self,
+        name: str,
+        make: Callable[[Lease], Actor[Any]],
+        duration: float,
+        supervision: Supervision | None,
+    ) -> None:
+        while not self._node.registry.is_closed:
+            try:
+                async with self._leases.hold(_lease_of(name), duration, None) as lease:
+                    await self._serve(name, partial(make, lease), lease, supervision)
+            except LeaseLostError as error:
+                if not self._node.registry.is_closed:
+                    logger.warning("singleton %s was stopped on node %s: %s", name, self._node.known_as, error)
+                continue
+            except (StorageError, SystemStoppedError):
+                return
+            except CastyError as error:
+                logger.warning("node %s did not get singleton %s: %s", self._node.known_as, name, error)
+            await asyncio.sleep(duration)  # the actor has ended here, so another node goes first
+
+    async def _serve(
+        self, name: str, make: Callable[[], Actor[Any]], lease: Lease, supervision: Supervision | None
+    ) -> None:
+        """Runs the actor until it ends or the lease is lost."""
+        here = self._node.known_as
+        try:
+            ref = await self._node.registry.spawn(make, (), name, supervision, {}, None)
+        except SystemStoppedError:
+            raise
+        except (CastyError, TypeError, ValueError) as error:
+            logger.error("singleton %s did not start on node %s: %s", name, here, text_of(error))
+            return
+        logger.info("node %s runs singleton %s (token %d)", here, name, lease.token)
+        assert isinstance(ref, LocalRef), "the actor was spawned here"
+        cell = ref.cell
+        try:
+            await cell.wait_stopped()
+        except asyncio.CancelledError:
+            await self._stop(cell, lease)
+            raise
+
+    async def _stop(self, cell: Cell, lease: Lease) -> None:
+        """Stops the actor before the lease ends. If it has ended, because this process was stopped, at once.
+
+        Returns only when the actor has stopped, because the lease is given back then.
+        """
+        cell.kill()
+        stopped, pause = asyncio.ensure_future(cell.wait_stopped()), lease.seconds_left / CANCELS
+        for _ in range(CANCELS):
+            await asyncio.wait([stopped], timeout=pause)
+            for relative in cell.subtree() if not stopped.done() else ():
+                if relative.task is not None:
+                    relative.task.cancel()  # it cleans up in `receive` or in `on_stop`
+        await asyncio.wait([stopped], timeout=LATE_SECONDS)
+        if not stopped.done():
+            text = (
+                "singleton %s cannot be stopped on node %s, and its lease has ended: another node may run one"
+            )
+            logger.error(text, cell.ref.address, self._node.known_as)
+        await stopped
+
+    # ------------------------------------------------------------------------------------------------- messages
+
+    def node_of(self, name: str) -> str | None:
+        """The node that has the lease; this node if there is none."""
+        grant = self._leases.table.grants.get(_lease_of(name))
+        return self._node.known_as if grant is None else grant.holder
+
+    def target(self, name: str) -> ActorRef[Any] | None:
+        """The ref of the actor on its present node; None if this node cannot reach one."""
+        self._node.registry.check_loop()
+        grant = self._leases.table.grants.get(_lease_of(name))
+        if grant is None:
+            return None
+        holder = NodeId(grant.holder)
+        if holder != self._node.known_as:
+            return self._remote.ref(holder, name) if self._remote.reaches(holder) else None
+        cell = self._node.registry.find(name)
+        return cell.ref if cell is not None and cell.is_open else None
+
+    async def send(self, name: str, message: object) -> None:
+        """Sends a message to the actor. If this node cannot reach one, the message is a dead letter."""
+        target = self.target(name)
+        if target is not None:
+            await target.send(message)
+        else:
+            letter = DeadLetter(message, name, self._node.known_as, f"no node runs singleton {name}")
+            self._node.registry.dead_letters.add(letter)
+
+    async def ask(self, name: str, message: Any, timeout: float | None) -> Any:
+        """Waits for the actor if none runs. Raises ActorNotFoundError if there is none in time, and the errors
+        of `ActorRef.ask`."""
+        loop = self._node.loop
+        deadline = None if timeout is None else loop.time() + timeout
+        while True:
+            try:
+                self._node.require_not_over("ask()")
+            except StorageError as error:
+                raise ActorStoppedError(f"singleton {name} cannot be found any more: {error}") from None
+            left = None if deadline is None else max(0.0, deadline - loop.time())
+            change, target = self._leases.next_change(_lease_of(name)), self.target(name)
+            if target is not None:
+                try:
+                    return await target.ask(message, timeout=left)
+                except ActorNotFoundError:
+                    pass  # it starts there, or has just ended
+            if left == 0.0:
+                raise ActorNotFoundError(
+                    f"no node runs singleton {name} after {timeout:g} s; "
+                    f"the message was not handled ({type(message).__qualname__})"
+                )
+            await asyncio.wait([change], timeout=PAUSE_SECONDS if left is None else min(left, PAUSE_SECONDS))
+
+
+def _lease_of(name: str) -> str:
+    return f"$singleton/{name}"

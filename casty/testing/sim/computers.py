@@ -1,0 +1,144 @@
+"""`Computers`: the computers of a simulation, each with a node as its program. Starts and ends these."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from typing import Any, Self
+
+from casty.base import platform
+from casty.cluster.system import DistributedActorSystem
+from casty.testing.sim.network import Network
+from casty.testing.sim.process import Host, Process
+
+
+class Program(ABC):
+    """One run of a node, from its start until it is told to leave, fails, or is killed."""
+
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.system: DistributedActorSystem | None = None
+        """Set when it has started."""
+        self.told_to_leave: asyncio.Future[None] = process.loop.create_future()
+
+    def leave(self) -> None:
+        """Ends it in order."""
+        if not self.told_to_leave.done():
+            self.told_to_leave.set_result(None)
+
+    @abstractmethod
+    async def run(self) -> None:
+        """Its main task."""
+
+
+class Computers[P: Program](ABC):
+    """The computers and what runs on them."""
+
+    def __init__(self, network: Network, hosts: list[Host]) -> None:
+        self.clock = network.clock
+        self.network = network
+        self.hosts = hosts
+        self.programs: dict[Host, P] = {}
+        """The program that runs on each, if one does."""
+        self.trace: list[str] = []
+        self.restarts_after: Callable[[], float] | None = None
+        """How long a computer stays without its program once that has ended; None: until it is started."""
+
+    @abstractmethod
+    def new_program(self, process: Process) -> P:
+        """The program for a new process."""
+
+    @abstractmethod
+    def inspect_end(self, program: P, error: BaseException | None) -> None:
+        """Called when a program has ended by itself; `error` is what its main task raised."""
+
+    def name_of(self, host: Host) -> str:
+        """How the trace calls it."""
+        return host.address[-2:]
+
+    def note(self, text: str, host: Host | None = None) -> None:
+        """Adds a line to the trace."""
+        who = "" if host is None else self.name_of(host)
+        self.trace.append(f"{self.clock.now:9.4f} {who:>4} {text}")
+
+    @property
+    def leader(self) -> Host | None:
+        """One that believes to lead."""
+        leading = [host for host, each in self.programs.items() if each.system and each.system.is_leader]
+        return leading[0] if leading else None
+
+    def start(self, host: Host) -> None:
+        """Starts the program there, unless it runs. A disk that has failed was repaired."""
+        if host.process is not None:
+            return
+        host.disk.is_failing = host.disk.has_failed = False
+
+        async def main(process: Process) -> None:
+            program = self.programs[host] = self.new_program(process)
+            await program.run()
+
+        process = host.start(main)
+        self.note(f"boot {host.boots}", host)
+        process.ended = lambda: self._has_ended(host)
+
+    def kill(self, host: Host, *, power: bool) -> None:
+        self.programs.pop(host, None)
+        self.note("power cut" if power else "killed", host)
+        host.kill(power=power)
+        self._start_later(host)
+
+    def _start_later(self, host: Host) -> None:
+        if self.restarts_after is not None:
+            self.clock.after(self.restarts_after(), lambda: self.start(host) if self.restarts_after else None)
+
+    def _has_ended(self, host: Host) -> None:
+        process, program = host.process, self.programs.pop(host, None)
+        if process is None or process.main is None or program is None:
+            return
+        self.inspect_end(program, _error_of(process.main))
+        host.leave()
+        self._start_later(host)
+
+    def end(self) -> None:
+        """Kills all that run, for good."""
+        self.restarts_after = None
+        self.programs.clear()
+        for host in self.hosts:
+            if host.process is not None:
+                host.kill(power=True)
+
+
+def _error_of(task: asyncio.Task[None]) -> BaseException | None:
+    return asyncio.CancelledError() if task.cancelled() else task.exception()
+
+
+class TraceHandler(logging.Handler):
+    """Adds what the nodes log to the trace. Within its `with` block, the log lines go nowhere else."""
+
+    def __init__(self, computers: Computers[Any], level: int = logging.INFO) -> None:
+        super().__init__(level)
+        self._computers = computers
+        self._logger = logging.getLogger("casty")
+        self._before = self._logger.level, self._logger.propagate
+
+    def __enter__(self) -> Self:
+        self._logger.addHandler(self)
+        self._logger.setLevel(self.level)
+        self._logger.propagate = False
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._logger.removeHandler(self)
+        level, self._logger.propagate = self._before
+        self._logger.setLevel(level)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        process = platform.current()
+        if isinstance(process, Process) and not process.is_over:
+            self._computers.note(f"{record.levelname.lower()}: {record.getMessage()}", process.host)
+            self.inspect(record, process.host)
+
+    def inspect(self, record: logging.LogRecord, host: Host) -> None:
+        """For subclasses that expect something of the log."""

@@ -1,0 +1,110 @@
+"""Adds delays, failures and power cuts to `casty.testing.sim.files`."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+from casty.testing.sim.files import File, Names, SimulatedDisk, changed, contents_kept
+from casty.testing.sim.threads import Threads
+
+SYNCS = frozenset({"sync", "sync_data", "sync_directory"})
+
+
+class HostDisk:
+    """The disk of one computer: its files outlive the processes that open it."""
+
+    def __init__(self, random: Random, sync_seconds: tuple[float, float]) -> None:
+        self.random = random
+        self.sync_seconds = sync_seconds
+        self.stalled_until = 0.0
+        """Nothing is synced before."""
+        self.is_failing = False
+        """Each call fails from now on, until the disk is replaced or repaired."""
+        self.has_failed = False
+        """A call has failed since it was last repaired."""
+        self.syncs = 0
+        self.files: SimulatedDisk = SimulatedDisk()
+
+    def repair(self) -> None:
+        """Ends all faults. Data that was not synced stays lost."""
+        self.is_failing = False
+        self.stalled_until = 0.0
+        self.files.failing_syncs = 0
+
+    def replace(self) -> None:
+        """Puts in an empty disk, while no process runs."""
+        self.repair()
+        self.files = SimulatedDisk()
+
+    def open(self, threads: Threads) -> ProcessDisk:
+        """For a new process, which finds the files as the last one, or a power cut, has left them."""
+        disk = ProcessDisk(self, threads)
+        for names, found in (
+            (disk.cached_names, self.files.cached_names),
+            (disk.durable_names, self.files.durable_names),
+        ):
+            names.update(found)
+        disk.pending_names = list(self.files.pending_names)
+        self.files = disk
+        return disk
+
+    def cut_power(self) -> None:
+        """Keeps what was synced, and a random part of the other names and sectors."""
+        names: Names = dict(self.files.durable_names)
+        chance = self.random.choice((0.0, 0.5, 1.0))
+        for change in self.files.pending_names:
+            if self.random.random() < chance:
+                change(names)
+        after = SimulatedDisk()
+        for name, file in names.items():
+            content = _kept(file, self.random)
+            after.durable_names[name] = File(content, content)
+        after.cached_names = dict(after.durable_names)
+        self.files = after
+
+
+def _kept(file: File, random: Random) -> bytes:
+    if not file.pending:
+        return file.durable
+    chance = random.random()
+    if chance < 0.3:
+        return file.durable
+    if chance < 0.5:
+        content = file.durable
+        for change in file.pending:
+            content = changed(content, change)
+        return content
+    return random.choice(contents_kept(file, random))
+
+
+class ProcessDisk(SimulatedDisk):
+    """The same files, as one process has them open."""
+
+    def __init__(self, host: HostDisk, threads: Threads) -> None:
+        super().__init__()
+        self._host = host
+        self._threads = threads
+        self.before_call = self._take_time
+
+    @property
+    def open_files(self) -> int:
+        return len(self._open) + (self._lock is not None)
+
+    def _take_time(self, call: str) -> None:
+        """A sync waits for the disk; all else is done in memory."""
+        host, now = self._host, self._threads.clock.now
+        self._threads.require_alive()
+        if call in SYNCS:
+            host.syncs += 1
+            self._threads.sleep(max(0.0, host.stalled_until - now) + host.random.uniform(*host.sync_seconds))
+        if host.is_failing:
+            host.has_failed = True
+            raise OSError(errno.EIO, "input/output error")
+
+    def read_uncached(self, path: Path, piece_bytes: int) -> Iterator[bytes]:
+        content = self.read(path)
+        for start in range(0, len(content), piece_bytes):
+            yield content[start : start + piece_bytes]

@@ -1,0 +1,255 @@
+"""An event loop in virtual time, one for each process, so that each can be slow, stopped and killed."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import heapq
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Executor
+from contextvars import Context
+from threading import current_thread, get_ident
+from typing import Any, NoReturn
+
+from casty.base.threads import run_in_thread
+from casty.testing.sim.clock import Clock
+from casty.testing.sim.network import End, Interface, SimulatedSocket
+from casty.testing.sim.threads import SimulatedThread
+from casty.testing.sim.transport import SimulatedTransport
+
+HANDLE_SECONDS = 20e-6
+"""The virtual time of each callback. Without it, a process that never waits would stop the time."""
+
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
+
+REAL = (
+    *(
+        "add_signal_handler",
+        "add_writer",
+        "connect_read_pipe",
+        "connect_write_pipe",
+        "create_datagram_endpoint",
+    ),
+    *(
+        "create_server",
+        "create_unix_connection",
+        "create_unix_server",
+        "sendfile",
+        "sock_accept",
+        "sock_connect",
+    ),
+    *("sock_recv", "sock_recv_into", "sock_sendall", "start_tls", "subprocess_exec", "subprocess_shell"),
+)
+"""The methods of an event loop that wait for the real system."""
+
+ADVICE = "replace it by a fake in this test, or run the test with asyncio.run()"
+
+
+class SimulatedLoop(asyncio.BaseEventLoop):
+    """Runs its callbacks in turns, as asyncio's loops do: all that are ready when a turn begins.
+
+    It has no selector: `interface` says what happens on its connections. What is called from outside of it
+    runs in `context`.
+    """
+
+    def __init__(self, clock: Clock, context: Context, interface: Interface) -> None:
+        super().__init__()
+        self.clock = clock
+        self.free_at = 0.0
+        """It runs nothing before this time."""
+        self._context = context
+        self._interface = interface
+        self._ready: deque[asyncio.Handle] = deque()
+        self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
+        self._timer_count = 0
+        self._turn_at: float | None = None
+        self._is_turning = False
+        self._closed = False
+        self._thread = get_ident()
+
+    # ---------------------------------------------------------------------------------------------- its turns
+
+    def _arm(self) -> None:
+        """Arranges the next turn, if there is something to do."""
+        if self._closed or self._is_turning:
+            return
+        if self._ready:
+            when = self.free_at
+        elif self._timers:
+            when = max(self._timers[0][0], self.free_at)
+        else:
+            return
+        when = max(when, self.clock.now)
+        if self._turn_at is None or when < self._turn_at:
+            self._turn_at = when
+            self.clock.at(when, lambda: self._turn(when))
+
+    def _turn(self, when: float) -> None:
+        if self._closed or self._turn_at != when:
+            return  # an earlier one was arranged since, and has been
+        self._turn_at = None
+        if self.clock.now >= self.free_at:
+            self._is_turning = True
+            asyncio._set_running_loop(self)
+            try:
+                self._run_what_is_ready()
+                while self._ready and self.clock.jump(self.free_at):
+                    self._run_what_is_ready()
+            finally:
+                asyncio._set_running_loop(None)
+                self._is_turning = False
+        self._arm()
+
+    def _run_what_is_ready(self) -> None:
+        while self._timers and self._timers[0][0] <= self.clock.now:
+            _, _, timer = heapq.heappop(self._timers)
+            if not timer.cancelled():
+                self._ready.append(timer)
+        count = len(self._ready)
+        self.free_at = self.clock.now + count * HANDLE_SECONDS
+        for _ in range(count):
+            handle = self._ready.popleft()
+            if not handle.cancelled():
+                handle._run()
+
+    def block(self, seconds: float) -> None:
+        """A callback has waited so long: nothing else runs here meanwhile."""
+        self.free_at = max(self.free_at, self.clock.now) + seconds
+
+    def close(self) -> None:
+        """Nothing runs any more. Later calls of its methods have no effect."""
+        self._closed = True
+        self._ready.clear()
+        self._timers.clear()
+
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """The tasks that have not ended."""
+        return sorted(asyncio.all_tasks(self), key=lambda task: task.get_name())
+
+    # -------------------------------------------------------------------------------------------- asyncio's API
+
+    def is_running(self) -> bool:
+        return not self._closed
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def time(self) -> float:
+        return self.clock.now
+
+    def set_debug(self, enabled: bool) -> None:
+        self._debug = False  # it measures how long callbacks take, and here they take none
+
+    def call_soon[*Ts](
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.Handle:
+        handle = asyncio.Handle(callback, args, self, self._context_for(context))
+        if not self._closed:
+            self._ready.append(handle)
+            self._arm()
+        return handle
+
+    def call_soon_threadsafe[*Ts](
+        self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.Handle:
+        """For the threads of `to_thread`, which take turns with the loop. Raises RuntimeError in others."""
+        if get_ident() != self._thread and not isinstance(current_thread(), SimulatedThread):
+            name = current_thread().name
+            raise RuntimeError(f"virtual time does not wait for the thread {name!r}: use asyncio.to_thread()")
+        return self.call_soon(callback, *args, context=context)
+
+    def run_in_executor[*Ts, T](
+        self, executor: Executor | None, func: Callable[[*Ts], T], *args: *Ts
+    ) -> asyncio.Future[T]:
+        """Runs the call in a simulated thread, whatever the executor. Virtual time waits for it."""
+        return run_in_thread(func, *args)
+
+    def call_later[*Ts](
+        self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        return self.call_at(self.time() + delay, callback, *args, context=context)
+
+    def call_at[*Ts](
+        self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        timer = asyncio.TimerHandle(when, callback, args, self, self._context_for(context))
+        if not self._closed:
+            self._timer_count += 1
+            heapq.heappush(self._timers, (when, self._timer_count, timer))
+            self._arm()
+        return timer
+
+    def _context_for(self, context: Context | None) -> Context | None:
+        """A callback inherits the caller's context, if the caller runs in this loop."""
+        if context is None and asyncio._get_running_loop() is not self:
+            return self._context
+        return context
+
+    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
+        """Cancelled timers stay in the list until their time comes."""
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if not self._closed:
+            super().call_exception_handler(context)
+
+    # ------------------------------------------------------------------------------------------- connections
+
+    def add_reader[*Ts](self, fd: Any, callback: Callable[[*Ts], Any], *args: *Ts) -> None:
+        """For a socket that listens: calls back when a connection waits."""
+        if not isinstance(fd, SimulatedSocket):
+            _refuse("add_reader")
+        fd.watch(lambda: self.call_soon(callback, *args))
+
+    def remove_reader(self, fd: Any) -> bool:
+        return isinstance(fd, SimulatedSocket) and fd.unwatch()
+
+    async def create_connection(  # type: ignore[override]
+        self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: Any
+    ) -> tuple[asyncio.Transport, Any]:
+        """Connects to a simulated computer. Raises OSError for any other host."""
+        _refuse_tls(options)
+        host = self._interface.host if host in LOOPBACK else host
+        if host not in self._interface.network.hosts:
+            text = f"{host}:{port} is not part of this test, which runs in virtual time: {ADVICE}"
+            raise OSError(errno.EHOSTUNREACH, text)
+        return await self._attach(protocol_factory, await self._interface.connect(self, host, port))
+
+    async def connect_accepted_socket(
+        self, protocol_factory: Callable[[], Any], sock: Any, **options: Any
+    ) -> tuple[asyncio.Transport, Any]:
+        _refuse_tls(options)
+        return await self._attach(protocol_factory, sock.end)
+
+    async def _attach(self, factory: Callable[[], Any], end: End) -> tuple[asyncio.Transport, Any]:
+        protocol = factory()
+        transport = SimulatedTransport(self, end, protocol)
+        begun: asyncio.Future[None] = self.create_future()
+        self.call_soon(transport.begin, begun)
+        try:
+            await begun
+        except BaseException:
+            transport.close()
+            raise
+        return transport, protocol
+
+
+def _refuse(what: str) -> NoReturn:
+    msg = f"{what} waits for the real system, and this test runs in virtual time: {ADVICE}"
+    raise RuntimeError(msg)
+
+
+def _refuse_tls(options: dict[str, Any]) -> None:
+    if options.get("ssl") is not None:
+        _refuse("TLS")
+
+
+def _refusing(name: str) -> Callable[..., NoReturn]:
+    def refuse(*args: object, **options: object) -> NoReturn:
+        _refuse(f"{name}()")
+
+    return refuse
+
+
+for _name in REAL:
+    setattr(SimulatedLoop, _name, _refusing(_name))

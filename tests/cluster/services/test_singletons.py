@@ -1,0 +1,227 @@
+"""Singletons of nodes in one process (guarantees.md). `tests/simulation/nodes/test_leases.py` attacks them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from casty import (
+    Actor,
+    ActorNotFoundError,
+    ActorStoppedError,
+    Context,
+    DeadLetter,
+    Lease,
+    NameTakenError,
+    Restart,
+    StorageError,
+    SystemStoppedError,
+)
+from casty.testing import Probe
+from tests.cluster.harness import BOUND, client, cluster, meshed, node, others, until, within
+from tests.support import logged
+
+type Message = str
+
+
+class Scheduler(Actor[Message]):
+    """Answers with its node and its token, and ends as it is told."""
+
+    def __init__(self, lease: Lease) -> None:
+        self.lease = lease
+
+    async def receive(self, msg: Message, ctx: Context[Message]) -> None:
+        match msg:
+            case "stop":
+                ctx.stop()
+            case "fail":
+                raise ValueError(msg)
+            case _:
+                ctx.reply((ctx.system.node_id, self.lease.token))
+
+
+async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
+    """[ACTOR-53], [ACTOR-54]: also a node without the log, by `lookup`."""
+    async with cluster() as nodes, client(*nodes, node_id="outside") as outside:
+        await meshed(outside, *nodes)
+        refs = [await each.singleton("scheduler", Scheduler) for each in nodes]
+        answers = {await ref.ask("who", timeout=BOUND) for ref in refs}
+        assert len(answers) == 1
+        ((where, _),) = answers
+        assert {ref.node_id for ref in refs} == {where}
+        found = await outside.lookup("scheduler", Scheduler, timeout=BOUND)
+        assert found.node_id == where
+        assert await found.ask("who", timeout=BOUND) in answers
+        assert len(set(refs)) == 3, "each follows the actor by the table of its own node"
+        values = nodes[0].node.wire.values
+        assert outside.node.wire.values.decode(values.encode(refs[0])) == found
+
+
+async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
+    """[ACTOR-53], [ACTOR-54]: an ask waits meanwhile."""
+    async with cluster() as nodes:
+        refs = [await each.singleton("scheduler", Scheduler, duration=600) for each in nodes]
+        where, token = await refs[0].ask("who", timeout=BOUND)
+        here = next(each for each in nodes if each.node_id == where)
+        left = [ref for ref, each in zip(refs, nodes, strict=True) if each is not here]
+        _, answer = await asyncio.gather(here.shutdown(), ask_until_it_moves(left[0], where))
+        assert answer[1] > token
+        assert await left[1].ask("who", timeout=BOUND) == answer
+
+
+async def ask_until_it_moves(ref: Any, where: str) -> Any:
+    async with asyncio.timeout(BOUND):
+        while True:
+            try:
+                answer = await ref.ask("who", timeout=BOUND)
+            except ActorStoppedError:
+                continue  # the old one stops while it is asked
+            if answer[0] != where:
+                return answer
+
+
+async def test_its_strategy_comes_before_another_node() -> None:
+    """[ACTOR-53]: a restart keeps the lease. An actor that has ended runs on the next node."""
+    async with cluster() as nodes:
+        options: dict[str, Any] = {"duration": 600, "supervision": Restart(times=1)}
+        refs = [await each.singleton("scheduler", Scheduler, **options) for each in nodes]
+        first = await refs[0].ask("who", timeout=BOUND)
+        await refs[0].send("fail")
+        assert await refs[0].ask("who", timeout=BOUND) == first
+        ended = asyncio.create_task(refs[0].terminated())
+        await asyncio.sleep(0)  # the watch leaves before the message
+        await refs[0].send("fail")
+        event = await within(ended)
+        assert (event.ref, event.reason) == (refs[0], "failed")
+        second = await ask_until_it_moves(refs[0], first[0])
+        await refs[0].send("stop")
+        third = await ask_until_it_moves(refs[0], second[0])
+        assert first[1] < second[1] < third[1]
+        assert len({first[0], second[0], third[0]}) == 3
+
+
+async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-53]."""
+
+    def fail(lease: Lease) -> Scheduler:
+        raise ValueError("no configuration")
+
+    async with cluster() as nodes:
+        for each in others(nodes, nodes[0]):
+            await each.singleton("scheduler", fail, duration=600)
+        await until(lambda: len([line for line in logged(caplog) if "did not start" in line]) == 2)
+        ref = await nodes[0].singleton("scheduler", Scheduler)
+        assert (await ref.ask("who", timeout=BOUND))[0] == "n1"
+
+
+async def test_messages_while_none_runs() -> None:
+    """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter."""
+    letters = list[DeadLetter]()
+    async with node(size=1, node_id="n1", on_dead_letter=letters.append) as alone:
+        await alone.wait_ready(BOUND)
+        async with alone.lease("other"):
+            of_a_lost_node = ["take", "$singleton/scheduler", 0, "n9", b"", b"", 1_000_000]
+            alone.leases.table.apply(of_a_lost_node, 1)
+            ref = await alone.singleton("scheduler", Scheduler)
+            with pytest.raises(ActorNotFoundError, match=r"no node runs singleton scheduler after 0\.05 s"):
+                await ref.ask("who", timeout=0.05)
+            await ref.send("who")
+            assert [(letter.message, letter.address) for letter in letters] == [("who", "scheduler")]
+            assert (await ref.terminated()).reason == "unknown"
+            alone.leases.table.apply(["release", "$singleton/scheduler", 1], 2)
+            assert (await ref.ask("who", timeout=None))[0] == "n1"
+
+
+async def test_an_ask_ends_with_its_node() -> None:
+    """[ACTOR-54]: also without a timeout."""
+    async with node(size=1) as alone:
+        ref = await alone.singleton("scheduler", Scheduler)
+        await ref.ask("who", timeout=BOUND)
+    with pytest.raises(SystemStoppedError):
+        await within(ref.ask("who", timeout=None))
+
+    async def fail() -> None:
+        async with node(size=1) as alone:
+            ref = await alone.singleton("scheduler", Scheduler)
+            alone.node.failure.happen(StorageError("the disk is gone"))
+            with pytest.raises(ActorStoppedError, match="the disk is gone"):
+                await ref.ask("who", timeout=None)
+
+    with pytest.raises(StorageError):
+        await fail()
+
+
+async def test_invalid_calls() -> None:
+    """[ACTOR-53]."""
+    async with node(size=1) as alone, client(alone) as outside:
+        await alone.singleton("scheduler", Scheduler)
+        with pytest.raises(NameTakenError):
+            await alone.singleton("scheduler", Scheduler)
+        await alone.spawn(Probe[str], name="probe")
+        with pytest.raises(NameTakenError, match="the name of an actor that lives on this node"):
+            await alone.singleton("probe", Scheduler)
+        with pytest.raises(RuntimeError, match=r"singleton\(\) needs a node that has the log"):
+            await outside.singleton("scheduler", Scheduler)
+        with pytest.raises(TypeError, match="make must be a function"):
+            await alone.singleton("other", Scheduler(None))  # type: ignore[arg-type]
+
+
+class Stubborn(Actor[str]):
+    """Neither its `receive` nor its `on_stop` ends by itself. It may also resist its cancellation."""
+
+    stop_timeout = None
+
+    def __init__(self, lease: Lease, seen: list[object], *, resists: bool) -> None:
+        self.lease = lease
+        self.seen = seen
+        self.resists = resists
+        self.go_on = asyncio.Event()
+        self.is_busy = False
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        self.is_busy = True
+        ctx.reply(self.go_on)
+        while not self.go_on.is_set():
+            try:
+                await self.go_on.wait()
+            except asyncio.CancelledError:
+                if not self.resists:
+                    self.seen.append("cancelled")
+                    raise
+
+    async def on_stop(self) -> None:
+        if self.is_busy and not self.resists:
+            try:
+                await self.go_on.wait()
+            finally:
+                self.seen.append(self.lease.is_held)
+
+
+@pytest.mark.parametrize("resists", [False, True])
+async def test_the_actor_is_stopped_before_the_lease_ends(
+    resists: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-53]: cancelled if necessary. If that does not stop it, the lease is not given back."""
+    seen, leases = list[object](), list[Lease]()
+
+    def make(lease: Lease) -> Stubborn:
+        leases.append(lease)
+        return Stubborn(lease, seen, resists=resists)
+
+    async with node(size=1) as alone:
+        await alone.wait_ready(BOUND)
+        ref = await alone.singleton("stubborn", make, duration=1.0)
+        go_on = await ref.ask("work", timeout=BOUND)
+        (keeper,) = alone.leases._keepers
+        keeper.lose("the test says so")
+        if resists:
+            await until(lambda: [line for line in logged(caplog) if "cannot be stopped" in line])
+            assert not leases[0].is_held
+            assert alone.leases.table.grants["$singleton/stubborn"].token == leases[0].token
+            go_on.set()
+        else:
+            await until(lambda: seen == ["cancelled", True])
+        await until(lambda: len(leases) == 2)
+        assert leases[1].token > leases[0].token

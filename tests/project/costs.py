@@ -1,0 +1,249 @@
+"""What one operation costs, in counts that are the same on every machine.
+
+Each operation runs in virtual time, so the speed and the load of the machine do not matter.
+`tests/project/costs.toml` holds the counts; `./tools/dev run python -m tests.project.costs` renews the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import tomllib
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from statistics import median_low
+from types import FrameType
+from typing import Any, Final
+
+import casty
+from casty import Actor, ActorSystem, Context, DistributedActorSystem
+from casty.base import platform
+from casty.testing import Cluster, run
+from casty.testing.sim.files import SimulatedDisk
+from casty.testing.sim.loop import SimulatedLoop
+from casty.testing.sim.process import Process
+from casty.testing.sim.threads import SimulatedQueue
+from casty.testing.sim.transport import SimulatedTransport
+from casty.wire.frames import FrameDecoder
+
+FILE: Final = Path(__file__).with_name("costs.toml")
+RENEW: Final = "./tools/dev run python -m tests.project.costs"
+LIBRARY: Final = f"{Path(casty.__file__).parent}/"
+SIMULATION: Final = f"{LIBRARY}testing/"
+TRIES: Final = 15
+"""Something else, such as a heartbeat, may happen during an operation. So the median of several counts."""
+QUIET_SECONDS: Final = 0.02
+"""The virtual time after which all that an operation causes on other nodes has happened."""
+
+FAST_SYNC: Final = 0.0001, 0.0002
+"""The seconds that a sync takes, at least and at most, as on a good disk."""
+CALLS_TOLERANCE: Final = 0.2
+"""Calls may differ from the file by this fraction, because each refactoring changes them. Other counts are
+exact."""
+COMMAND: Final = {"op": "put", "key": "key-000001", "value": "0123456789abcdef"}
+
+type Operation = Callable[[], Awaitable[object]]
+type Counts = dict[str, int]
+type Costs = dict[str, dict[str, Counts]]
+"""The counts by operation and node."""
+
+MEANING: Final = {
+    "calls": "calls of the library's functions",
+    "turns": "turns of the event loop",
+    "threads": "times that one thread gives work to another",
+    "sends": "system calls that send",
+    "receives": "system calls that receive",
+    "messages": "messages sent",
+    "writes": "writes to files",
+    "syncs": "syncs of files",
+}
+HEADER: Final = f"""\
+What one operation costs on each node. test_costs.py fails if a count differs (calls: by more than 20 %).
+To renew the file, run: {RENEW}
+
+{"\n".join(f"{name + ':':<10}{meaning}" for name, meaning in MEANING.items())}
+"""
+SIMULATED: Final = {
+    SimulatedLoop._run_what_is_ready.__code__: "turns",
+    SimulatedLoop.call_soon_threadsafe.__code__: "threads",
+    SimulatedQueue.put.__code__: "threads",
+    SimulatedTransport.write.__code__: "sends",
+    SimulatedTransport._hand_over.__code__: "receives",
+    SimulatedDisk.write.__code__: "writes",
+    SimulatedDisk._sync.__code__: "syncs",
+}
+"""The functions of the simulation that stand for something that costs time on a real system."""
+
+
+class Meter:
+    """Counts what happens on each node."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[tuple[str, str]] = Counter()
+        """By the address of the node and the name of the count."""
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        before = sys.getprofile()
+        threading.setprofile_all_threads(self._note)
+        try:
+            yield
+        finally:
+            threading.setprofile_all_threads(before)
+
+    def _note(self, frame: FrameType, event: str, _: object) -> None:
+        code = frame.f_code
+        if event != "call" or not code.co_filename.startswith(LIBRARY) or code.co_name == "<genexpr>":
+            return  # Python 3.12 also reports the end of a generator expression, and 3.13 does not
+        what = SIMULATED.get(code) if code.co_filename.startswith(SIMULATION) else "calls"
+        if what == "turns":
+            self.counts[frame.f_locals["self"]._interface.host, what] += 1
+            return
+        process = platform.current()
+        if what and isinstance(process, Process):
+            self.counts[process.host.address, what] += 1
+            if what == "sends":
+                self.counts[process.host.address, "messages"] += _frames(frame.f_locals["data"])
+
+
+def _frames(data: Any) -> int:
+    """How many frames these bytes are."""
+    decoder = FrameDecoder()
+    decoder.receive_data(data)
+    return sum(1 for _ in iter(decoder.next_frame, None))
+
+
+async def costs_of(operation: Operation, nodes: dict[str, str]) -> dict[str, Counts]:
+    """The counts of one operation, without those of this measurement. `nodes` are their names by address."""
+    found, idle = await _counts(operation), await _counts(_nothing)
+    costs: dict[str, Counts] = {}
+    for address, name in nodes.items():
+        counts = {what: found[address, what] - idle[address, what] for what in MEANING}
+        costs[name] = {what: count for what, count in counts.items() if count}
+    return costs
+
+
+async def _counts(operation: Operation) -> Counter[tuple[str, str]]:
+    tries: list[Counter[tuple[str, str]]] = []
+    for _ in range(TRIES):
+        await asyncio.sleep(QUIET_SECONDS)
+        meter = Meter()
+        with meter.running():
+            await operation()
+            await asyncio.sleep(QUIET_SECONDS)
+        tries.append(meter.counts)
+    keys = set().union(*tries)
+    return Counter({key: median_low(each[key] for each in tries) for key in keys})
+
+
+async def _nothing() -> None:
+    pass
+
+
+class Adder(Actor[int]):
+    """Counts its messages. Replies with the count to a negative number."""
+
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def receive(self, msg: int, ctx: Context[int]) -> None:
+        if msg < 0:
+            ctx.reply(self.count)
+        else:
+            self.count += 1
+
+
+async def _actors() -> Costs:
+    """On one node."""
+    async with ActorSystem() as system:
+        counter = await system.spawn(Adder)
+        here = {_address(): "caller"}
+        return {
+            "local-send": await costs_of(lambda: counter.send(1), here),
+            "local-ask": await costs_of(lambda: counter.ask(-1), here),
+            "spawn": await costs_of(lambda: system.spawn(Adder), here),
+        }
+
+
+async def _cluster() -> Costs:
+    """On the leader and a follower of three nodes, and between the leader and another node."""
+
+    async def prepare(system: DistributedActorSystem) -> None:
+        system.set_apply_callback(lambda command: None)
+        await system.spawn(Adder, name=f"counter-{system.node_id}")
+
+    cluster = Cluster()
+    here = await cluster.start(3, prepare)
+    leader = await cluster.leader()
+    computers = cluster.computers
+    for host in computers.hosts:
+        host.disk.sync_seconds = FAST_SYNC
+    addresses = {name: host.address for name, host in zip(computers.names, computers.hosts, strict=True)}
+    counter = await here.lookup(f"counter-{leader}", Adder)
+    asked = await costs_of(lambda: counter.ask(-1), {_address(): "caller", addresses[leader]: "server"})
+
+    async def on_leader(system: DistributedActorSystem) -> Costs:
+        follower = next(name for name in addresses if name != leader)
+        members = {addresses[leader]: "leader", addresses[follower]: "follower"}
+        await system.execute(COMMAND)  # opens the session
+        return {
+            "append": await costs_of(lambda: system.append_command(COMMAND), members),
+            "execute": await costs_of(lambda: system.execute(COMMAND), members),
+        }
+
+    return {"remote-ask": asked} | await cluster.run_on(leader, on_leader)
+
+
+def _address() -> str:
+    """The address of the simulated computer that runs this."""
+    process = platform.current()
+    assert isinstance(process, Process)
+    return process.host.address
+
+
+def measure() -> Costs:
+    """The counts of each operation now."""
+    return run(_actors) | run(_cluster)
+
+
+def allowed() -> Costs:
+    """The counts in the file."""
+    return tomllib.loads(FILE.read_text(encoding="utf-8"))
+
+
+def differences(found: Costs, expected: Costs) -> list[str]:
+    """A sentence for each count that differs from the expected one."""
+    sentences: list[str] = []
+    for operation in found | expected:
+        for node in found.get(operation, {}) | expected.get(operation, {}):
+            counts, limits = (costs.get(operation, {}).get(node, {}) for costs in (found, expected))
+            for what, meaning in MEANING.items():
+                count, limit = counts.get(what, 0), limits.get(what, 0)
+                if abs(count - limit) > (limit * CALLS_TOLERANCE if what == "calls" else 0):
+                    sentences.append(f"{operation}, {node}: {count} {meaning}; {FILE.name} expects {limit}")
+    return sentences
+
+
+def text_of(costs: Costs) -> str:
+    """The file."""
+    lines = [f"# {line}".rstrip() for line in HEADER.splitlines()]
+    for operation, nodes in costs.items():
+        lines += ["", f"[{operation}]"]
+        for node, counts in nodes.items():
+            lines.append(f"{node} = {{ {', '.join(f'{what} = {count}' for what, count in counts.items())} }}")
+    return "\n".join(lines) + "\n"
+
+
+def main() -> None:
+    """Renews the file, and says what has changed."""
+    found = measure()
+    for sentence in differences(found, allowed() if FILE.exists() else {}):
+        print(sentence)
+    FILE.write_text(text_of(found), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,27 @@
+"""The cost of the hot paths, in counts instead of seconds, is held to `tests/project/costs.toml`."""
+
+from __future__ import annotations
+
+from tests.project.costs import FILE, RENEW, allowed, differences, measure, text_of
+
+
+def test_no_operation_costs_more_than_before() -> None:
+    """CONTRIBUTING.md, Costs. A change that makes an operation more expensive edits the file on purpose."""
+    wrong = differences(measure(), allowed())
+    assert not wrong, "\n".join([*wrong, f"If this is intended, renew the file: {RENEW}"])
+
+
+def test_a_difference_is_explained() -> None:
+    """Only calls have a tolerance."""
+    expected = {"ask": {"caller": {"calls": 100, "sends": 1}}}
+    assert differences({"ask": {"caller": {"calls": 120, "sends": 1}}}, expected) == []
+    assert differences({"ask": {"caller": {"calls": 121}}, "tell": {"caller": {"turns": 1}}}, expected) == [
+        "ask, caller: 121 calls of the library's functions; costs.toml expects 100",
+        "ask, caller: 0 system calls that send; costs.toml expects 1",
+        "tell, caller: 1 turns of the event loop; costs.toml expects 0",
+    ]
+
+
+def test_the_file_is_written_as_it_is_read() -> None:
+    """So that renewing it without a change changes nothing."""
+    assert text_of(allowed()) == FILE.read_text(encoding="utf-8")

@@ -1,0 +1,428 @@
+"""Every block of Python in the README and the guide runs, and prints what the page says it prints."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import date
+from io import BytesIO
+from pathlib import Path
+from random import Random
+from types import ModuleType
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+import casty.testing
+from casty import ActorSystem, DistributedActorSystem
+from casty.cluster.raft_host.skips import name_of
+from casty.raft.events import Proposed
+from casty.raft.types import Index
+from tests.cli.page import PAGE, SECONDS, settled, with_output
+from tests.cluster.harness import client, cluster, leader_of, others, pair, until
+from tests.support import DOCS, ROOT, run
+
+README = (ROOT / "README.md").read_text()
+GUIDE = (DOCS / "guides" / "guide.md").read_text() + PAGE.read_text()
+
+BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
+
+
+def blocks(page: str) -> dict[str, tuple[str, str]]:
+    """The page's code by marker, each with the output the page shows for it."""
+    return {name: (code, output) for name, code, output in BLOCK.findall(page)}
+
+
+def namespace(code: str, **more: object) -> dict[str, Any]:
+    """What a block defines, given the public names and the imports any program has."""
+    module = sys.modules["casty_docs"] = ModuleType("casty_docs")  # where messages say they come from
+    names: dict[str, Any] = vars(module)
+    names |= {name: getattr(casty, name) for name in casty.__all__}
+    names |= {name: getattr(casty.testing, name) for name in casty.testing.__all__}
+    names |= {
+        "Any": Any,
+        "Random": Random,
+        "UUID": UUID,
+        "asyncio": asyncio,
+        "dataclass": dataclass,
+        "date": date,
+        "json": json,
+    } | more
+    program = code.replace("asyncio.run(main())", "")
+    exec(compile(program, "<docs>", "exec", dont_inherit=True), names)
+    names |= more  # also in place of what the block imports
+    return names
+
+
+def loopback(*args: Any, **options: Any) -> DistributedActorSystem:
+    """A node of one where the page says three, quick to elect, at an address of this machine."""
+    _, _, *seeds = args
+    quick: dict[str, Any] = {"heartbeat_interval": 0.02, "election_timeout": 0.05} | options
+    quick["expected_cluster_size"] = 1
+    return DistributedActorSystem("127.0.0.1", 0, [s for s in seeds[0] if s.startswith("127.")], **quick)
+
+
+def test_every_block_has_a_test() -> None:
+    """A block without a marker would never run."""
+    for page, tested in ((README, README_TESTS), (GUIDE, GUIDE_TESTS.keys() | VIRTUAL_TESTS)):
+        assert sorted(name for name, _, _ in BLOCK.findall(page)) == sorted(tested)
+
+
+def test_the_readme_is_short() -> None:
+    """Under 900 words: the rest is in the pages it links to."""
+    assert len(README.split()) < 900
+
+
+def test_every_link_leads_somewhere() -> None:
+    """Files exist, and so do the anchors in them."""
+    missing: list[str] = []
+    for page in [
+        ROOT / "README.md",
+        *(ROOT / "spec").glob("*.md"),
+        *DOCS.rglob("*.md"),
+        ROOT / "CONTRIBUTING.md",
+    ]:
+        for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
+            path, _, anchor = target.partition("#")
+            file = page.parent / path if path else page
+            if not file.exists() or (anchor and file.suffix == ".md" and not has_anchor(file, anchor)):
+                missing.append(f"{page.relative_to(ROOT)}: {target}")
+    assert missing == []
+
+
+def has_anchor(file: Path, anchor: str) -> bool:
+    text = file.read_text()
+    titles = [
+        re.sub(r"[^\w\- ]", "", line.lstrip("# ").lower()) for line in text.splitlines() if line[:1] == "#"
+    ]
+    return anchor in [title.replace(" ", "-") for title in titles] or f'id="{anchor}"' in text
+
+
+def test_the_readme_s_first_program_prints_what_it_says() -> None:
+    """As a script of its own, the way a reader would run it."""
+    code, output = blocks(README)["run"]
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False, cwd=ROOT
+    )
+    assert (done.stdout, done.stderr) == (output, "")
+
+
+async def run_nodes(
+    name: str, code: str, lines: int, directory: Path | None = None, *, size: int = 3
+) -> list[str]:
+    """What the README's function prints on so many nodes, run as it is on a machine for each.
+
+    None may end by itself, for a reader's machines do not end at the same moment either.
+    """
+    nodes: list[DistributedActorSystem] = []
+    printed: asyncio.Queue[str] = asyncio.Queue()
+
+    def node(
+        host: str, port: int, seeds: list[str], *, expected_cluster_size: int = 3, **options: Any
+    ) -> object:
+        assert (port, seeds, expected_cluster_size) == (8001, ["10.0.0.1:8001"], 3)
+        known = [str(nodes[0].listen)] if nodes else []
+        quick: dict[str, Any] = {"heartbeat_interval": 0.02, "election_timeout": 1.0 if size > 1 else 0.05}
+        nodes.append(DistributedActorSystem("127.0.0.1", 0, known, size, node_id=host, **quick, **options))
+        return nodes[-1]
+
+    def write(*words: object) -> None:
+        printed.put_nowait(" ".join(map(str, words)))
+
+    function = namespace(code, DistributedActorSystem=node, print=write)[name]
+    running: list[asyncio.Task[None]] = []
+    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+        for number in range(1, size + 1):
+            host = f"10.0.0.{number}"
+            more = [str(directory / host)] if directory is not None else []
+            running.append(group.create_task(function(host, ["10.0.0.1:8001"], *more)))
+            while len(nodes) < number or not nodes[-1].listen.port:
+                await asyncio.sleep(0.002)
+        found = [await printed.get() for _ in range(lines)]
+        assert not any(task.done() for task in running)
+        for task in running:
+            task.cancel()
+    return found
+
+
+async def test_the_readme_s_cluster_counts() -> None:
+    """The same program on three nodes: each finds the actor of the first one, which has not left."""
+    program, _ = blocks(README)["run"]
+    found = await run_nodes("run_node", program + blocks(README)["cluster"][0], 3)
+    assert max(found) == "3"
+
+
+async def test_the_readme_s_total_counts_on_all_nodes_and_is_there_after_a_restart(tmp_path: Path) -> None:
+    """Each node adds one. The second time, they go on with what the first run left."""
+    program = blocks(README)["run"][0] + blocks(README)["replicated"][0]
+    for total in (3, 6):
+        assert max(map(int, await run_nodes("replicated", program, 3, tmp_path))) == total
+
+
+async def guide_actors() -> None:
+    names = namespace(blocks(GUIDE)["actors"][0])
+    async with ActorSystem() as system:
+        assert await names["use_account"](system) == 30
+
+
+async def guide_supervision() -> None:
+    """The first connection fails once; the next one works."""
+    connections: list[Connection] = []
+
+    class Connection:
+        async def run(self, text: str) -> str:
+            if len(connections) == 1:
+                raise OSError("connection lost")
+            return text.upper()
+
+    async def connect() -> Connection:
+        connections.append(Connection())
+        return connections[-1]
+
+    names = namespace(blocks(GUIDE)["supervision"][0], connect=connect)
+    async with ActorSystem() as system:
+        worker = await system.spawn(names["Worker"])
+        with pytest.raises(casty.ActorFailedError, match="connection lost"):
+            await worker.ask("hello")
+        assert await worker.ask("hello") == "HELLO"
+
+
+async def guide_watch() -> None:
+    printed: asyncio.Queue[str] = asyncio.Queue()
+    names = namespace(blocks(GUIDE)["watch"][0], print=printed.put_nowait)
+    async with ActorSystem() as system:
+        user = await system.spawn(casty.testing.Probe[str], name="user")
+        session = await system.spawn(names["Session"], user=user)
+        await system.stop(user)
+        assert await printed.get() == "user is gone: stopped"
+        assert (await session.terminated()).reason in ("stopped", "unknown")
+
+
+async def guide_node() -> None:
+    names = namespace(blocks(GUIDE)["node"][0], DistributedActorSystem=loopback)
+    system = await names["start_node"]([], "node-1", None)
+    async with system:
+        assert system.node_id == "node-1"
+
+
+async def guide_groups() -> None:
+    names = namespace(blocks(GUIDE)["groups"][0])
+    async with pair() as (a, b):
+        for system in (a, b):
+            system.register_actor(names["Resizer"])
+        assert await names["resize"](a, ["a", "b"], ["cat", "dog"]) == ["small cat", "small dog"]
+        assert {ref.node_id for ref in a.group("resizers").refs} == {"a", "b"}
+
+
+async def guide_register() -> None:
+    names = namespace(blocks(GUIDE)["register"][0])
+    async with loopback("", 0, []) as system:
+        names["admit"](system)
+        order = names["Order"](UUID(int=1), ("tea",), date(2026, 1, 1))
+        assert system.node.wire.values.decode(system.node.wire.values.encode(order)) == order
+
+
+async def guide_store() -> None:
+    names = namespace(blocks(GUIDE)["store"][0])
+    async with loopback("", 0, []) as system:
+        store = names["Store"]()
+        system.replicate("store", store)
+        assert await names["use_store"](system, store) == 2
+        assert await system.create_snapshot()
+        store.restore(store.snapshot())
+        assert store.values == {"x": 2}
+
+
+async def guide_leases() -> None:
+    """The last holder may write, and those before it may not."""
+    names = namespace(blocks(GUIDE)["leases"][0])
+    async with loopback("", 0, []) as system:
+        journal = names["Journal"]()
+        system.replicate("journal", journal)
+        await names["report"](system)
+        assert await names["schedule"](system, "a job") is True
+        assert await system.execute(names["Write"](journal.token - 1, "late"), to="journal") is False
+        journal.restore(journal.snapshot())
+        assert journal.lines == ["a report", "a job"]
+
+
+async def guide_queue() -> None:
+    names = namespace(blocks(GUIDE)["queue"][0])
+    async with loopback("", 0, []) as system:
+        queue = names["Queue"]()
+        system.replicate("queue", queue)
+        first, second = await system.execute_many([names["Add"]("a"), names["Add"]("b")], to="queue")
+        take = names["Take"]
+        jobs = await system.execute_many([take(0.0), take(60.0), take(60.0), take(60.0)], to="queue")
+        assert jobs == [(first, "a"), (first, "a"), (second, "b"), None]
+        queue.restore(queue.snapshot())
+        done = [await system.execute(names["Done"](number), to="queue") for number in (first, first, second)]
+        assert (done, queue.jobs) == ([True, False, True], {})
+
+
+async def guide_bank() -> None:
+    """The leader dies while all nodes transfer money: each transfer is made once, and none is lost."""
+    names = namespace(blocks(GUIDE)["bank"][0])
+    async with cluster(3) as nodes, client(nodes[0]) as outside:
+        for each in nodes:
+            each.replicate("bank", names["Bank"])
+        bank = await outside.lookup("bank/north")
+        await bank.ask(names["Open"]("ann", 1000))
+        await bank.ask(names["Open"]("bob", 1000))
+        leader = await leader_of(nodes)
+        callers = [*others(nodes, leader), outside]
+        paying = [asyncio.ensure_future(names["pay"](each, "ann", "bob", 50)) for each in callers]
+        await until(lambda: leader.last_applied > 60)
+        leader.raft_host.end(casty.SystemStoppedError("gone"), casty.CommitUncertainError("gone"))
+        await leader.shutdown()
+        assert await asyncio.gather(*paying) == [2000] * 3
+        assert await bank.ask(names["Transfer"]("ann", "bob", 851)) is False
+        assert await bank.ask(names["Transfer"]("ann", "bob", 850)) is True
+
+
+async def guide_log() -> None:
+    names = namespace(blocks(GUIDE)["log"][0])
+    async with loopback("", 0, []) as system:
+        state: dict[str, Any] = {}
+        assert await names["replicate"](system, state) == "committed, and applied here"
+        assert state == {"x": 42}
+
+
+async def guide_snapshot() -> None:
+    replicate = namespace(blocks(GUIDE)["log"][0])["replicate"]
+    names = namespace(blocks(GUIDE)["snapshot"][0], Callable=Callable, BytesIO=BytesIO)
+    state: dict[str, Any] = {}
+    with tempfile.TemporaryDirectory() as directory:
+        async with loopback("", 0, [], persistence_dir=directory) as system:
+            await replicate(system, state)
+            assert await names["compact"](system, state) is True
+        state = {"later": "gone"}
+        async with loopback("", 0, [], persistence_dir=directory) as system:
+            assert await names["compact"](system, state) is False  # nothing is new
+    assert state == {"x": 42}
+
+
+async def guide_disk() -> None:
+    """The state of one member is that of a member that comes later, and that of its next start."""
+    names = namespace(blocks(GUIDE)["disk"][0], Iterator=Iterator, Path=Path, closing=closing, sqlite3=sqlite3)
+    found: list[list[tuple[str, str]]] = []
+    with tempfile.TemporaryDirectory() as directory:
+        for number in range(2):
+            pairs = names["Pairs"](Path(directory, "state"))
+            system = loopback("", 0, [], persistence_dir=Path(directory, "log"))
+            system.replicate("pairs", pairs)
+            async with system:
+                await system.execute((f"k{number}", "v"), to="pairs")
+                assert await system.create_snapshot()
+                found.append(pairs.db.execute("SELECT * FROM pairs").fetchall())
+            pairs.db.close()
+    assert found == [[("k0", "v")], [("k0", "v"), ("k1", "v")]]
+
+
+async def guide_skip() -> None:
+    names = namespace(blocks(GUIDE)["skip"][0], DistributedActorSystem=loopback)
+    applied: list[Any] = []
+    with tempfile.TemporaryDirectory() as directory:
+        async with loopback("", 0, [], persistence_dir=directory) as system:
+            await system.wait_ready()
+            outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            system.raft_host.post(Proposed(outcome, b"\xc1"))
+            assert await outcome
+            assert system.raft_host.raft is not None
+            index = Index(system.commit_index)
+            entry = name_of(index, system.raft_host.raft.log.entry(index))
+        async with names["without_one_entry"]([], directory, entry) as system:
+            await system.wait_ready()
+            system.set_apply_callback(applied.append)
+            assert await system.append_command("on", timeout=None)
+    assert applied == ["on"]
+
+
+async def guide_tls() -> None:
+    names = namespace(blocks(GUIDE)["tls"][0])
+    system = names["secured"]("127.0.0.1", [])
+    assert system.connections._tls.cert.name == "node.pem"
+
+
+def in_virtual_time(before: str, name: str, test: str) -> None:
+    """Runs a test of the guide as its fixtures do."""
+    names = namespace(blocks(GUIDE)[before][0] + blocks(GUIDE)[name][0])
+    cluster = casty.testing.Cluster()
+    casty.testing.run(lambda: names[test](cluster))
+
+
+def guide_virtual_time() -> None:
+    in_virtual_time("watch", "virtual_time", "test_an_idle_user_is_asked")
+
+
+def guide_test_cluster() -> None:
+    in_virtual_time("store", "test_cluster", "test_the_store_survives_its_leader")
+
+
+def guide_faults() -> None:
+    """With one seed instead of a hundred."""
+
+    def run_one(*call: Any, seeds: range) -> None:
+        assert len(seeds) == 100
+        casty.testing.run_with_faults(*call, seeds=[1], seconds=3)
+
+    names = namespace(blocks(GUIDE)["store"][0] + blocks(GUIDE)["faults"][0], run_with_faults=run_one)
+    names["test_the_store_survives_faults"]()
+
+
+README_TESTS = {"run", "check", "cluster", "replicated"}
+"""The checker's complaint is in `test_typing.py`."""
+GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
+    "actors": guide_actors,
+    "supervision": guide_supervision,
+    "watch": guide_watch,
+    "node": guide_node,
+    "groups": guide_groups,
+    "register": guide_register,
+    "store": guide_store,
+    "leases": guide_leases,
+    "queue": guide_queue,
+    "bank": guide_bank,
+    "log": guide_log,
+    "snapshot": guide_snapshot,
+    "disk": guide_disk,
+    "skip": guide_skip,
+    "tls": guide_tls,
+}
+
+
+VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
+    "virtual_time": guide_virtual_time,
+    "test_cluster": guide_test_cluster,
+    "faults": guide_faults,
+}
+"""They run in virtual time, without an event loop around them."""
+
+
+@pytest.mark.parametrize("name", VIRTUAL_TESTS)
+def test_the_guide_s_tests_pass(name: str) -> None:
+    VIRTUAL_TESTS[name]()
+
+
+@pytest.mark.parametrize("name", GUIDE_TESTS)
+async def test_the_guide_s_code_does_what_the_guide_says(name: str) -> None:
+    """Each block is executed and used."""
+    async with asyncio.timeout(20):
+        await GUIDE_TESTS[name]()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_commands_for_operators_print_what_the_page_says() -> None:
+    """`casty/docs/operations.md`. `python -m tests.cli.page` writes the output into the page."""
+    page = PAGE.read_text()
+    assert settled(run(with_output(page), timeout=SECONDS)) == settled(page)

@@ -1,0 +1,231 @@
+"""The code in `casty/docs/guides/services.md` runs, with the real web frameworks, and does what the page
+says."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from hashlib import pbkdf2_hmac
+from typing import Any
+
+import pytest
+from aiohttp.test_utils import TestClient, TestServer
+
+from casty import Actor, ActorStoppedError, ActorSystem, Context, MailboxFullError, Request
+from tests.project.test_docs import BLOCK, blocks, namespace
+from tests.support import DOCS
+
+PAGE = (DOCS / "guides" / "services.md").read_text()
+TESTS: dict[str, Callable[[], Awaitable[None]]] = {}
+
+
+IMPORTS = """
+import logging
+from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from hashlib import pbkdf2_hmac
+from multiprocessing import get_context
+from pathlib import Path
+from random import random
+from uuid import uuid4
+"""
+"""What the page leaves out."""
+
+
+def code(name: str, **more: object) -> dict[str, Any]:
+    """What the block defines. `more` are the names of the reader's own program."""
+    return namespace(IMPORTS + blocks(PAGE)[name][0], **more)
+
+
+def of_block(test: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
+    TESTS[test.__name__] = test
+    return test
+
+
+def test_every_block_has_a_test() -> None:
+    assert sorted(name for name, _, _ in BLOCK.findall(PAGE)) == sorted(TESTS)
+
+
+@of_block
+async def overload() -> None:
+    """The second order waits, so that 100 more fit; of the prices, the last ten are shown."""
+    go, shown = asyncio.Event(), list[float]()
+
+    async def store(msg: str) -> str:
+        await go.wait()
+        return msg
+
+    async def show(price: float) -> None:
+        shown.append(price)
+        await go.wait()
+
+    names = code("overload", store=store, show=show)
+    async with ActorSystem() as system:
+        orders = await system.spawn(names["Orders"])
+        asked = [asyncio.create_task(orders.ask(str(at))) for at in range(102)]
+        (refused,) = (await asyncio.wait(asked, return_when=asyncio.FIRST_COMPLETED))[0]
+        assert isinstance(refused.exception(), MailboxFullError)
+        prices = await system.spawn(names["Prices"])
+        for price in range(50):
+            await prices.send(price)
+        go.set()
+        await asyncio.wait(asked)
+        await system.stop(prices)
+        assert shown == [0, *range(40, 50)]
+
+
+@of_block
+async def blocking() -> None:
+    names = code("blocking")
+    async with ActorSystem() as system:
+        assert await (await system.spawn(names["Reports"])).ask(DOCS / "guides" / "services.md") == PAGE
+        hashed = await (await system.spawn(names["Passwords"])).ask("secret", timeout=100)
+        assert hashed == pbkdf2_hmac("sha256", b"secret", b"salt", 100_000)
+
+
+@of_block
+async def retries() -> None:
+    """The first reply is lost, but the payment is made once."""
+    names = code("retries")
+    account = names["Account"](100)
+
+    class Proxy(Actor[Any]):
+        count = 0
+
+        async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+            self.count += 1
+            await account.receive(msg, self.context if self.count == 1 else ctx)
+
+    async with ActorSystem() as system:
+        assert await names["pay"](await system.spawn(Proxy), 30, timeout=0.05) == 70
+        assert account.balance == 70
+
+
+@of_block
+async def context() -> None:
+    """The line that an actor logs has the id of the request."""
+
+    class Logging(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            logging.getLogger("shop").warning(msg)
+            ctx.reply(None)
+
+    lines: list[str] = []
+    handler = logging.Handler()
+    handler.emit = lambda record: lines.append(f"{vars(record)['request_id']}: {record.getMessage()}")  # type: ignore[method-assign]
+    names = code("context")
+    handler.addFilter(names["AddRequestId"]())
+    logging.getLogger("shop").addHandler(handler)
+    try:
+        async with names["create_system"]() as system:
+            actor = await system.spawn(Logging)
+            names["request_id"].set("4bf9")
+            await actor.ask("sold out")
+    finally:
+        logging.getLogger("shop").removeHandler(handler)
+    assert lines == ["4bf9: sold out"]
+
+
+class Telemetry:
+    """Stands for the package `opentelemetry`, as far as the page uses it."""
+
+    def __init__(self) -> None:
+        self.propagate = self.trace = self
+        self.spans: list[tuple[str, str | None]] = []
+        self._current: ContextVar[str | None] = ContextVar("span", default=None)
+
+    def get_tracer(self, name: str) -> Telemetry:
+        return self
+
+    def inject(self, carrier: dict[str, str]) -> None:
+        carrier["traceparent"] = self._current.get() or ""
+
+    def extract(self, carrier: dict[str, str]) -> str | None:
+        return carrier.get("traceparent")
+
+    @contextmanager
+    def start_as_current_span(
+        self, name: str, context: str | None, attributes: dict[str, str]
+    ) -> Generator[None]:
+        self.spans.append((name, context or self._current.get()))
+        token = self._current.set(name)
+        yield
+        self._current.reset(token)
+
+
+@of_block
+async def spans() -> None:
+    """The span of the actor continues that of the asker."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(sys.modules, "opentelemetry", telemetry := Telemetry())
+        names = code("spans")
+    async with names["create_traced_system"]() as system:
+        assert await (await system.spawn(Counter)).ask(Add(1)) == 1
+    assert telemetry.spans == [("ask Add", None), ("receive Add", "ask Add")]
+
+
+@dataclass(frozen=True)
+class Add(Request[int]):
+    amount: int
+
+
+class Counter(Actor[Add]):
+    """The actor of both web applications."""
+
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: Add, ctx: Context[Add]) -> None:
+        self.total += msg.amount
+        if self.total > 2:
+            raise ActorStoppedError("no more")
+        ctx.reply(self.total)
+
+
+@of_block
+async def starlette() -> None:
+    """The application is served as a server does it: its lifespan, and requests meanwhile."""
+    app = code("starlette", Add=Add, Counter=Counter)["app"]
+    received, sent = asyncio.Queue[dict[str, Any]](), asyncio.Queue[dict[str, Any]]()
+    state: dict[str, Any] = {}
+    scope: dict[str, Any] = {"type": "lifespan", "asgi": {"version": "3.0"}, "state": state}
+    server = asyncio.create_task(app(scope, received.get, sent.put))
+    await received.put({"type": "lifespan.startup"})
+    assert (await sent.get())["type"] == "lifespan.startup.complete"
+
+    async def post() -> tuple[int, bytes]:
+        answer = asyncio.Queue[dict[str, Any]]()
+        body = asyncio.Queue[dict[str, Any]]()
+        body.put_nowait({"type": "http.request", "body": b"", "more_body": False})
+        request = {"type": "http", "method": "POST", "path": "/count", "headers": [], "query_string": b""}
+        await app(request | {"state": state.copy()}, body.get, answer.put)
+        return (await answer.get())["status"], (await answer.get())["body"]
+
+    assert [await post() for _ in range(2)] == [(200, b"1"), (200, b"2")]
+    await received.put({"type": "lifespan.shutdown"})
+    assert (await sent.get())["type"] == "lifespan.shutdown.complete"
+    await server
+    assert (await post())[0] == 503
+
+
+@of_block
+async def aiohttp() -> None:
+    app = code("aiohttp", Add=Add, Counter=Counter)["create_app"]()
+    async with TestClient(TestServer(app)) as client:
+        for total in (1, 2):
+            async with client.post("/count") as response:
+                assert (response.status, await response.json()) == (200, total)
+
+
+@pytest.mark.parametrize("name", TESTS)
+async def test_the_code_does_what_the_page_says(name: str) -> None:
+    """Each block is executed and used."""
+    async with asyncio.timeout(120):
+        await TESTS[name]()

@@ -1,0 +1,63 @@
+"""The types that users rely on: what checkers must accept, infer and reject."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.project.test_docs import README, blocks
+from tests.support import ROOT
+
+PROGRAMS = ROOT / "tests" / "typing"
+
+
+@pytest.mark.slow
+@pytest.mark.needs("mypy")
+def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) -> None:
+    """Line by line: a wrong line that is accepted is an unused ignore, and that is an error.
+
+    The only complaint is the one that the README shows, in its words.
+    """
+    program, _ = blocks(README)["run"]
+    wrong, complaint = blocks(README)["check"]
+    readme = tmp_path / "readme.py"
+    readme.write_text(program.replace("asyncio.run(main())", "") + wrong, encoding="utf-8")
+    # Without a cache, for several runs at a time must not share one; silent about all but the programs.
+    mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")
+    found, total = _check(*mypy, str(PROGRAMS), str(readme)).splitlines()
+    assert found.startswith(f"{readme}:")
+    assert complaint.strip() in found
+    assert total == "Found 1 error in 1 file (checked 5 source files)"
+
+
+@pytest.mark.slow
+@pytest.mark.needs("basedpyright")
+def test_basedpyright_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) -> None:
+    """As above; here mypy's ignores count for nothing."""
+    config = tmp_path / "pyrightconfig.json"
+    settings = {
+        "include": [str(PROGRAMS)],
+        "extraPaths": [str(ROOT)],
+        "pythonVersion": "3.12",
+        "typeCheckingMode": "strict",
+        "enableTypeIgnoreComments": False,
+        "reportUnnecessaryTypeIgnoreComment": "error",
+    }
+    config.write_text(json.dumps(settings))
+    report = _check(_script("basedpyright"), "--project", str(config))
+    assert report == "0 errors, 0 warnings, 0 notes"
+
+
+def _check(*command: str) -> str:
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    return (run.stdout + run.stderr).strip()
+
+
+def _script(name: str) -> str:
+    """The script that belongs to this interpreter, else the one on the path."""
+    return shutil.which(name, path=str(Path(sys.executable).parent)) or name

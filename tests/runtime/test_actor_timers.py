@@ -1,0 +1,114 @@
+"""Timers: messages that an actor sends to itself later (guarantees.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+
+import pytest
+
+from casty.system import ActorSystem
+from casty.testing import Probe
+from tests.support import logged
+
+
+async def test_send_after_delivers_to_the_actor_itself() -> None:
+    """[ACTOR-28]"""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        await system.spawn(lambda: probe)
+        probe.context.send_after(0.001, "tick")
+        await probe.expect("tick")
+
+
+async def test_send_after_can_be_cancelled() -> None:
+    """[ACTOR-28]"""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        await system.spawn(lambda: probe)
+        probe.context.send_after(0, "never").cancel()
+        probe.context.send_after(0.001, "tick")
+        await probe.expect("tick")
+        assert probe.unread == 0
+
+
+async def test_timers_end_with_their_actor() -> None:
+    """[ACTOR-28] They are cancelled, and neither they nor later ones become dead letters."""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        ref = await system.spawn(lambda: probe)
+        context = probe.context
+        before = context.send_after(0.01, "never")
+        await system.stop(ref)
+        after = context.send_after(0.01, "never")
+        assert before.is_over
+        assert after.is_over
+        assert system.dead_letter_count == 0
+
+
+async def test_a_timer_that_fires_as_its_actor_stops_is_silent(caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-28] It is due, so nothing can cancel it any more, but its callback has not run yet."""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        ref = await system.spawn(lambda: probe)
+        timers = [probe.context.send_after(0, "never") for _ in range(100)]
+        await system.stop(ref)
+        fired = asyncio.Event()
+        asyncio.get_running_loop().call_later(0, fired.set)
+        await fired.wait()
+        assert len(timers) == 100
+        assert system.dead_letter_count == 0
+    assert logged(caplog, by="asyncio", level=logging.ERROR) == []
+
+
+async def test_an_interval_sends_at_a_fixed_rate() -> None:
+    """[ACTOR-28] Times that pass while the loop is blocked are left out."""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        await system.spawn(lambda: probe)
+        loop = asyncio.get_running_loop()
+        begin = loop.time()
+        timer = probe.context.send_every(0.01, "tick")
+        for _ in range(3):
+            await probe.expect("tick")
+        assert loop.time() >= begin + 0.03
+        time.sleep(0.05)  # noqa: ASYNC251 - the loop is blocked
+        await probe.expect("tick")
+        before = timer.is_over
+        timer.cancel()
+        assert (before, timer.is_over) == (False, True)
+        assert probe.unread <= 1
+
+
+async def test_an_idle_actor_is_told_so_again_and_again(virtual_time: None) -> None:
+    """[ACTOR-28] Each message that it handles begins the time again."""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        ref = await system.spawn(lambda: probe)
+        loop = asyncio.get_running_loop()
+        timer = probe.context.send_when_idle(0.03, "idle")
+        latest = loop.time()
+        for _ in range(6):
+            await asyncio.sleep(0.01)
+            await ref.send("busy")
+            await probe.expect("busy")
+            latest = loop.time()
+        for _ in range(2):
+            await probe.expect("idle")
+            assert loop.time() >= latest + 0.03
+            latest = loop.time()
+        timer.cancel()
+        await system.stop(ref)
+
+
+@pytest.mark.parametrize("wrong", [0, 0.0, -1, float("nan")])
+async def test_an_interval_is_more_than_nothing(wrong: float) -> None:
+    """[ACTOR-37]"""
+    async with ActorSystem() as system:
+        probe = Probe[str]()
+        await system.spawn(lambda: probe)
+        with pytest.raises(ValueError, match=r"seconds|0 or more"):
+            probe.context.send_every(wrong, "never")
+        with pytest.raises(ValueError, match=r"seconds|0 or more"):
+            probe.context.send_when_idle(wrong, "never")

@@ -1,0 +1,250 @@
+"""Context variables that travel with messages, and the interceptor (guarantees.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import Context, ContextVar
+from typing import Any
+
+import pytest
+
+from casty.actor import Actor, ActorRef, Interceptor, Mailbox, Restart
+from casty.actor import Context as ActorContext
+from casty.errors import ActorFailedError
+from casty.system import ActorSystem
+from tests.support.actors import Recorder, make_busy
+
+request_id: ContextVar[str] = ContextVar("request_id")
+tenant: ContextVar[str] = ContextVar("tenant", default="none")
+
+
+def seen() -> tuple[str, str]:
+    return request_id.get("unset"), tenant.get()
+
+
+class Relay(Actor[str]):
+    """Replies with the variables that it sees, or asks the next actor."""
+
+    def __init__(self, following: ActorRef[str] | None = None) -> None:
+        self.following = following
+        self.notes: list[tuple[str, tuple[str, str]]] = []
+
+    async def on_start(self) -> None:
+        self.notes.append(("on_start", seen()))
+
+    def on_error(self, exc: Exception) -> bool:
+        self.notes.append(("on_error", seen()))
+        return True
+
+    async def receive(self, msg: str, ctx: ActorContext[str]) -> None:
+        self.notes.append((msg, seen()))
+        match msg:
+            case "notes":
+                ctx.reply(self.notes)
+            case "fail":
+                raise ValueError(msg)
+            case "later":
+                ctx.send_after(0.0, "timer")
+            case _ if self.following is not None:
+                await self.following.send(msg)
+                ctx.reply(await self.following.ask(msg))
+            case _:
+                ctx.reply(seen())
+
+
+def within(**values: str) -> Context:
+    """A context with these values of the variables, and no others."""
+    context = Context()
+    for variable in (request_id, tenant):
+        if variable.name in values:
+            context.run(variable.set, values[variable.name])
+    return context
+
+
+async def asked(actor: ActorRef[str], msg: str, **values: str) -> Any:
+    return await asyncio.create_task(actor.ask(msg), context=within(**values))
+
+
+async def test_the_variables_travel_through_sends_and_asks() -> None:
+    """[ACTOR-48] Through two actors that know nothing of them. Each message has its own."""
+    async with ActorSystem(context=[request_id, tenant]) as system:
+        last = await system.spawn(Relay)
+        first = await system.spawn(Relay, following=last)
+        calls = [asked(first, "x", request_id=f"r{at}", tenant="t") for at in range(5)]
+        assert await asyncio.gather(*calls) == [(f"r{at}", "t") for at in range(5)]
+        assert await asked(first, "x", request_id="r5") == ("r5", "none")
+        assert await asked(first, "x") == ("unset", "none")
+        assert {values for msg, values in await last.ask("notes") if msg == "x"} == {
+            *((f"r{at}", "t") for at in range(5)),
+            ("r5", "none"),
+            ("unset", "none"),
+        }
+
+
+async def test_only_the_named_variables_travel() -> None:
+    """[ACTOR-15] The others are those of the spawner."""
+    async with ActorSystem(context=[tenant]) as system:
+        request_id.set("spawner")
+        relay = await system.spawn(Relay)
+        assert await asked(relay, "x", request_id="r1", tenant="t") == ("spawner", "t")
+
+
+async def test_a_sender_without_a_value_does_not_give_that_of_the_spawner() -> None:
+    """[ACTOR-48] Nor that of the message before."""
+    async with ActorSystem(context=[request_id]) as system:
+        relay = await asyncio.create_task(system.spawn(Relay), context=within(request_id="spawn"))
+        assert await asked(relay, "x") == ("unset", "none")
+        await asked(relay, "x", request_id="before")
+        assert await asked(relay, "x") == ("unset", "none")
+        assert (await relay.ask("notes"))[0] == ("on_start", ("spawn", "none"))
+
+
+async def test_a_failure_and_a_timer_belong_to_the_request_that_caused_them(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """[ACTOR-48] So the log lines about a failure can have its id."""
+
+    class Filter(logging.Filter):
+        def filter(self, record: logging.LogRecord) -> bool:
+            record.request = request_id.get("unset")
+            return True
+
+    caplog.handler.addFilter(mark := Filter())
+    try:
+        async with ActorSystem(context=[request_id]) as system:
+            relay = await system.spawn(Relay)
+            await asyncio.create_task(relay.send("later"), context=within(request_id="r1"))
+            with pytest.raises(ActorFailedError):
+                await asked(relay, "fail", request_id="r2")
+            notes: list[Any] = []
+            while ("timer", ("r1", "none")) not in notes:
+                notes = await relay.ask("notes")
+            assert ("on_error", ("r2", "none")) in notes
+    finally:
+        caplog.handler.removeFilter(mark)
+    assert [record.__dict__["request"] for record in caplog.records if record.levelname == "ERROR"] == ["r2"]
+
+
+class Marking(Actor[Any]):
+    """Like `Recorder`, with the request of each message."""
+
+    mailbox = Mailbox(2)
+
+    def __init__(self) -> None:
+        self.recorder = Recorder()
+
+    async def receive(self, msg: Any, ctx: ActorContext[Any]) -> None:
+        await self.recorder.receive(f"{msg} in {request_id.get()}" if isinstance(msg, int) else msg, ctx)
+
+
+class Dropping(Marking):
+    mailbox = Mailbox(2, when_full="drop_oldest")
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"), [(Marking, ["0 in r0", "1 in r1", "3 in r3"]), (Dropping, ["2 in r2", "3 in r3"])]
+)
+async def test_the_variables_fit_their_messages_if_others_are_withdrawn_or_dropped(
+    kind: type[Marking], expected: list[str]
+) -> None:
+    """[ACTOR-48], [ACTOR-5] The third sender is cancelled: if it still waits, its message is withdrawn."""
+    async with ActorSystem(context=[request_id]) as system:
+        marking = await system.spawn(kind)
+        pause = await make_busy(marking)
+        senders = [
+            asyncio.create_task(marking.send(at), context=within(request_id=f"r{at}")) for at in range(4)
+        ]
+        await asyncio.sleep(0)
+        senders[2].cancel()
+        await asyncio.wait([senders[2]])
+        pause.go.set()
+        await asyncio.wait(senders)
+        assert await marking.ask("list") == expected
+
+
+async def test_a_restarted_actor_still_gets_the_variables() -> None:
+    """[ACTOR-48], [ACTOR-46]"""
+
+    class Fragile(Relay):
+        supervision = Restart()
+
+        def on_error(self, exc: Exception) -> bool:
+            return False
+
+    async with ActorSystem(context=[request_id]) as system:
+        relay = await system.spawn(Fragile)
+        with pytest.raises(ActorFailedError):
+            await asked(relay, "fail", request_id="r1")
+        assert await asked(relay, "x", request_id="r2") == ("r2", "none")
+        assert await asked(relay, "x") == ("unset", "none")
+
+
+async def test_a_receive_that_is_not_async_is_explained_as_without_tracing() -> None:
+    """[ACTOR-18]"""
+
+    class Sync(Actor[str]):
+        def receive(self, msg: str, ctx: ActorContext[str]) -> None:  # type: ignore[override]
+            pass
+
+    async with ActorSystem(context=[request_id]) as system:
+        sync = await system.spawn(Sync)
+        with pytest.raises(ActorFailedError, match=r"is not async; write `async def receive\(self"):
+            await sync.ask("x")
+
+
+type Calls = list[tuple[str, str, str]]
+
+
+def noting(calls: Calls) -> Interceptor:
+    """Notes when each operation begins and how it ends."""
+
+    @contextmanager
+    def interceptor(operation: str, actor: ActorRef[Any], message: object) -> Generator[None]:
+        calls.append((operation, str(actor.name), str(message)))
+        try:
+            yield
+        except Exception as error:
+            calls.append((operation, str(actor.name), type(error).__name__))
+            raise
+
+    return interceptor
+
+
+async def test_the_interceptor_surrounds_each_send_ask_and_receive() -> None:
+    """[ACTOR-49] It sees the exceptions, too."""
+    calls: Calls = []
+    async with ActorSystem(interceptor=noting(calls)) as system:
+        relay = await system.spawn(Relay, name="relay")
+        first = await system.spawn(Relay, name="first", following=relay)
+        await first.ask("x")
+        operations = [("ask", "first"), ("receive", "first"), ("send", "relay"), ("ask", "relay")]
+        received = ("receive", "relay", "x")
+        assert calls == [*((*call, "x") for call in operations), received, received]
+        calls.clear()
+        with pytest.raises(ActorFailedError):
+            await relay.ask("fail")
+        assert calls == [
+            ("ask", "relay", "fail"),
+            ("receive", "relay", "fail"),
+            ("receive", "relay", "ValueError"),
+            ("ask", "relay", "ActorFailedError"),
+        ]
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "text"),
+    [
+        ({"context": ["request_id"]}, TypeError, "context must contain ContextVar objects, not 'request_id'"),
+        ({"context": [tenant, ContextVar("tenant")]}, ValueError, "need different names"),
+        ({"interceptor": 5}, TypeError, "interceptor"),
+    ],
+)
+def test_a_wrong_context_or_interceptor_is_refused(
+    options: dict[str, Any], error: type[Exception], text: str
+) -> None:
+    """[ACTOR-48], [ACTOR-49]"""
+    with pytest.raises(error, match=text):
+        ActorSystem(**options)

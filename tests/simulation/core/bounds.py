@@ -1,0 +1,52 @@
+"""What a leader may hold in memory for others, at every moment, whatever they do (LEADER-12)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from casty.raft.log import Log
+from casty.raft.options import Options
+from casty.raft.progress import INFLIGHT_REMEMBERED, Progress
+from casty.raft.types import Index
+from tests.simulation.core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.core.process import Process
+
+ENTRY_MAX = 600
+"""More than any entry of these runs takes."""
+
+
+def require_bounds(process: Process) -> None:
+    """Looks into the core: memory is nothing that it shows outside."""
+    state = process.raft._state
+    options, log = state.options, state.log
+    if state.leadership is None:
+        if state.incoming is not None and state.incoming.size > state.incoming.snapshot.size:
+            raise Violation(
+                "transfers are bounded", f"{state.incoming.size} of {state.incoming.snapshot.size} bytes"
+            )
+        return
+    if state.commit_index < log.last_index:
+        first = Index(max(state.commit_index, process.inherited, log.base_index) + 1)
+        backlog = log.size_of(first, log.last_index) if first <= log.last_index else 0
+        if backlog > options.uncommitted_bytes_max + 2 * ENTRY_MAX:  # one more command, and one configuration
+            raise Violation("the backlog is bounded", f"{backlog} bytes are not committed at {process.server}")
+    for progress in state.leadership.progress.values():
+        if progress.inflight or progress.transfer is not None:
+            _require_few_on_the_way(progress, options, log)
+
+
+def _require_few_on_the_way(progress: Progress, options: Options, log: Log) -> None:
+    inflight, transfer, size = progress.inflight, progress.transfer, 0
+    for request in inflight.values():
+        first = Index(max(request.prev, log.base_index) + 1)
+        if first <= log.memory_base:
+            size += request.size
+        elif first <= request.last:
+            size += log.size_of(first, request.last)
+    if size > max(options.inflight_bytes_max, ENTRY_MAX) or len(inflight) > INFLIGHT_REMEMBERED:
+        text = f"{size} bytes in {len(inflight)} requests to {progress.server}"
+        raise Violation("requests on the way are bounded", text)
+    if transfer is not None and (transfer.offset or 0) > transfer.snapshot.size:
+        raise Violation("transfers are bounded", f"{transfer.offset} of {transfer.snapshot.size} bytes")

@@ -1,0 +1,136 @@
+"""The workload: unique commands to any server, and an exact account of what was said about each."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from random import Random
+from typing import TYPE_CHECKING
+
+from casty.raft.events import Committed, Proposed, Role
+from casty.raft.types import Entry, EntryKind, Members
+from tests.simulation.core.tally import Tally
+from tests.simulation.core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.core.process import Process
+
+
+@dataclass(slots=True, eq=False)
+class Command:
+    """A command and its proposal at once. `outcome` is what the server said: committed, refused or lost."""
+
+    number: int
+    data: bytes
+    process: Process
+    outcome: str | None = None
+    index: int | None = None
+    asked_at: int = 0
+    after: dict[Members, int] = field(default_factory=dict["Members", int])
+    """The last entry of each cluster that a client had been told of when this was proposed."""
+
+
+class Clients:
+    """Proposes, and holds servers to their word: one true outcome for each proposal (spec COMMIT-4)."""
+
+    def __init__(self, dice: Random, tally: Tally) -> None:
+        self.dice = dice
+        self.tally = tally
+        self.commands: list[Command] = []
+        self._seen: set[bytes] = set()
+        """The data of all commands that ever stood in a log."""
+        self._refused: set[bytes] = set()
+        self._told: dict[Members, int] = {}
+        """By cluster: the last entry whose client knows that it is committed."""
+        self._index_of: dict[bytes, int] = {}
+        """Of those that are committed, the index."""
+
+    def propose(self, process: Process, bytes_max: int) -> Command:
+        number = len(self.commands)
+        padding = self.dice.randint(0, bytes_max) if bytes_max else 0
+        command = Command(number, f"c{number}.".encode() + b"x" * padding, process)
+        command.asked_at = process.world.schedule.now
+        command.after = dict(self._told)
+        self.commands.append(command)
+        self.tally.add("commands proposed")
+        process.happen(Proposed(command, command.data))
+        return command
+
+    def choose(self, processes: list[Process]) -> Process:
+        """Often somebody who believes to lead, else anybody."""
+        leaders = [process for process in processes if process.status.role is Role.LEADER]
+        return self.dice.choice(leaders if leaders and self.dice.random() < 0.7 else processes)
+
+    # ------------------------------------------------------------------------------------ what servers say
+
+    def refused(self, process: Process, proposal: object) -> None:
+        command = self._resolve(process, proposal, "refused")
+        self._refused.add(command.data)
+        if command.data in self._seen:
+            raise Violation("refused is never appended", f"command {command.number} stands in a log")
+
+    def lost(self, process: Process, proposal: object) -> None:
+        self._resolve(process, proposal, "lost")
+
+    def handed(self, process: Process, effect: Committed) -> None:
+        """The proposals that come with committed entries belong to those very entries."""
+        for index, proposal in effect.proposals.items():
+            command = self._resolve(process, proposal, "committed")
+            command.index = int(index)
+            self._require_order(process, command, command.index)
+            at = index - effect.first_index
+            if not 0 <= at < len(effect.entries) or effect.entries[at].data != command.data:
+                text = f"command {command.number} is said to be {index}; the entries start at "
+                raise Violation("proposals name their entries", f"{text}{effect.first_index}")
+
+    def _require_order(self, process: Process, command: Command, index: int) -> None:
+        """What is proposed after an answer comes after what was answered: real-time order (COMMIT-4)."""
+        assert process.realm is not None
+        origin = process.realm.origin
+        if index <= command.after.get(origin, 0):
+            text = f"command {command.number} is entry {index}; {command.after[origin]} was answered before"
+            raise Violation("real-time order", text)
+        self._told[origin] = max(self._told.get(origin, 0), index)
+
+    def require_answers(self, process: Process, since: int) -> None:
+        """Who asked this server before `since` knows by now that the outcome is uncertain, or better."""
+        for command in self.commands:
+            is_open = command.outcome is None and command.data not in self._index_of
+            if command.process is process and command.asked_at <= since and is_open:
+                text = f"command {command.number}, asked at {command.asked_at}, of {process.server}"
+                raise Violation("a leader cut off answers its clients", text)
+
+    def _resolve(self, process: Process, proposal: object, outcome: str) -> Command:
+        assert isinstance(proposal, Command)
+        if proposal.outcome is not None or proposal.process is not process:
+            text = f"command {proposal.number} was {proposal.outcome}, and now {outcome} by {process.server}"
+            raise Violation("one outcome", text)
+        proposal.outcome = outcome
+        self.tally.add(f"outcome {outcome}")
+        return proposal
+
+    # ---------------------------------------------------------------------------------- what the logs say
+
+    def appeared(self, data: bytes) -> None:
+        if data in self._refused:
+            raise Violation("refused is never appended", f"{data[:12]!r} appears in a log")
+        self._seen.add(data)
+
+    def settled(self, index: int, entry: Entry) -> None:
+        """An entry is committed; a command is so only once, for its client proposed it only once."""
+        if entry.kind is not EntryKind.COMMAND:
+            return
+        first = self._index_of.setdefault(entry.data, index)
+        if first != index:
+            raise Violation("committed once", f"{entry.data[:12]!r} is entry {first} and entry {index}")
+        self.tally.add("commands committed")
+
+    def unanswered(self) -> Command | None:
+        """The first command without an outcome whose server is still running."""
+        return next((each for each in self.commands if each.outcome is None and each.process.alive), None)
+
+    def require_outcomes(self) -> None:
+        """In the end everybody got an answer, except where the server died with the question."""
+        if (command := self.unanswered()) is not None:
+            raise Violation(
+                "one outcome", f"command {command.number} to {command.process.server} has no outcome"
+            )

@@ -1,0 +1,84 @@
+"""A leader that no majority reaches gives up and answers its clients in three election timeouts: LEADER-4.
+
+This is judged while the network is cut, not after it is mended.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from casty.raft.types import Configuration
+from tests.simulation.core.realm import has_quorum
+from tests.simulation.core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.core.process import Process
+    from tests.simulation.core.world import World
+
+
+class Silence(NamedTuple):
+    """What a leader hears no more."""
+
+    since: int
+    term: int
+    heard: frozenset[str]
+    """The others, by node id, that still reach it: too few for a majority."""
+    configuration: Configuration
+    """The one in force then."""
+
+
+class CutOff:
+    """Knows the leaders that lack the answers of a majority, and since when."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self._silent: dict[Process, Silence] = {}
+
+    def look(self) -> None:
+        """The network was cut or mended."""
+        for process in self.world.up():
+            configuration = process.trail.configuration
+            if process.led and configuration is not None:
+                self._look_at(process, configuration)
+
+    def _look_at(self, process: Process, configuration: Configuration) -> None:
+        heard, before = self._heard(process, configuration), self._silent.get(process)
+        hearing = {server for server in configuration.servers if server.node_id in heard}
+        if has_quorum(configuration, {process.server, *hearing}):
+            self._silent.pop(process, None)
+        elif (
+            before is None
+            or (before.term, before.configuration) != (process.led, configuration)
+            or not heard <= before.heard
+        ):
+            self._watch(process, heard, configuration)
+
+    def _watch(self, process: Process, heard: frozenset[str], configuration: Configuration) -> None:
+        silence = Silence(self.world.schedule.now, process.led, heard, configuration)
+        self._silent[process] = silence
+        plan = self.world.plan
+        patience = 3 * plan.options.election_ms + plan.drain_lag
+        self.world.schedule.after(patience, self._judge, process, silence)
+
+    def _heard(self, process: Process, configuration: Configuration) -> frozenset[str]:
+        """The other members from which a message could arrive, if they are there at all."""
+        ids = {server.node_id for server in configuration.servers} - {process.server.node_id}
+        reaches = self.world.network.reaches
+        return frozenset(
+            host.node_id for host in self.world.hosts if host.node_id in ids and reaches(host, process.host)
+        )
+
+    def _judge(self, process: Process, silence: Silence) -> None:
+        if self._silent.get(process) is not silence:
+            return
+        if process.trail.configuration != silence.configuration:
+            self.look()  # it changed the members meanwhile, and needs the answers of others now
+            return
+        del self._silent[process]
+        if not process.alive or process.mute or process.paused or process.resumed_at >= silence.since:
+            return
+        if process.led == silence.term:
+            text = f"{process.server} leads term {process.led}, and has heard no majority since {silence.since}"
+            raise Violation("a leader cut off gives up", text)
+        self.world.clients.require_answers(process, silence.since)
+        self.world.tally.add("leaders cut off")

@@ -1,0 +1,395 @@
+"""After the heal: a cluster that can go on must, and one that cannot must say so.
+
+What "can" means is worked out from what the disks hold and nothing else, so that neither a lazy core nor a lazy
+checker gets away with "it was stuck anyway".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import permutations
+
+from casty.raft.events import Result, Role
+from casty.raft.messages import PreVoteRequest
+from casty.raft.notices import CannotForm, MemberReplaced
+from casty.raft.types import Members, ServerId
+from tests.simulation.core.changes import Request
+from tests.simulation.core.clients import Command
+from tests.simulation.core.process import Process
+from tests.simulation.core.reads import Read
+from tests.simulation.core.realm import has_quorum
+from tests.simulation.core.violation import Violation
+from tests.simulation.core.world import World
+
+TIMEOUTS_MAX = 40
+"""Election timeouts (the longest, 2 × election) that a healed cluster may go without a leader, or progress."""
+LAST_COMMANDS = 10
+
+
+def require_liveness(world: World) -> str:
+    """Runs the healed world until it works, or until it is clear why it cannot. Returns the verdict."""
+    patience = TIMEOUTS_MAX * 2 * world.plan.options.election_ms
+    healed_at = world.schedule.now
+    _require_names(world)
+    if not _wait(world, patience, lambda: _all_lead(world)):
+        return _explain(world, healed_at)
+    commands: list[Command] = []
+    _until(world, patience, "commands commit", lambda: _serve(world, commands))
+    _replace_a_disk(world)
+    if world.plan.change_every:
+        for _ in range(world.dice.randint(1, 3)):
+            changes: dict[Members, Request] = {}
+            _until(world, patience, "the members change", lambda: _change_members(world, changes))  # noqa: B023
+    _until(world, patience, "everybody catches up", lambda: _all_caught_up(world))
+    _until(world, patience, "barriers are passed", lambda: _all_passed(world))
+    _until(world, patience, "removed servers know it", lambda: _all_informed(world))
+    _require_quiet_leader(world)
+    reads: dict[Process, Read] = {}
+    _until(world, patience, "reads come through", lambda: _all_read(world, reads))
+    _wait(world, patience, lambda: world.clients.unanswered() is None)  # a removed server's disk may be slow
+    world.clients.require_outcomes()
+    world.changes.require_outcomes()
+    world.reads.require_answers()
+    return "live"
+
+
+def _until(world: World, patience: int, what: str, reached: Callable[[], bool]) -> None:
+    if not _wait(world, patience, reached):
+        raise Violation(f"liveness: {what}", "; ".join(_in_short(process) for process in world.up()))
+
+
+def _wait(world: World, patience: int, reached: Callable[[], bool]) -> bool:
+    """Waits for it as long as there is progress: a slow disk may have to work off what the clients left it."""
+    last, since = _progress(world), world.schedule.now
+    while not reached():
+        world.schedule.run(world.schedule.now + world.plan.options.heartbeat_ms)
+        if (progress := _progress(world)) != last:
+            last, since = progress, world.schedule.now
+        elif world.schedule.now > since + patience:
+            if not _stop_a_twin(world):
+                return False
+            since = world.schedule.now
+    return True
+
+
+def _stop_a_twin(world: World) -> bool:
+    """Stops a process that has a member's node id, if the rules let it keep that member from a server.
+
+    This is the operator's task (spec HELLO-12). Returns whether there was such a process.
+    """
+    up = world.up()
+    for member, twin in permutations(up, 2):
+        is_twin = member.server.node_id == twin.server.node_id and not world.is_member(twin.host)
+        if is_twin and any(_keeps(process, twin, member) for process in up):
+            twin.host.crash(power=False)
+            twin.host.stopped = True
+            world.tally.add("twins stopped by the operator")
+            return True
+    return False
+
+
+def _keeps(process: Process, twin: Process, member: Process) -> bool:
+    """Whether it is connected with the twin, and cannot know that it needs the member or cannot be reached."""
+    if twin.server not in process.raft._state.connected:
+        return False
+    configuration = process.trail.configuration
+    dials = configuration is not None and member.server in configuration.servers  # spec PEER-18
+    meets = dials or process.world.network.can_dial(member.host, process.host)
+    return not (meets and _prefers(process, member, twin))
+
+
+def _in_short(process: Process) -> str:
+    status = process.raft.status()
+    last = f"{status.last_log_index}@{status.last_log_term}"
+    place = f"commit {status.commit_index}, durable {status.durable_index}, log {status.snapshot_index}..{last}"
+    return f"{process.server} {status.membership_state} {status.role} term {status.term} {place}"
+
+
+def _progress(world: World) -> object:
+    """What changes while a cluster works: logs grow on disks, and are applied."""
+    return [(process.machine.applied, process.raft.status().durable_index) for process in world.up()]
+
+
+def _serve(world: World, commands: list[Command]) -> bool:
+    """One command at a time, to whoever leads; says whether enough are committed."""
+    if not commands or commands[-1].outcome is not None:
+        leaders = _leaders(world)
+        if leaders:
+            commands.append(world.clients.propose(leaders[-1], world.plan.command_bytes_max))
+    return sum(command.outcome == "committed" for command in commands) >= LAST_COMMANDS
+
+
+def _replace_a_disk(world: World) -> None:
+    """In some runs a follower loses its disk now. The leader must not believe that the new one holds
+    what the old one had (spec LEADER-7).
+    """
+    if world.dice.random() < 0.5:
+        return
+    for origin in electable(world):
+        leader = _leader_of(world, origin)
+        if leader is None or leader.trail.configuration is None:
+            continue
+        configuration = leader.trail.configuration
+        listed = {process.server: process for process in world.up() if process.server in configuration.voters}
+        others = [p for p in listed.values() if p is not leader and not world.doubles(p.host)]
+        if others and has_quorum(configuration, listed.keys() - {others[0].server}):
+            host = others[0].host
+            host.crash(power=False)
+            if not world.plan.memory_only:
+                host.lose()
+            host.start()
+            world.tally.add("disks replaced after the heal")
+
+
+def _change_members(world: World, changes: dict[Members, Request]) -> bool:
+    """One change in each cluster: lost servers go, and another one goes or comes.
+
+    One cluster follows the other, because two might want the same fresh server.
+    """
+    for origin in electable(world):
+        change, leader = changes.get(origin), _leader_of(world, origin)
+        if change is not None and change.result is Result.DONE:
+            continue
+        if change is not None and change.result is Result.REFUSED:
+            raise Violation("liveness: the members change", f"{change} is refused without a fault")
+        if leader is not None and (change is None or change.result is not None):
+            again = change.event if change is not None and change.result is Result.BUSY else None
+            event = again or world.changes.repair(leader)
+            if event is not None:
+                changes[origin] = world.changes.ask(leader, event)
+        return False
+    return True
+
+
+def _leaders(world: World) -> list[Process]:
+    return [process for process in world.up() if process.raft.role is Role.LEADER]
+
+
+def _leader_of(world: World, origin: Members) -> Process | None:
+    """The voter that leads this cluster, if no change is open and it has committed an entry of its term."""
+    for process in _leaders(world):
+        realm, configured = process.realm, process.trail.configured
+        if realm is not None and realm.origin == origin:
+            committed = process.trail.term_at(process.commit)
+            now = configured[-1].configuration
+            settled = configured[-1].at <= process.commit and not now.outgoing and not now.newcomers
+            is_ready = settled and process.server in now.voters and committed == process.raft.status().term
+            return process if is_ready else None
+    return None
+
+
+def _all_lead(world: World) -> bool:
+    """Every cluster that can have a leader has one, and there is at least one such cluster."""
+    origins = electable(world)
+    return bool(origins) and all(_leader_of(world, origin) is not None for origin in origins)
+
+
+def _all_caught_up(world: World) -> bool:
+    for origin in electable(world):
+        leader = _leader_of(world, origin)
+        if leader is None:
+            return False
+        for process in _followers(world, origin):
+            if process.machine.applied != leader.machine.applied or process.realm is not leader.realm:
+                return False
+        if leader.machine.applied != leader.raft.log.last_index:
+            return False
+    return True
+
+
+def _all_passed(world: World) -> bool:
+    """Nobody waits any more at a server that hears a leader."""
+    return not any(process.readers for origin in electable(world) for process in _followers(world, origin))
+
+
+def _all_read(world: World, reads: dict[Process, Read]) -> bool:
+    """Users read on each server that gets the log. The index comes from the server that it believes leads."""
+    up = {process.server: process for process in world.up()}
+    followers = [process for origin in electable(world) for process in _followers(world, origin)]
+    for process in followers:
+        read, leader = reads.get(process), process.raft.status().leader
+        if leader in up and (read is None or read.has_failed):
+            reads[process] = world.reads.ask(up[leader])
+    return all(process in reads and reads[process].is_served_by(process) for process in followers)
+
+
+def _followers(world: World, origin: Members) -> list[Process]:
+    """Those that get the log: all with a listed node id that are not bound to another cluster (MEMBERS-6).
+
+    A process with a member's node id is left out while that member is here, too (spec HELLO-12). So is a fresh
+    one if two servers of a cluster have the leader's node id: it may be connected with the wrong one.
+    """
+    leader = _leader_of(world, origin)
+    if leader is None or leader.trail.configuration is None:
+        return []
+    up = world.up()
+    here = {process.server for process in up}
+    ids = {member.node_id: member for member in leader.trail.configuration.servers}
+    same = [server for server in here if server.node_id == leader.server.node_id and world.bound_to(server)]
+    reached = (origin,) if len(same) > 1 else (None, origin)
+    return [
+        process
+        for process in up
+        if (member := ids.get(process.server.node_id)) is not None
+        and (member == process.server or member not in here)
+        and world.bound_to(process.server) in reached
+    ]
+
+
+def _all_informed(world: World) -> bool:
+    """Each removed server knows that it was removed (spec MEMBERS-6).
+
+    This may take longer than all before: no change waits for the servers that it removes, and the leader may
+    not be connected with them yet.
+    """
+    for origin in electable(world):
+        leader = _leader_of(world, origin)
+        if leader is None or leader.trail.configuration is None:
+            return False
+        members = leader.trail.configuration.servers
+        if not all(holder.server in members or _is_informed(holder) for holder in _holders(world, leader)):
+            return False
+    return True
+
+
+def _is_informed(removed: Process) -> bool:
+    """Whether its whole log is committed, and does not name it. Otherwise it may campaign (spec MEMBERS-5)."""
+    trail = removed.trail
+    is_named = trail.configuration is None or removed.server in trail.configuration.servers
+    return not is_named and removed.commit == trail.last
+
+
+def _holders(world: World, leader: Process) -> list[Process]:
+    """The servers with a log of this leader's cluster, if no node id in use twice keeps the leader from them.
+
+    If the leader's node id is, each server is connected with the process that it prefers (spec HELLO-12).
+    """
+    up = world.up()
+    twins = [p for p in up if p.server.node_id == leader.server.node_id and p is not leader]
+    return [
+        process
+        for process in up
+        if process.realm is leader.realm
+        and process.trail.last
+        and not world.doubles(process.host)
+        and all(_prefers(process, leader, twin) for twin in twins)
+    ]
+
+
+def _prefers(process: Process, one: Process, other: Process) -> bool:
+    """Whether it needs one server more than another with the same node id, by its log (spec HELLO-12)."""
+    configuration, locked = process.trail.configuration, process.world.bound_to(process.server) or ()
+
+    def need(each: Process) -> tuple[bool, bool, bool]:
+        if configuration is None:
+            return each.server in locked, False, each.trail.last > 0
+        return configuration.has_vote(each.server), each.server in configuration.servers, each.trail.last > 0
+
+    return need(one) > need(other)
+
+
+def _require_quiet_leader(world: World) -> None:
+    """A cluster without faults keeps its leader, and nobody thinks of replacing it (spec LEADER-1, ELECT-2).
+
+    Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4). A removed
+    leader of an earlier term may not have heard of its successor yet; it must step down in this time.
+    """
+    leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
+    holders = [holder for leader in leaders for holder in _holders(world, leader)]
+    origins = set(world.watch.realms)
+    before, asked = _terms(filter(_is_latest, _leaders(world)), origins), _pre_votes(holders)
+    world.schedule.run(world.schedule.now + 6 * world.plan.options.election_ms)
+    if before != (after := _terms(_leaders(world), origins)):
+        raise Violation("liveness: the leader stays", f"{before}, then {after}")
+    if asked != _pre_votes(holders):
+        raise Violation("liveness: the leader is heard", "somebody asked for pre-votes all the same")
+
+
+def _is_latest(leader: Process) -> bool:
+    """Whether its cluster has had no leader of a later term."""
+    return leader.realm is None or leader.raft.status().term == max(leader.realm.leaders)
+
+
+def _terms(leaders: Iterable[Process], origins: set[Members]) -> dict[str, int]:
+    """Those that lead these clusters, with their terms."""
+    return {str(p.server): p.raft.status().term for p in leaders if p.raft.origin in origins}
+
+
+def _pre_votes(processes: list[Process]) -> int:
+    """How many requests for a pre-vote they have sent."""
+    requests = (request for process in processes for request in process.asked.values())
+    return sum(isinstance(request, PreVoteRequest) for request in requests)
+
+
+# ---------------------------------------------------------------------------------- what can be, by the disks
+
+
+def electable(world: World) -> list[Members]:
+    """The clusters that the running servers can elect a leader of, by origin (spec FORM-3 to FORM-5)."""
+    here = {process.server for process in world.up()}
+    bound = {server: world.bound_to(server) for server in here}
+    origins = {origin for origin in bound.values() if origin is not None}
+    found = [origin for origin in origins if _is_electable(world, origin, bound)]
+    if not origins and len(here) == world.plan.options.expected_size:
+        found.append(tuple(sorted(here)))
+    return sorted(found)
+
+
+def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members | None]) -> bool:
+    """Whether the logs of a quorum are no newer than that of one server; the quorum is by that server's log."""
+    ours = [server for server in bound if bound[server] == origin]
+    trails = {server: world.watch.remembered[server].trail for server in ours}
+    ends = {server: (trail.last_term, trail.last) for server, trail in trails.items()}
+    if any(last for _, last in ends.values()):
+        return any(
+            trail.configuration is not None
+            and has_quorum(trail.configuration, {voter for voter in ours if ends[voter] <= ends[server]})
+            for server, trail in trails.items()
+        )
+    fresh = [server for server in origin if server in bound and bound[server] is None]
+    if len(ours) + len(fresh) < len(origin):
+        return False
+    return not fresh or set(bound) == set(origin)
+
+
+def _explain(world: World, healed_at: int) -> str:
+    """Nobody leads. Either that is what the rules make of it, or it is a failure."""
+    origins = electable(world)
+    if origins:
+        states = "; ".join(_in_short(process) for process in world.up())
+        raise Violation("liveness: a leader is elected", f"{len(origins)} clusters could have one: {states}")
+    formed = [realm for realm in world.watch.realms.values() if realm.settled]
+    world.tally.add("majorities lost" if formed else "formations wedged")
+    if not formed:
+        _require_notice(world, healed_at)
+    return "majority lost" if formed else "formation wedged"
+
+
+def _require_names(world: World) -> None:
+    """No list is locked to a server whose disk took another store id for a restart only (spec FORM-15)."""
+    for server, memory in world.watch.remembered.items():
+        gone = world.watch.renamed.intersection(memory.hard_state.lock or ())
+        if gone:
+            raise Violation("listed servers keep their names", f"{server} is locked to {min(gone)}")
+
+
+def _require_notice(world: World, healed_at: int) -> None:
+    """The two cases of FORM-11 are named in an ERROR line, by a server that can see them."""
+    up = world.up()
+    ids = {process.server.node_id: process.server for process in up}
+    for process in up:
+        memory = world.watch.remembered[process.server]
+        lock = memory.hard_state.lock
+        if memory.trail.last > 0 or not lock:
+            due = not lock and memory.trail.last == 0 and len(ids) > world.plan.options.expected_size
+        else:
+            due = any(ids.get(member.node_id, member) != member for member in lock)
+        said = any(
+            who is process and isinstance(notice, (CannotForm, MemberReplaced))
+            for _, who, notice in world.notices
+        )
+        if due and not said:
+            raise Violation(
+                "a wedge is explained",
+                f"{process.server}, {process.raft.status().membership_state}, says nothing",
+            )

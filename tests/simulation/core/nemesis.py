@@ -1,0 +1,562 @@
+"""What goes wrong: one method for each kind of fault in `plan.FAULTS`; each ends by itself, or at the heal."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+from typing import TYPE_CHECKING
+
+from casty.raft.events import Role
+from casty.raft.messages import InstallSnapshotRequest
+from casty.raft.types import ServerId
+from tests.simulation.core.copies import CAME_IN, LIED
+from tests.simulation.core.late_entries import LateEntries
+from tests.simulation.core.left_behind import LeftBehind, is_locked
+from tests.simulation.core.plan import OLD_COPY
+
+if TYPE_CHECKING:
+    from tests.simulation.core.copies import OldCopy
+    from tests.simulation.core.host import Host
+    from tests.simulation.core.process import Process
+    from tests.simulation.core.world import World
+
+
+class Nemesis:
+    """Draws faults at random moments while it is `active`."""
+
+    def __init__(self, world: World, dice: Random) -> None:
+        self.world = world
+        self.dice = dice
+        self.active = False
+        self._campaign = 0
+        self._trapped = False
+        self._late_entries: LateEntries | None = None
+        self._repeats_chunk = False
+        self._splits_change = False
+        self._leaves_behind = world.plan.leaves_behind
+        self._copies_early = OLD_COPY in world.plan.faults and world.plan.seed % 3 == 0
+        self._torn: dict[Process, OldCopy] = {}
+        """Those that lose the next write that is synced, once it is, with what their disks held before it."""
+        self._unheard: Process | None = None
+        """The leader of which nothing arrives until another server campaigns."""
+        self._kinds: dict[str, Callable[[], bool]] = {
+            "crash": lambda: self._crash(self._any()),
+            "crash leader": lambda: self._crash(self._leader()),
+            "crash all": self._crash_all,
+            "pause": lambda: self._pause(self._any()),
+            "pause leader": lambda: self._pause(self._leader()),
+            "split": self._split,
+            "isolate leader": self._isolate_leader,
+            "one way": self._one_way,
+            "bridge": self._bridge,
+            "ring": self._ring,
+            "reset": self._reset,
+            "slow links": self._slow_links,
+            "stall": lambda: self._stall(self._any()),
+            "stall leader": lambda: self._stall(self._leader()),
+            "lose disk": self._lose_disk,
+            "disk error": self._disk_error,
+            "late ack": self._late_ack,
+            "full inbox": self._full_inbox,
+            "ambush": self._ambush,
+            "double": self._double,
+            "extra": self._extra,
+            "late entries": self._delay_entries,
+            "empty twin": self._empty_twin,
+            "repeated chunk": self._repeat_chunk,
+            "cut off and stalled": self._cut_off_and_stall,
+            "replaced while paused": self._replace_while_paused,
+            "split change": self._split_change,
+            OLD_COPY: self._old_copy,
+            "lying disk": self._lying_disk,
+            "torn sector": self._torn_sector,
+        }
+
+    def start(self) -> None:
+        self.active = True
+        self._campaign += 1
+        self.world.schedule.after(self._pause_between(), self._strike, self._campaign)
+        if self.world.plan.resets_every:
+            self.world.schedule.after(self.world.plan.resets_every, self._reset_now_and_then, self._campaign)
+
+    def strike(self, kind: str) -> bool:
+        """One fault of that kind; says whether there was something it could befall."""
+        if self.world.trace is not None:
+            self.world.trace.world(f"--- {kind}")
+        if not self._kinds[kind]():
+            return False
+        self.world.tally.fault(kind)
+        return True
+
+    def depose(self) -> None:
+        """Whoever leads is cut off for long enough that another one is elected, or restarted if it is alone."""
+        leader = self._leader()
+        others = [host for host in self.world.hosts if host is not leader and host.up is not None]
+        if leader is None:
+            return
+        if not others:
+            leader.crash(power=True)
+            leader.start()
+            return
+        ways = _between([leader], others)
+        for way in ways:
+            self.world.network.cut(*way)
+        self.world.schedule.run(self.world.schedule.now + 8 * self.world.plan.options.election_ms)
+        for way in ways:
+            self.world.network.mend(*way)
+
+    def _strike(self, campaign: int) -> None:
+        if self.active and campaign == self._campaign:
+            if not self.strike(self.dice.choice(self.world.plan.faults)):
+                self.strike(self.dice.choice(("reset", "pause")))
+            self.world.schedule.after(self._pause_between(), self._strike, campaign)
+
+    def _pause_between(self) -> int:
+        return self.dice.randint(1, 2 * self.world.plan.fault_every)
+
+    def _length(self) -> int:
+        return self.dice.randint(1, 2 * self.world.plan.fault_length)
+
+    def _later(self, act: Callable[[], None]) -> None:
+        """Ends a fault, unless the heal has done so before."""
+
+        def end() -> None:
+            if self.active:
+                act()
+
+        self.world.schedule.after(self._length(), end)
+
+    def spring(self, process: Process) -> None:
+        """It just wrote a lock, its term's first entry or a configuration: the moment a trap waits for."""
+        if self._splits_change and self.active:
+            self._split_voters(process)
+        if self._leaves_behind and self.active and process.led:
+            self.world.schedule.after(0, self._leave_behind, process)
+        if self._trapped and self.active:
+            self._trapped = False
+            self.world.schedule.after(
+                self.dice.randint(0, 2 * self.world.plan.latency[1]), self._fall_upon, process
+            )
+
+    def _leave_behind(self, leader: Process) -> None:
+        others = [process for process in self.world.up() if process is not leader]
+        if self.world.plan.seed % 2:
+            others = [process for process in others if is_locked(process)]
+        else:
+            others = [process for process in others if process.trail.configuration is not None]
+        if others and self._leaves_behind:
+            self._leaves_behind = False
+            LeftBehind(self.world, self.dice.choice(others))
+
+    def _fall_upon(self, process: Process) -> None:
+        others = [other for other in self.world.hosts if other is not process.host and other.up is not None]
+        victim = self.dice.choice(others) if others and self.dice.random() < 0.3 else process.host
+        if not self.active or victim.up is None:
+            return
+        loses = self._may_lose_a_store(victim) and self.dice.random() < 0.5
+        if loses or not self.world.plan.memory_only:
+            victim.crash(power=True)
+            if loses and not self.world.plan.memory_only:
+                victim.lose()
+            self._later(victim.start)
+
+    # --------------------------------------------------------------------------------------------- victims
+
+    def _any(self) -> Host | None:
+        up = [host for host in self.world.hosts if host.up is not None]
+        return self.dice.choice(up) if up else None
+
+    def _leader(self) -> Host | None:
+        leading = [p.host for p in self.world.up() if p.status.role is Role.LEADER]
+        return self.dice.choice(leading) if leading else None
+
+    def _may_lose_a_store(self, host: Host) -> bool:
+        """Within the plan's limit; or as often as the members can be replaced."""
+        world = self.world
+        if world.tally["lost disks"] < world.plan.lost_disks_max:
+            return True
+        return bool(world.plan.change_every) and world.can_do_without(host.holds)
+
+    # ------------------------------------------------------------------------------------ processes and disks
+
+    def _crash(self, host: Host | None) -> bool:
+        if host is None or (self.world.plan.memory_only and not self._may_lose_a_store(host)):
+            return False
+        host.crash(power=self.dice.random() < 0.7)
+        self._later(host.start)
+        return True
+
+    def _crash_all(self) -> bool:
+        if self.world.plan.memory_only:
+            return False
+        for host in self.world.hosts:
+            self._crash(host)
+        return True
+
+    def _pause(self, host: Host | None) -> bool:
+        process = host.up if host is not None else None
+        if process is None or process.paused:
+            return False
+        process.pause()
+        self._later(process.resume)
+        return True
+
+    def _stall(self, host: Host | None) -> bool:
+        if host is None or self.world.plan.memory_only:
+            return False
+        host.disk.stalled_until = self.world.schedule.now + self._length()
+        return True
+
+    def _ambush(self) -> bool:
+        self._trapped = True
+        return True
+
+    def _late_ack(self) -> bool:
+        """Nothing of the leader arrives until another server campaigns. Then its last entry reaches some voters
+        just before the candidate does. If their disks are slow, acknowledgement and vote leave together."""
+        leader = self._leader()
+        process = leader.up if leader is not None else None
+        if process is None or process.paused or self.world.plan.memory_only or self._unheard is not None:
+            return False
+        for host in self.world.hosts:
+            self.world.network.congest(process.host, host)
+        self._unheard = process
+        self.world.clients.propose(process, 0)
+        self.world.schedule.after(
+            4 * self.world.plan.options.election_ms, self._hear, process, self.world.hosts
+        )
+        return True
+
+    def campaigns(self, candidate: Process) -> None:
+        """It just wrote a vote for itself: the moment that a late acknowledgement waits for."""
+        leader = self._unheard
+        if leader is None or leader is candidate or not self.active:
+            return
+        others = [host for host in self._shuffled() if host not in (leader.host, candidate.host)]
+        voters = others[: self.world.plan.options.expected_size // 2]
+        if self.dice.random() < 0.7:
+            for voter in voters:
+                wait = self.dice.randint(1, self.world.plan.options.election_ms)
+                voter.disk.stalled_until = self.world.schedule.now + wait
+        self._cut(
+            _between([leader.host], [host for host in self.world.hosts if host not in (leader.host, *voters)])
+        )
+        self.world.schedule.after(0, self._hear, leader, self.world.hosts)
+
+    def _hear(self, leader: Process, hosts: list[Host]) -> None:
+        """What the leader has sent arrives, where no cut is in the way."""
+        if self._unheard is leader:
+            self._unheard = None
+            for host in hosts:
+                self.world.network.relieve(leader.host, host)
+
+    def _full_inbox(self) -> bool:
+        """A follower sleeps while its leader, which reaches only it, is replaced. It wakes to entries of both
+        in one turn, and acknowledges none that it never wrote (APPEND-7)."""
+        leader = self._leader()
+        others = [host for host in self._shuffled() if host is not leader and host.up is not None]
+        sleeper = others[0].up if others else None
+        if leader is None or leader.up is None or sleeper is None or sleeper.paused or len(others) < 3:
+            return False
+        sleeper.pause()
+        self._cut(_between([leader], others[1:]))
+        self.world.clients.propose(leader.up, 0)
+        election = self.world.plan.options.election_ms
+        self.world.schedule.after(self.dice.randint(2, 8) * election, sleeper.resume)
+        return True
+
+    def _delay_entries(self) -> bool:
+        leader, plan = self._leader(), self.world.plan
+        others = [host for host in self._shuffled() if host is not leader and host.up is not None]
+        if leader is None or leader.up is None or leader.up.paused or not plan.snapshot_every:
+            return False
+        if self._late_entries is not None and not self._late_entries.is_over:
+            return False
+        if len(others) - 1 <= plan.options.expected_size // 2:
+            return False
+        follower = others[0].up
+        assert follower is not None
+        self._late_entries = LateEntries(self.world, leader.up, follower, others[1:])
+        return True
+
+    def snapshot_leaves(self, source: Process, to: ServerId, request: InstallSnapshotRequest) -> None:
+        """A leader sends a part of a snapshot."""
+        if not self.active:
+            return
+        if self._late_entries is not None:
+            self._late_entries.snapshot_leaves(source, to, request)
+        receiver = next((process for process in self.world.up() if process.server == to), None)
+        if self._repeats_chunk and request.data and not request.done and receiver and not receiver.paused:
+            self._repeats_chunk = False
+            receiver.pause()
+            self.world.schedule.after(5 * self.world.plan.options.election_ms // 2, receiver.resume)
+
+    def _repeat_chunk(self) -> bool:
+        """The next receiver of a part of a snapshot sleeps so long that it finds that part twice (SNAP-2)."""
+        self._repeats_chunk = True
+        return True
+
+    def _cut_off_and_stall(self) -> bool:
+        """The disk of a leader stalls while the others commit. Then it is cut off, and gets the snapshot of a
+        successor before its disk is back: its clients get one answer each (COMMIT-4)."""
+        leader, election = self._leader(), self.world.plan.options.election_ms
+        if leader is None or self.world.plan.memory_only:
+            return False
+        others = [host for host in self.world.hosts if host is not leader]
+        leader.disk.stalled_until = self.world.schedule.now + 9 * election
+        if leader.up is not None:
+            self.world.clients.propose(leader.up, 0)
+        self.world.schedule.after(election // 2, self._cut_for, _between([leader], others), 4 * election)
+        return True
+
+    def _replace_while_paused(self) -> bool:
+        """A leader sleeps, and is cut off while the others elect another one. It wakes with old answers in its
+        inbox, and users who want to read (READ-2)."""
+        leader, plan = self._leader(), self.world.plan
+        if leader is None or leader.up is None or leader.up.paused:
+            return False
+        ways = _between([leader], [host for host in self.world.hosts if host is not leader])
+        leader.up.pause()
+        self.world.schedule.after(2 * plan.latency[1], self._cut_for, ways, 6 * plan.options.election_ms)
+        self.world.schedule.after(self.dice.randint(3, 5) * plan.options.election_ms, leader.up.resume)
+        return True
+
+    def _split_change(self) -> bool:
+        """When the voters change next, the new ones do not reach the old ones (MEMBERS-3)."""
+        leader = self._leader()
+        process = leader.up if leader is not None else None
+        if process is None or process.trail.configuration is None:
+            return False
+        self._splits_change = True
+        others = [voter.node_id for voter in process.trail.configuration.voters if voter != process.server]
+        self.world.changes.replace_one(process, process.trail.configuration, others)
+        return True
+
+    def _split_voters(self, leader: Process) -> None:
+        """Leaves the leader a majority of the new voters, and the others one of the old voters."""
+        configuration = leader.trail.configuration
+        if not leader.led or configuration is None or not configuration.outgoing:
+            return
+        voters, outgoing = configuration.voters, configuration.outgoing
+        ranked = sorted(voters, key=lambda voter: (voter != leader.server, voter in outgoing))
+        near = {leader.server, *ranked[: len(voters) // 2 + 1]}
+        if 2 * len(set(outgoing) - near) > len(outgoing):
+            self._splits_change = False
+            hosts = [host for host in self.world.hosts if host.holds in near]
+            others = [host for host in self.world.hosts if host.holds not in near]
+            self._cut_for(_between(hosts, others), 5 * self.world.plan.options.election_ms)
+            self.world.tally.add("changes split")
+
+    def _cut_for(self, ways: list[tuple[Host, Host]], duration: int) -> None:
+        if self.active:
+            for way in ways:
+                self.world.network.cut(*way)
+                self.world.schedule.after(duration, self.world.network.mend, *way)
+
+    def _lose_disk(self) -> bool:
+        host = self._any()
+        if host is None or not self._may_lose_a_store(host) or host.up is None:
+            return False
+        host.crash(power=True)
+        if not self.world.plan.memory_only:
+            host.lose()
+        self._later(host.start)
+        return True
+
+    def _disk_error(self) -> bool:
+        host = self._any()
+        if host is None or self.world.plan.memory_only:
+            return False
+        host.disk.fails_next = True
+        self._later(lambda: self.world.replace_controller(host))
+        return True
+
+    def _double(self) -> bool:
+        """A second process with a node id in use, and a store of its own."""
+        host = self._any()
+        if host is None or self.world.doubles(host):
+            return False
+        twin = self.world.add_twin(host)
+        twin.start()
+        self._later(lambda: self.world.dismiss(twin))
+        return True
+
+    def _empty_twin(self) -> bool:
+        """A second process has a member's node id and an empty disk. It stays, even after the heal, and the
+        member gets in again all the same (spec HELLO-12)."""
+        host, world = self._any(), self.world
+        if host is None or world.doubles(host) or not world.is_member(host):
+            return False
+        if not world.plan.memory_only and self.dice.random() < 0.7:
+            self._crash(host)
+        twin = world.add_twin(host)
+        twin.stays = True
+        twin.start()
+        return True
+
+    def _extra(self) -> bool:
+        """A node too many, with an id of its own."""
+        if len(self.world.hosts) > 2 * self.world.plan.options.expected_size + 1:
+            return False
+        extra = self.world.add_extra()
+        extra.start()
+        if self.dice.random() < 0.7:
+            self._later(lambda: self.world.send_away(extra))
+        return True
+
+    def _old_copy(self) -> bool:
+        """A disk is copied; later the copy takes its place."""
+        process = self._forgetful()
+        if process is None:
+            return False
+        copy = self._copy(process, CAME_IN)
+        self._later(lambda: self._put_back(process.host, process.server, copy))
+        return True
+
+    def locks(self, process: Process) -> None:
+        """It begins to write its lock. A copy of its disk from now is FRESH, but on the origin (FORM-13)."""
+        has_granted = self.world.watch.remembered[process.server].hard_state.lock == ()  # spec FORM-15
+        if self._copies_early and has_granted and self.active and not self.world.copies.taken:
+            copy = self._copy(process, CAME_IN)
+            self._later(lambda: self._put_back(process.host, process.server, copy))
+
+    def _lying_disk(self) -> bool:
+        """A disk says that writes are durable while they are in its cache. Then the power is cut.
+
+        The records of a log are chained: a first part of these writes is left, or nothing.
+        """
+        process = self._forgetful()
+        if process is None or self.world.plan.memory_only:
+            return False
+        copy = self._copy(process, LIED)
+        self._later(lambda: self._put_back(process.host, process.server, copy))
+        return True
+
+    def _torn_sector(self) -> bool:
+        """The power is cut while a sector is written again that was synced before, and all of it is lost.
+
+        Without that sector the log ends one write earlier.
+        """
+        process = self._forgetful()
+        if process is None or self.world.plan.memory_only:
+            return False
+        self._torn[process] = self._copy(process, LIED)
+        return True
+
+    def synced(self, process: Process) -> None:
+        """A write is durable, as far as the process knows, and what waited for it has left."""
+        copy = self._torn.pop(process, None)
+        if copy is not None and self.active:
+            wait = self.dice.randint(0, 2 * self.world.plan.latency[1])
+            self.world.schedule.after(wait, self._put_back, process.host, process.server, copy)
+
+    def _forgetful(self) -> Process | None:
+        """Any process, while only a minority of the cluster has forgotten something."""
+        host, copies = self._any(), self.world.copies
+        process = host.up if host is not None else None
+        if process is None or process.mute or process.server in copies.taken:
+            return None
+        return process if len(copies.taken) < (self.world.plan.options.expected_size - 1) // 2 else None
+
+    def _copy(self, process: Process, verdict: str) -> OldCopy:
+        memory = self.world.watch.remembered[process.server]
+        return self.world.copies.take(process.host, process.server, memory, verdict)
+
+    def _put_back(self, host: Host, server: ServerId, copy: OldCopy) -> None:
+        """Unless nothing was written since: that is no older copy, and neither is it one of another disk."""
+        process = host.process
+        if process is None or process.server != server or host.stopped:
+            return
+        host.crash(power=False)
+        if host.disk.store.revision > copy.revision:
+            host.disk.store = copy.store
+            self.world.watch.forgotten[server] = self.world.watch.remembered[server]
+            self.world.watch.remembered[server] = copy.memory
+            self.world.copies.restored[server] = copy
+        self._later(host.start)
+
+    # ------------------------------------------------------------------------------------------- the network
+
+    def _cut(self, pairs: list[tuple[Host, Host]]) -> bool:
+        """Cuts source from target, for a while."""
+        network = self.world.network
+        for source, target in pairs:
+            network.cut(source, target)
+
+        def mend() -> None:
+            for source, target in pairs:
+                network.mend(source, target)
+
+        self._later(mend)
+        return bool(pairs)
+
+    def _shuffled(self) -> list[Host]:
+        return self.dice.sample(self.world.hosts, len(self.world.hosts))
+
+    def _split(self) -> bool:
+        hosts = self._shuffled()
+        at = self.dice.randint(1, max(1, len(hosts) - 1))
+        return self._cut(_between(hosts[:at], hosts[at:]))
+
+    def _isolate_leader(self) -> bool:
+        """Half of the time for so long that the leader must notice it, and give up (spec LEADER-4)."""
+        leader = self._leader()
+        if leader is None:
+            return False
+        ways = _between([leader], [host for host in self.world.hosts if host is not leader])
+        if self.dice.random() < 0.5:
+            return self._cut(ways)
+        self._cut_for(ways, 4 * self.world.plan.options.election_ms + self.world.plan.drain_lag)
+        return True
+
+    def _one_way(self) -> bool:
+        host = self._leader() if self.dice.random() < 0.5 else self._any()
+        others = [other for other in self._shuffled() if other is not host]
+        if host is None or not others:
+            return False
+        others = others[: self.dice.randint(1, len(others))]
+        outward = self.dice.random() < 0.5
+        return self._cut([(host, other) if outward else (other, host) for other in others])
+
+    def _bridge(self) -> bool:
+        """Two halves, and one node that reaches both."""
+        hosts = self._shuffled()
+        middle = len(hosts) // 2
+        return len(hosts) > 2 and self._cut(_between(hosts[:middle], hosts[middle + 1 :]))
+
+    def _ring(self) -> bool:
+        """Everybody sees a majority, no two see the same."""
+        hosts = self._shuffled()
+        count = len(hosts)
+        reach = count // 4 + (count % 4 > 1)
+        far = [
+            (hosts[i], hosts[j])
+            for i in range(count)
+            for j in range(count)
+            if reach < min((i - j) % count, (j - i) % count)
+        ]
+        return self._cut(far)
+
+    def _reset(self) -> bool:
+        connections = self.world.network.open
+        if not connections:
+            return False
+        for _ in range(self.dice.randint(1, 4)):
+            self.world.network.reset(self.dice.choice(connections))
+        return True
+
+    def _reset_now_and_then(self, campaign: int) -> None:
+        if self.active and campaign == self._campaign:
+            if self.world.network.open:
+                self.world.network.reset(self.dice.choice(self.world.network.open))
+            wait = self.dice.randint(1, 2 * self.world.plan.resets_every)
+            self.world.schedule.after(wait, self._reset_now_and_then, campaign)
+
+    def _slow_links(self) -> bool:
+        self.world.network.slowed_until = self.world.schedule.now + self._length()
+        return True
+
+
+def _between(these: list[Host], those: list[Host]) -> list[tuple[Host, Host]]:
+    """All ways from one group to the other, in both directions."""
+    return [pair for one in these for other in those for pair in ((one, other), (other, one))]

@@ -1,0 +1,465 @@
+"""One run of one server: the shell around the core, as thin as the real one, in virtual time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from casty.cluster.raft_host.rollback import Revisions
+from casty.raft.events import (
+    ChunkLoaded,
+    Committed,
+    Discovered,
+    EntriesLoaded,
+    Event,
+    LoadChunk,
+    LoadEntries,
+    Outgoing,
+    Persisted,
+    Ready,
+    Received,
+    Restored,
+    SnapshotTaken,
+    Status,
+    Stored,
+    Ticked,
+)
+from casty.raft.log import UNLIMITED
+from casty.raft.membership import MembershipState
+from casty.raft.messages import (
+    AppendEntriesRequest,
+    AppendEntriesResponse,
+    InstallSnapshotRequest,
+    Message,
+    PreVoteRequest,
+    PreVoteResponse,
+    Refusal,
+    Request,
+    VoteRequest,
+    VoteResponse,
+)
+from casty.raft.node import Raft
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    EntryKind,
+    Index,
+    Millis,
+    Recovered,
+    ServerId,
+    Snapshot,
+    Write,
+)
+from tests.simulation.core.dice import Dice
+from tests.simulation.core.machine import StateMachine
+from tests.simulation.core.network import Connection
+from tests.simulation.core.plan import host_options
+from tests.simulation.core.realm import Realm
+from tests.simulation.core.trail import Trail
+from tests.simulation.core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.core.host import Host
+    from tests.simulation.core.readers import Reader
+    from tests.simulation.core.world import World
+
+DAMAGED = 5
+"""One of so many snapshots is damaged, by its checksum."""
+
+READIES_MAX = 100
+"""More in a row, without an event in between, is a loop: a leader fills 64 flights with one request each."""
+
+
+class Process:
+    """Steps the core, does what `ready` says, and keeps what the observer wants to know of this run.
+
+    Needs: its host's disk and clock, the world's network and schedule. Provides: `happen`, `pause`, `resume`,
+    `die`. After `die`, nothing that was on its way to it has any effect.
+    """
+
+    def __init__(self, world: World, host: Host, recovered: Recovered, boot: int) -> None:
+        self.world = world
+        self.host = host
+        self.boot = boot
+        self.server = ServerId(host.node_id, recovered.store_id)
+        self.boot_id = recovered.boots[0].boot_id
+        self.boots = recovered.boots if world.plan.says_revisions else ()
+        self.revisions = Revisions(recovered.peers)
+        self.alive = True
+        self.mute = False
+        """Its disk failed: Raft is over here, the process goes on (spec PERSIST-4)."""
+        self.paused = False
+        self._inbox: list[Event] = []
+        self._wake_at: int | None = None
+        self._drain_due = False
+        self.machine = StateMachine()
+        self._machine_busy: list[Committed | Restored] = []
+        self._states: dict[Snapshot, bytes] = {}
+        """The data of the snapshots that are to be restored."""
+        self._saving = False
+        # What the observer keeps here.
+        self.asked: dict[tuple[ServerId, int], Request] = {}
+        self.asked_at: dict[tuple[ServerId, int], int] = {}
+        self.heard: dict[ServerId, int] = {}
+        """When the latest AppendEntries left that the server has answered."""
+        self.granted: dict[int, set[ServerId]] = {}
+        self.pre_granted: dict[int, set[ServerId]] = {}
+        """By the seq of the round."""
+        self.unseen = 0
+        """Events that the core has stepped since the observer last looked."""
+        self.resumed_at = 0
+        self.said_term = 0
+        """The highest term that a message of this run has carried."""
+        self.inherited = 0
+        """Where its log ended when it began to lead."""
+        self.discovered: list[frozenset[ServerId]] = [frozenset({self.server})]
+        self.fresh_when_asked: dict[tuple[ServerId, Request], set[frozenset[ServerId]]] = {}
+        """Whom it had discovered when that request came (which may be more than once), if it was FRESH then."""
+        self.invitations = 0
+        """How many servers it has asked to take over the leadership."""
+        self.readers: list[Reader] = []
+        self.realm: Realm | None = None
+        self.trail = Trail()
+        self.configuration: Configuration | None = None
+        """The core's, when it was last compared with the log."""
+        self.status: Status
+        self.led = 0
+        self.commit = 0
+        self.delivered_index = 0
+        dice = Dice(f"core {world.plan.seed} {host.name} {boot}")
+        self.raft = Raft(self.server, host_options(world.plan, host.name), recovered, dice, self.clock())
+
+    @property
+    def revision(self) -> int | None:
+        """How far its disk has come; None where it has none, or does not say (spec HELLO-10)."""
+        return self.host.disk.store.revision if self.boots else None
+
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """What it announces to others; None before it has entries or a snapshot."""
+        configuration = self.raft.configuration
+        return configuration.cluster_id if configuration is not None else None
+
+    def start(self) -> None:
+        """The observer knows it by now; what the core wants at once, it gets."""
+        self._settle()
+
+    def clock(self) -> Millis:
+        return Millis(self.host.clock.read(self.world.schedule.now))
+
+    # -------------------------------------------------------------------------------------------- events in
+
+    def happen(self, event: Event) -> None:
+        if not self.alive or self.mute:
+            return
+        if self.paused:
+            self._inbox.append(event)
+            return
+        self._step(event)
+        lag = 0 if self.world.network.calm else self.world.plan.drain_lag
+        if not lag:
+            self._settle()
+        elif not self._drain_due:
+            self._drain_due = True
+            self.world.schedule.after(self.world.dice.randint(0, lag), self._drain)
+
+    def _step(self, event: Event) -> None:
+        self.world.stepped += 1
+        self.unseen += 1
+        self._note(event)
+        if self.readers:
+            self.world.readers.hears(self, event)
+        self.raft.step(event, self.clock())
+
+    def _note(self, event: Event) -> None:
+        """What the observer wants to know of an event before the core does."""
+        if isinstance(event, Received):
+            self._note_message(event.sender, event.message)
+        elif isinstance(event, Discovered):
+            self.discovered.append(event.servers)
+
+    def _note_message(self, sender: ServerId, message: Message) -> None:
+        match message:
+            case AppendEntriesRequest():
+                pass  # the most frequent ones come first
+            case AppendEntriesResponse():
+                asked_at = self.asked_at.get((sender, message.seq), 0)
+                if asked_at > self.heard.get(sender, 0):
+                    self.heard[sender] = asked_at
+            case VoteRequest() | PreVoteRequest():
+                if self.raft.membership_state is MembershipState.FRESH:
+                    self.fresh_when_asked.setdefault((sender, message), set()).add(self.discovered[-1])
+            case VoteResponse() if message.vote_granted:
+                self.granted.setdefault(message.request_term, set()).add(sender)
+            case PreVoteResponse() if message.vote_granted:
+                self.pre_granted.setdefault(message.seq, set()).add(sender)
+            case _:
+                pass
+
+    def pause(self) -> None:
+        self.paused = True
+
+    def resume(self) -> None:
+        """All that came meanwhile is handled in one turn, as a process does that finds its sockets full."""
+        if not self.paused:
+            return
+        self.paused = False
+        self.resumed_at = self.world.schedule.now
+        inbox, self._inbox = self._inbox, []
+        if inbox and self.alive and not self.mute:
+            for event in inbox:
+                self._step(event)
+            self._settle()
+        self.wake()
+
+    def die(self) -> None:
+        self.alive = False
+        self.world.watch.left(self)
+        self.raft_over()
+
+    def raft_over(self) -> None:
+        """Nobody will ever again hear from this core."""
+        self.world.watch.left(self)
+
+    # ------------------------------------------------------------------------------------------ effects out
+
+    def _drain(self) -> None:
+        self._drain_due = False
+        if self.alive and not self.paused and not self.mute:
+            self._settle()
+        elif self.alive and self.paused:
+            self._drain_due = True
+            self.world.schedule.after(50, self._drain)
+
+    def _settle(self) -> None:
+        for _ in range(READIES_MAX):
+            ready = self.raft.ready()
+            if ready is None:
+                break
+            self._do(ready)
+        else:
+            raise Violation("ready ends", f"{self.server} is never done: {ready}")
+        self.unseen = 0
+        self._set_alarm()
+
+    def _do(self, ready: Ready) -> None:
+        world, is_new = self.world, self.realm is None
+        if ready.apply:
+            ready.apply = list(map(self._read_back, ready.apply))
+        world.watch.ready(self, ready)
+        if is_new and self.realm is not None:
+            world.network.learned_cluster(self)
+        if world.trace is not None:
+            world.trace.ready(self, ready)
+        if ready.write is not None:
+            peers = self.revisions.to_write()
+            self.host.disk.submit(self, ready.write if peers is None else ready.write._replace(peers=peers))
+            self._betray(ready.write)
+        for outgoing in ready.messages:
+            self._send(outgoing)
+        for effect in ready.apply:
+            if not isinstance(effect, Stored):
+                self._queue(effect)
+        if not ready.is_usual:
+            self._answer(ready)
+
+    def _answer(self, ready: Ready) -> None:
+        """Everything else: what the server says to its users, and what it wants to know."""
+        world = self.world
+        for proposal in (*ready.refused, *ready.overloaded):
+            world.clients.refused(self, proposal)
+        for proposal in ready.lost:
+            world.clients.lost(self, proposal)
+        world.readers.passed(self, ready.passed)
+        world.reads.answered(self, ready.reads)
+        for outcome in ready.outcomes:
+            if outcome.key is not None:  # None: the leader itself decided it
+                world.changes.ended(self, outcome)
+        for load in ready.loads:
+            if isinstance(load, LoadChunk):
+                self._load_chunk(load)
+            else:
+                self._load(load)
+        for notice in ready.notices:
+            world.notices.append((world.schedule.now, self, notice))
+        world.copies.found(ready.lost_data)
+        for lost in ready.lost_data:
+            self.revisions.lose(lost)
+            world.network.keep_out(self, lost)
+
+    def _read_back(self, effect: Committed | Stored | Restored) -> Committed | Stored | Restored:
+        """The state machine reads at once what it must read from the disk."""
+        if not isinstance(effect, Stored):
+            return effect
+        first, last = effect
+        self.world.tally.add("entries read back", last - first + 1)
+        entries = self.host.disk.store.read_entries(first, UNLIMITED)
+        return Committed(first, entries[: last - first + 1], {})
+
+    def _load(self, load: LoadEntries) -> None:
+        """The disk reads now, or when the answer is due: the log may change in between."""
+        store, plan, dice = self.host.disk.store, self.world.plan, self.world.dice
+        self.world.tally.add("entries loaded")
+        early = store.read_entries(*load) if dice.random() < 0.5 else None
+
+        def answer() -> None:
+            if self.alive and not self.mute:
+                self.happen(EntriesLoaded(load.first, store.read_entries(*load) if early is None else early))
+
+        lag = 0 if self.world.network.calm else plan.load_lag
+        self.world.schedule.after(dice.randint(0, lag), answer)
+
+    def _betray(self, write: Write) -> None:
+        """Some faults wait for a certain moment."""
+        hard, nemesis = write.hard_state, self.world.nemesis
+        locks = hard is not None and bool(hard.lock) and self.trail.last == 0
+        if locks:
+            nemesis.locks(self)
+        if locks or (write.entries and write.entries[0].kind is not EntryKind.COMMAND):
+            nemesis.spring(self)
+        if hard is not None and hard.voted_for == self.server:
+            nemesis.campaigns(self)
+
+    def _send(self, outgoing: Outgoing) -> None:
+        if isinstance(outgoing.message, Refusal):
+            self.world.tally.add("refusals")
+            return
+        if isinstance(outgoing.message, InstallSnapshotRequest):
+            self.world.nemesis.snapshot_leaves(self, outgoing.to, outgoing.message)
+        if isinstance(outgoing.via, Connection):
+            self.world.network.reply(outgoing.via, self, outgoing.message)
+        else:
+            self.world.network.request(self, outgoing.to, outgoing.message)
+
+    def receive(self, sender: ServerId, message: Message, via: Connection) -> None:
+        if self.world.trace is not None:
+            self.world.trace.received(self, sender, message)
+        self.happen(Received(sender, message, via))
+
+    def question(self, via: object, seq: int) -> Request | None:
+        """What was asked, on the connection that the answer goes back on."""
+        assert isinstance(via, Connection), f"an answer without a connection: {via}"
+        return via.other(self).asked.get((self.server, seq))
+
+    def _load_chunk(self, load: LoadChunk) -> None:
+        """The disk reads while it writes. It may take longer than the leader waits for an answer."""
+        lag = 0 if self.world.network.calm else self.world.plan.load_lag
+        self.world.schedule.after(self.world.dice.randint(0, lag), self._loaded, load)
+
+    def _loaded(self, load: LoadChunk) -> None:
+        """What a leader wanted to send may be gone when it no longer leads."""
+        if self.alive and not self.mute:
+            leadership = self.raft._state.leadership
+            progress = leadership.progress.get(load.to) if leadership is not None else None
+            is_needed = progress is not None and progress.transfer and progress.transfer.loading == load
+            data = None
+            if is_needed and not self._replace_damaged(load.snapshot):
+                data = self._read(load.snapshot, load.offset, load.size)
+            self.happen(ChunkLoaded(load, data))
+
+    def _replace_damaged(self, snapshot: Snapshot) -> bool:
+        """Some snapshots are damaged, which a leader notices when it sends them. A new one of its present state
+        replaces such a snapshot, often with the same index, and always with other bytes (spec STORE-28)."""
+        present = self._present_state()
+        is_damaged = snapshot.checksum % DAMAGED == 0 and snapshot == self.raft.snapshot
+        if not is_damaged or present is None or present.last_included_index < snapshot.last_included_index:
+            return False
+        self.world.tally.add("damaged snapshots")
+        data = self.machine.serialise(self.world.plan.snapshot_padding).ljust(snapshot.size + 1, b".")
+        self.happen(SnapshotTaken(self.host.disk.store.save_snapshot(present, [data])))
+        return True
+
+    def _read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
+        try:
+            return self.host.disk.store.read_chunk(snapshot, offset, size)
+        except OSError as error:
+            raise Violation("snapshots stay while they are needed", f"{self.server}: {error}") from error
+
+    def persisted(self, token: int) -> None:
+        self.happen(Persisted(token))
+
+    # ------------------------------------------------------------------------------------------------- time
+
+    def _set_alarm(self) -> None:
+        """One timer. A deadline that moved away leaves the old alarm standing; it finds nothing to do."""
+        deadline = self.raft.deadline
+        if deadline is None:
+            return
+        at = self.host.clock.when(deadline)
+        if self._wake_at is None or at < self._wake_at:
+            now = self.world.schedule.now
+            self._wake_at = max(at, now)
+            self.world.schedule.after(self._wake_at - now, self._timer, self._wake_at)
+
+    def _timer(self, at: int) -> None:
+        if self._wake_at == at:
+            self._wake_at = None
+            self.wake()
+
+    def wake(self) -> None:
+        if not self.alive or self.paused or self.mute:
+            return
+        deadline = self.raft.deadline
+        if deadline is not None and deadline <= self.clock():
+            self.happen(Ticked())
+            after = self.raft.deadline
+            if after is not None and after <= self.clock():
+                raise Violation("the deadline moves on", f"{after} at {self.clock()}, after a tick")
+        self._set_alarm()
+
+    # ---------------------------------------------------------------------------------------- state machine
+
+    def _queue(self, effect: Committed | Restored) -> None:
+        """Applying may take its time; the order stays."""
+        if isinstance(effect, Restored):
+            self._states[effect.snapshot] = self._read(effect.snapshot, 0, effect.snapshot.size)
+        self._machine_busy.append(effect)
+        lag = self.world.plan.apply_lag
+        if not lag:
+            self._apply_next()
+        elif len(self._machine_busy) == 1:
+            self.world.schedule.after(self.world.dice.randint(0, lag), self._apply_next)
+
+    def _apply_next(self) -> None:
+        if not self.alive:
+            return
+        effect = self._machine_busy.pop(0)
+        if isinstance(effect, Restored):
+            self.machine.restore(self._states.pop(effect.snapshot))
+            self.world.tally.add("snapshots restored")
+        else:
+            for index, entry in enumerate(effect.entries, effect.first_index):
+                self.machine.apply(index, entry)
+                self.world.watch.applied(self)
+        self.world.watch.applied(self)
+        self._consider_snapshot()
+        if self._machine_busy:
+            self.world.schedule.after(self.world.dice.randint(0, self.world.plan.apply_lag), self._apply_next)
+
+    def _consider_snapshot(self) -> None:
+        plan, applied = self.world.plan, self.machine.applied
+        behind = applied - self.raft.snapshot_index
+        if not plan.snapshot_every or self._saving or behind < plan.snapshot_every or self.mute:
+            return
+        snapshot = self._present_state()
+        if snapshot is None:
+            return
+        self._saving = True
+        data = self.machine.serialise(plan.snapshot_padding)
+        self.world.schedule.after(self.host.disk.latency(), self._saved, snapshot, data)
+
+    def _present_state(self) -> Snapshot | None:
+        """What a snapshot would cover now; None if the log has moved past what the state machine has applied,
+        because a restore is on its way."""
+        index, origin = Index(self.machine.applied), self.raft.origin
+        term = self.raft.log.term_at(index)
+        if term is None or origin is None:
+            return None
+        return Snapshot(index, term, origin, self.raft.configuration_at(index))
+
+    def _saved(self, snapshot: Snapshot, data: bytes) -> None:
+        if not self.alive or self.mute:
+            return
+        self._saving = False
+        saved = self.host.disk.store.save_snapshot(snapshot, [data])
+        self.world.tally.add("snapshots taken")
+        self.happen(SnapshotTaken(saved))

@@ -1,0 +1,110 @@
+"""Those who wait until a server has all that was committed when they asked, and hold it to that (paper §8).
+
+They look on and change nothing: a seed has the same history with them and without.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from random import Random
+from typing import TYPE_CHECKING
+
+from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed, Received, Role
+from casty.raft.membership import is_read
+from casty.raft.messages import AppendEntriesRequest
+from casty.raft.types import Configuration, Members
+from tests.simulation.core.network import Connection
+from tests.simulation.core.realm import describe
+from tests.simulation.core.violation import Violation
+
+if TYPE_CHECKING:
+    from tests.simulation.core.process import Process
+    from tests.simulation.core.world import World
+
+WAITING_MAX = 3
+"""At each server; who waits longest then leaves."""
+
+
+@dataclass(slots=True, eq=False)
+class Reader:
+    """A caller that waits at a barrier, and the barrier's key."""
+
+    asked_at: int
+    settled: dict[Members, int]
+    """How many entries of each cluster were committed then, as far as anybody knew."""
+    told: int | None = None
+    """The term of the first leader whose request left after the question and was read."""
+
+
+class Readers:
+    def __init__(self, world: World, dice: Random) -> None:
+        self.world = world
+        self.dice = dice
+        self.active = True
+
+    def start(self) -> None:
+        self.world.schedule.after(self.dice.randint(1, 4 * self.world.plan.command_every), self._ask)
+
+    def _ask(self) -> None:
+        if not self.active:
+            return
+        up = [process for process in self.world.up() if not process.paused]
+        if up:
+            process = self.dice.choice(up)
+            realms = self.world.watch.realms
+            settled = {origin: len(realm.settled) for origin, realm in realms.items()}
+            reader = Reader(self.world.schedule.now, settled)
+            process.readers.append(reader)
+            process.raft.step(BarrierSet(reader), process.clock())
+            if len(process.readers) > WAITING_MAX:
+                process.raft.step(BarrierLifted(process.readers.pop(0)), process.clock())
+        self.start()
+
+    def hears(self, process: Process, event: Event) -> None:
+        """Before the server reads a request: if that left after a question, the server is told so."""
+        match event:
+            case Received(sender, AppendEntriesRequest(term=term, seq=seq), Connection() as via):
+                sent_at = via.request_left(process, seq)
+            case _:
+                return
+        if process.raft.configuration is None or not is_read(process.raft._state, sender):
+            return  # it may be the leader of a cluster that this server never joins
+        for reader in process.readers:
+            if reader.told is None and sent_at > reader.asked_at and term >= process.raft.status().term:
+                reader.told = term
+                process.raft.step(BarrierSet(reader, via), process.clock())
+
+    def passed(self, process: Process, passed: Iterable[Passed]) -> None:
+        """Nothing that was committed before the question may lie above, unless by a successor of who told."""
+        for reader, index in passed:
+            if not isinstance(reader, Reader) or reader not in process.readers:
+                raise Violation("barriers are passed once", f"{process.server} passes one that nobody set")
+            process.readers.remove(reader)
+            status, realm = process.raft.status(), process.realm
+            term = status.term if status.role is Role.LEADER else reader.told
+            if term is None or realm is None:
+                raise Violation(
+                    "barriers need a leader's word", f"{process.server} passes one at {index} alone"
+                )
+            if index > status.commit_index:
+                raise Violation(
+                    "barriers are passed with the commit", f"{index}, while {status.commit_index} is"
+                )
+            if process.raft._state.options.replace_lost_disks and status.role is not Role.LEADER:
+                _require_place(process, realm.configuration_at(index))
+            for missing in range(reader.settled.get(realm.origin, 0), index, -1):
+                if realm.settled[missing - 1].commit_term <= term:
+                    text = (
+                        f"{process.server} is at {index}; {missing} was committed before, told in term {term}"
+                    )
+                    raise Violation("all that was committed is here", text)
+            self.world.tally.add("barriers passed")
+
+
+def _require_place(process: Process, committed: Configuration) -> None:
+    """The cluster counts on this server, and not on the store that its node has lost (spec MEMBERS-12)."""
+    same = {server for server in committed.servers if server.node_id == process.server.node_id}
+    if same - {process.server}:
+        text = f"{process.server} passes a barrier, and the members are {describe(committed)}"
+        raise Violation("ready servers have their place", text)

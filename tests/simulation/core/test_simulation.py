@@ -1,0 +1,127 @@
+"""Simulated clusters, each with its own faults. A failing seed names the command that replays it."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from tests.simulation.core.copies import CAME_IN
+from tests.simulation.core.plan import FAULTS, FORGETFUL, MORE_FAULTS, READ_FAULTS, draw_plan
+from tests.simulation.core.run import run_seed
+from tests.support import ROOT, SEEDS_FACTOR
+
+SEEDS = range(5, 45)
+"""More than one of these meets each kind of fault."""
+SEEDS_PER_CHUNK = 10
+CHUNKS = 5 * SEEDS_FACTOR if SEEDS_FACTOR > 1 else 1
+"""What follows after `SEEDS`; with `CASTY_SEEDS=6`, as in CI, 300 seeds."""
+
+
+def run_or_fail(chosen: range) -> Counter[str]:
+    """What the seeds went through, all together. Fails with the command that replays the first that broke."""
+    counts: Counter[str] = Counter()
+    for seed in chosen:
+        outcome = run_seed(seed)
+        if outcome.failure is not None:
+            pytest.fail(
+                f"seed {seed}: {outcome.verdict}: {outcome.failure}\n"
+                f"replay it with: tools/simulate.py --seed {seed} --trace",
+                pytrace=False,
+            )
+        counts += outcome.counts
+        if outcome.below_floor:
+            counts[f"below the floor: {outcome.verdict}"] += 1
+    return counts
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.seeds
+@pytest.mark.parametrize("chunk", range(CHUNKS))
+def test_every_seed_keeps_every_rule(chunk: int) -> None:
+    first = SEEDS.stop + chunk * SEEDS_PER_CHUNK
+    counts = run_or_fail(range(first, first + SEEDS_PER_CHUNK))
+    assert counts["commands committed"] > 30 * SEEDS_PER_CHUNK // 2
+    assert counts["elections"] > SEEDS_PER_CHUNK
+    assert counts["below the floor: live"] <= 2, "live runs reach the floor, but for those of one server"
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)  # ten times what it takes: a loaded machine is no failure
+def test_the_seeds_meet_every_kind_of_fault() -> None:
+    """A simulation that stopped producing something would stop finding what depends on it."""
+    counts = run_or_fail(SEEDS)
+    missing = [kind for kind in (*FAULTS, *MORE_FAULTS, *READ_FAULTS) if not counts[f"fault: {kind}"]]
+    assert not missing
+    assert counts["snapshots restored"] > 0
+    assert counts["damaged snapshots"] > 0
+    assert counts["lost disks"] > 0
+    assert counts["outcome lost"] > 0
+    assert counts["barriers passed"] > 1000
+    assert counts["reads"] > 500
+    assert counts["leaders cut off"] > 0
+    assert counts["entries came late"] > 0
+    assert counts["requests on accepted connections"] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_older_copies_of_disks_are_told_apart() -> None:
+    """HELLO-11, LEADER-10: by what was said of them, and by a leader that was told nothing."""
+    chosen = (436, 506)
+    assert all(set(FORGETFUL) & set(draw_plan(seed).faults) for seed in chosen)
+    counts: Counter[str] = Counter()
+    for seed in chosen:
+        counts += run_or_fail(range(seed, seed + 1))
+    assert counts["old copies refused"] > 0
+    assert counts["losses found"] > 0
+
+
+def test_an_old_copy_that_came_in_has_its_own_verdict() -> None:
+    """A minority forgets what it had synced. Then only the rules that each server keeps alone must hold."""
+    assert run_seed(1011).verdict == CAME_IN
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [1, 6, 23])
+def test_a_seed_has_one_history(seed: int) -> None:
+    """Twice in this process, and in another whose hashes differ: the transcripts are equal to the byte."""
+    here = run_seed(seed, traced=True).trace
+    assert run_seed(seed, traced=True).trace == here
+    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "--seed", str(seed), "--trace"]
+    hashes = os.environ | {"PYTHONHASHSEED": "1"}
+    printed = subprocess.run(command, env=hashes, capture_output=True, text=True, check=True).stdout
+    assert "\n".join(here) in printed
+
+
+def test_a_removed_server_learns_that_all_it_was_sent_is_committed() -> None:
+    """MEMBERS-5, MEMBERS-6: also what the leader sent while it searched for the last common entry.
+
+    Otherwise the server asks for votes again and again.
+    """
+    run_or_fail(range(2549, 2550))
+
+
+def test_a_leader_may_hand_over_to_a_server_whose_disk_has_just_become_an_old_copy() -> None:
+    """TRANSFER-1: the server had acknowledged the whole log, and the leader has not heard of it since."""
+    run_or_fail(range(107447, 107448))
+
+
+def test_a_fresh_server_is_added_after_another_cluster_began_to_add_it() -> None:
+    """MEMBERS-14: the first cluster is gone, and both were in term 1."""
+    run_or_fail(range(110063, 110064))
+
+
+@pytest.mark.parametrize("seed", [212734, 294884])
+def test_a_server_with_an_old_configuration_prefers_a_member_to_its_empty_twin(seed: int) -> None:
+    """HELLO-12: its configuration names neither of them. It needs no operator for that."""
+    assert not run_or_fail(range(seed, seed + 1))["twins stopped by the operator"]
+
+
+@pytest.mark.parametrize("seed", [272179, 366835])
+def test_two_clusters_that_add_each_others_leader_keep_their_logs_apart(seed: int) -> None:
+    """MEMBERS-15: the two were connected before they had cluster ids, so HELLO-4 did not refuse them."""
+    assert run_or_fail(range(seed, seed + 1))["connections with other clusters"]

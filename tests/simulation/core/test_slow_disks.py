@@ -1,0 +1,50 @@
+"""Elections where a write takes as long as an election timeout."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from statistics import median
+
+import pytest
+
+from tests.simulation.core.plan import draw_plan
+from tests.simulation.core.world import World
+
+ELECTION = 1000
+SEEDS = range(40)
+
+
+def seconds_to_the_first_commit(seed: int, fsync: int) -> float:
+    """How long three servers without faults take to form a cluster, where each sync takes `fsync` ms."""
+    drawn = draw_plan(seed)
+    options = replace(drawn.options, expected_size=3, election_ms=ELECTION, heartbeat_ms=ELECTION // 3)
+    plan = replace(
+        drawn,
+        options=replace(options, stalled_ms_max=10 * ELECTION),
+        memory_only=False,
+        latency=(1, 3),
+        loss=0.0,
+        duplication=0.0,
+        reordering=0.0,
+        resets_every=0,
+        fsync=(fsync, fsync),
+        stalls=0.0,
+        skew=0,
+        faults=(),
+        extra_first=False,
+        drain_lag=0,
+        late_starts=50,
+    )
+    world = World(plan)
+    for host in world.hosts:
+        world.schedule.after(0, host.start)
+    world.schedule.run(600_000, lambda: any(p.raft.commit_index for p in world.up()))
+    return world.schedule.now / 1000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("fsync", "median_max", "most"), [(1, 3, 10), (900, 15, 60), (1100, 30, 120)])
+def test_a_cluster_forms_on_slow_disks(fsync: int, median_max: float, most: float) -> None:
+    """ELECT-5: a candidate that gave up while its vote was written would be followed by another, and so on."""
+    times = sorted(seconds_to_the_first_commit(seed, fsync) for seed in SEEDS)
+    assert (median(times) <= median_max, times[-1] <= most) == (True, True), times

@@ -1,0 +1,211 @@
+"""A singleton on three nodes, while they are cut off, killed, stopped for a while and shut down.
+
+Two things are checked at every step: at most one node believes that it holds the lease, and the actor does
+nothing on a node that does not. There is one exception, which no clock can prevent: a process that was stopped
+for longer than its lease acts once more before it notices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from random import Random
+
+import pytest
+
+from casty import Actor, Context, DistributedActorSystem, Lease
+from casty.testing.sim.clock import Clock
+from casty.testing.sim.network import Network, Quality
+from casty.testing.sim.process import Host, Process
+from tests.support import SEEDS_FACTOR, seeds
+
+NODES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
+ELECTION_SECONDS = 0.4
+DURATION = 4.0
+WORK_SECONDS = 0.05
+NOTICE_SECONDS = 0.005
+"""After a pause, until a node has stopped its actor."""
+
+RATES = (0.9, 1.1)
+FAULTS = 25 if SEEDS_FACTOR > 1 else 10
+
+
+class Worker(Actor[str]):
+    """Works all the time, and does not look at its lease."""
+
+    def __init__(self, lease: Lease, world: World, process: Process) -> None:
+        self._lease = lease
+        self._world = world
+        self._process = process
+
+    def _act(self) -> None:
+        self._world.act(self._process, self._lease)
+
+    async def on_start(self) -> None:
+        self._act()
+        self.context.send_every(WORK_SECONDS, "work")
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        self._act()
+        await asyncio.sleep(WORK_SECONDS / 2)
+        self._act()
+
+    async def on_stop(self) -> None:
+        await asyncio.sleep(WORK_SECONDS)
+        self._act()
+
+
+class World:
+    """Three nodes that may all run the worker."""
+
+    def __init__(self, seed: int) -> None:
+        self.dice = Random(f"leases {seed}")
+        self.clock = Clock()
+        self.network = Network(self.clock, seed, Quality(latency=(0.0005, 0.005)))
+        self.hosts = {each: Host(self.clock, self.network, each, seed, (0.001, 0.01)) for each in NODES}
+        self.leases: dict[Process, Lease] = {}
+        """The last lease of each process."""
+        self.acts = 0
+        self.acting: Process | None = None
+        """The process that has acted last."""
+        self.last_act = 0.0
+        self.gaps: list[float] = []
+        """For how long none acted, each time that another process began."""
+        self.violation = ""
+        self.tokens: list[int] = []
+        self._leave: dict[str, asyncio.Event] = {}
+        for host in self.hosts.values():
+            host.clock_rate = self.dice.uniform(*RATES)
+
+    def act(self, process: Process, lease: Lease) -> None:
+        self.leases[process] = lease
+        self.acts += 1
+        if process is not self.acting:
+            self.gaps.append(self.clock.now - self.last_act)
+        self.acting, self.last_act = process, self.clock.now
+        if not self.tokens or lease.token > self.tokens[-1]:
+            self.tokens.append(lease.token)
+        if not lease.is_held and not process.paused_since(self.clock.now - NOTICE_SECONDS):
+            self.violation = f"{process.host.address} acts at {self.clock.now:.4f} without the lease"
+
+    def is_broken(self) -> bool:
+        """Looked at after every step of the simulation."""
+        holders = [
+            each.host.address for each, lease in self.leases.items() if lease.is_held and not each.is_over
+        ]
+        if len(holders) > 1:
+            self.violation = f"{holders} hold the lease at {self.clock.now:.4f}"
+        return bool(self.violation)
+
+    def passes(self, seconds: float, until: Callable[[], bool] = lambda: False) -> bool:
+        """Lets time pass until the condition holds, and returns whether it does in time."""
+        self.clock.run(self.clock.now + seconds, lambda: self.is_broken() or until())
+        assert not self.violation, self.violation
+        return until()
+
+    def start(self, address: str) -> None:
+        leave = self._leave[address] = asyncio.Event()
+
+        async def main(process: Process) -> None:
+            system = DistributedActorSystem(
+                address,
+                1,
+                [f"{each}:1" for each in NODES],
+                node_id=address,
+                persistence_dir="/data",
+                election_timeout=ELECTION_SECONDS,
+                heartbeat_interval=ELECTION_SECONDS / 4,
+            )
+            async with system:
+                await system.singleton("worker", lambda lease: Worker(lease, self, process), duration=DURATION)
+                await leave.wait()
+
+        host = self.hosts[address]
+        host.start(main).ended = host.leave
+
+    # --------------------------------------------------------------------------------------------------- faults
+
+    def cut_off(self, address: str, seconds: float) -> None:
+        ways = [way for each in NODES if each != address for way in ((address, each), (each, address))]
+        for way in ways:
+            self.network.cut(*way)
+
+        def mend() -> None:
+            for way in ways:
+                self.network.mend(*way)
+
+        self.clock.after(seconds, mend)
+
+    def kill(self, address: str, seconds: float) -> None:
+        if self.hosts[address].process is not None:
+            self.hosts[address].kill(power=self.dice.random() < 0.5)
+            self.clock.after(seconds, lambda: self.start(address))
+
+    def pause(self, address: str, seconds: float) -> None:
+        process = self.hosts[address].process
+        if process is not None:
+            process.pause(seconds)
+
+    def restart(self, address: str, seconds: float) -> None:
+        """In order."""
+        host = self.hosts[address]
+        if host.process is not None:
+            self._leave[address].set()
+            assert self.passes(30, lambda: host.process is None), f"{address} does not end"
+            self.clock.after(seconds, lambda: self.start(address))
+
+    def end(self) -> None:
+        for host in self.hosts.values():
+            if host.process is not None:
+                host.leave()
+
+
+@contextlib.contextmanager
+def running(seed: int) -> Iterator[World]:
+    """The nodes, as soon as one of them runs the worker."""
+    world = World(seed)
+    try:
+        for address in NODES:
+            world.start(address)
+        assert world.passes(20, lambda: world.acts > 0)
+        yield world
+    finally:
+        world.end()
+
+
+@pytest.mark.slow
+@seeds(4)
+def test_at_most_one_node_acts(seed: int) -> None:
+    """[ACTOR-53], LEASE-3: with random faults, and clocks that run at different rates."""
+    with running(seed) as world:
+        for _ in range(FAULTS):
+            fault = world.dice.choice((world.cut_off, world.kill, world.pause, world.restart))
+            busy = world.acting.host.address if world.acting is not None else NODES[0]
+            address = busy if world.dice.random() < 0.7 else world.dice.choice(NODES)
+            fault(address, world.dice.uniform(0, 2 * DURATION))
+            world.passes(world.dice.uniform(0, 2 * DURATION))
+        world.passes(2 * DURATION)
+        acts = world.acts
+        assert world.passes(3 * DURATION, lambda: world.acts > acts), "nothing acts, and nothing is wrong"
+        assert len(world.tokens) > FAULTS // 5
+
+
+def test_how_long_nobody_acts() -> None:
+    """[ACTOR-52], [ACTOR-53]: after a shutdown, a crash and a partition."""
+    gaps: dict[str, float] = {}
+    with running(0) as world:
+        for host in world.hosts.values():
+            host.clock_rate = 1.0
+        for fault in (world.restart, world.kill, world.cut_off):
+            world.passes(2 * DURATION)
+            count = len(world.gaps)
+            assert world.acting is not None
+            fault(world.acting.host.address, 2 * DURATION)
+            assert world.passes(2 * DURATION, lambda count=count: len(world.gaps) > count)  # type: ignore[misc]
+            gaps[fault.__name__] = world.gaps[-1]
+            world.passes(2 * DURATION)
+    assert gaps["restart"] < ELECTION_SECONDS
+    for gap in (gaps["kill"], gaps["cut_off"]):
+        assert gap < 1.25 * DURATION + 2 * ELECTION_SECONDS  # each of them leads when it fails, too
+    assert gaps["cut_off"] > DURATION / 4

@@ -1,0 +1,128 @@
+"""What most tests share."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import functools
+import inspect
+import logging
+import os
+from collections.abc import Callable, Coroutine, Iterable
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+"""The checkout."""
+DOCS: Final = ROOT / "casty" / "docs"
+
+
+def _uvloop() -> asyncio.AbstractEventLoop:
+    made: asyncio.AbstractEventLoop = import_module("uvloop").new_event_loop()
+    return made
+
+
+LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop}
+event_loop = "asyncio"
+"""The loop that `run` makes. A test with the mark `event_loops` runs once with each."""
+
+
+def run[T](main: Coroutine[Any, Any, T], *, timeout: float = 120.0) -> T:
+    """Runs one test's coroutine in a fresh loop. The timeout is a bound, so that a hang has a traceback: many
+    times what any test takes, also where ten others run."""
+
+    async def bounded() -> T:
+        async with asyncio.timeout(timeout):
+            return await main
+
+    with asyncio.Runner(loop_factory=LOOPS[event_loop]) as runner:
+        return runner.run(bounded())
+
+
+def for_each[T](
+    name: str, values: Iterable[T], *, ids: Callable[[T], object] = str
+) -> Callable[[Callable[..., Any]], Callable[..., None]]:
+    """Like `parametrize`, but one test for all values: for hundreds of checks that each take less than a test.
+
+    Every value is checked, also after a failure. The report names each value that failed, with its error.
+    Fixtures are made once for all.
+    """
+    cases = list(values)
+    if not cases:
+        raise ValueError(f"{name}: expected at least one value, for a test over nothing cannot fail")
+
+    def decorate(check: Callable[..., Any]) -> Callable[..., None]:
+        @functools.wraps(check)
+        def check_all(**fixtures: Any) -> None:
+            failures: list[BaseException] = []
+            for case in cases:
+                try:
+                    outcome = check(**fixtures, **{name: case})
+                    if inspect.iscoroutine(outcome):
+                        run(outcome)
+                except (Exception, pytest.fail.Exception) as error:
+                    error.add_note(f"with {name} = {ids(case)}")
+                    failures.append(error)
+            if failures:
+                named = ", ".join(error.__notes__[-1].partition(" = ")[2] for error in failures)
+                raise BaseExceptionGroup(f"{len(failures)} of {len(cases)} failed: {named}", failures)
+
+        signature = inspect.signature(check)
+        others = [each for each in signature.parameters.values() if each.name != name]
+        vars(check_all)["__signature__"] = signature.replace(parameters=others)
+        return check_all
+
+    return decorate
+
+
+@functools.cache
+def syntax_tree(path: Path) -> ast.Module:
+    """A module of ours, parsed once for all tests that look at the code."""
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+SEEDS_FACTOR = int(os.environ.get("CASTY_SEEDS", "1"))
+"""How many times as many seeds to try as usual."""
+
+
+def seeds(usual: int, name: str = "seed") -> pytest.MarkDecorator:
+    """Runs a randomized test with this number of seeds, from 0 on; with `CASTY_SEEDS=8`, eight times as many.
+
+    `pytest -m seeds` selects all these tests. CI runs them once with more seeds.
+    """
+    numbers = range(usual * SEEDS_FACTOR)
+    return pytest.mark.parametrize(name, [pytest.param(number, marks=pytest.mark.seeds) for number in numbers])
+
+
+async def settle() -> None:
+    """Lets everything happen that needs no clock."""
+    for _ in range(10):
+        await asyncio.sleep(0)
+
+
+async def until_it_waits[T](coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """A task for the coroutine, which has come as far as it can."""
+    task = asyncio.create_task(coroutine)
+    for _ in range(3):
+        await asyncio.sleep(0)
+    assert not task.done()
+    return task
+
+
+def logged(caplog: pytest.LogCaptureFixture, by: str = "casty", level: int = logging.WARNING) -> list[str]:
+    """What was logged. Without what only a busy machine causes: asyncio's debug mode and the loop watchdog."""
+    found = [record for record in caplog.records if record.name.partition(".")[0] == by]
+    found = [record for record in found if record.name != "casty.cluster.loop_watchdog"]
+    return [record.getMessage() for record in found if record.levelno >= level]
+
+
+class UnspeakableError(Exception):
+    """One whose text fails, as of a class that asks for what was never set."""
+
+    def __str__(self) -> str:
+        raise AttributeError
+
+    __repr__ = __str__

@@ -1,0 +1,147 @@
+"""`python tools/bench`: its statistics, its chart, and a short run of all groups."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+from xml.etree import ElementTree
+
+import pytest
+
+from bench import compare, systems
+from bench.chart import chart_of
+from bench.cli import main, parse
+from bench.results import Quartiles, Result
+from bench.table import factor, shown, table_of
+from bench.worker import Sample
+from tests.support import ROOT
+
+COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
+
+
+def sample(rate: float, **cpu: float) -> Sample:
+    """What a system did in two seconds."""
+    return {"count": int(rate * 2), "seconds": 2.0, "median": 1 / rate, "cpu": cpu}
+
+
+RESULT = Result(
+    "log",
+    "append",
+    64,
+    {
+        "Casty": [sample(100, leader=1.0), sample(400, leader=2.0), sample(200, leader=4.0)],
+        "etcd & co": [sample(50, client=1.0), sample(100, client=1.0), sample(200, client=1.0, leader=1.0)],
+    },
+)
+
+
+def test_quartiles_need_a_value() -> None:
+    assert Quartiles.of([4.0]) == (4.0, 4.0, 4.0)
+    assert Quartiles.of([5.0, 1.0, 4.0, 2.0, 3.0]) == (2.0, 3.0, 4.0)
+    with pytest.raises(ValueError, match="at least one"):
+        Quartiles.of([])
+
+
+def test_ratios_compare_samples_of_the_same_round() -> None:
+    """Because the load of the machine changes between the rounds."""
+    assert RESULT.ratio("Casty", "etcd & co") == (1.5, 2.0, 3.0)
+    assert RESULT.rate("Casty").median == 200
+    assert RESULT.duration("etcd & co") == 0.01
+
+
+def test_cpu_time_is_that_of_one_operation() -> None:
+    """A role that some samples lack is left out."""
+    assert RESULT.cpu("Casty") == {"leader": 0.005}
+    assert RESULT.cpu("etcd & co") == {"client": 0.005}
+
+
+def test_the_table_has_a_line_for_each_system() -> None:
+    title, ours, other = table_of(RESULT).strip().splitlines()
+    assert title.startswith("append_command, 64 at a time")
+    assert ours.split() == ["Casty", "200", "5", "ms", "leader", "5", "ms"]
+    assert "2.00 × (1.50 to 3.00)" in other
+    assert [shown(seconds) for seconds in (2, 0.0123, 1.2e-5, 3e-8)] == ["2 s", "12.3 ms", "12 µs", "30 ns"]
+    assert [factor(ratio) for ratio in (0.5, 12.3)] == ["0.50", "12"]
+
+
+def test_the_chart_shows_the_fastest_first() -> None:
+    """And is valid XML, whatever the names are."""
+    root = ElementTree.fromstring(chart_of([RESULT], ["a < b"]))
+    texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
+    assert texts == ["append_command, 64 at a time", "Casty", "200", "etcd & co", "100", "a < b"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["nothing"], "no group 'nothing'; expected local, remote, log"),
+        (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
+        (["--rounds", "0"], "0 is not positive"),
+        (["--peers", "--tls"], "leave out --peers"),
+        (["--json", "nowhere/a.json"], "there is no folder nowhere"),
+    ],
+)
+def test_wrong_arguments_are_explained(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        parse(arguments)
+    assert message in " ".join(capsys.readouterr().err.split())
+
+
+def test_peers_are_chosen_by_name() -> None:
+    assert [peer.name for peer in parse(["--peers=etcd,pykka"]).peers] == ["etcd", "Pykka"]
+    assert parse(["local", "--peers"]).peers == systems.PEERS
+
+
+def test_each_system_has_a_module_with_its_groups() -> None:
+    """Their packages are not installed here, so their text is read."""
+    for system in (systems.CASTY, systems.LEAST, *systems.PEERS):
+        text = (ROOT / "tools" / "bench" / "peers" / f"{system.module}.py").read_text(encoding="utf-8")
+        for group in system.groups:
+            assert f"async def {group}(options: Options)" in text
+            for operation in compare.GROUPS[group]:
+                assert (f'"{operation.name}"' in text) != (operation.name in system.lacks), (system, operation)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_short_run_measures_everything(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """One round, with TLS. The file has the samples, and the processor time of each process."""
+    for name, operations in compare.GROUPS.items():
+        monkeypatch.setitem(compare.GROUPS, name, tuple(each._replace(seconds=0.01) for each in operations))
+    for variable in ("PYTHONPATH", "PYTHONSAFEPATH", "TMPDIR"):
+        monkeypatch.setenv(variable, os.environ.get(variable, ""))  # `main` sets them for its processes
+    arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json"), "--svg", str(tmp_path / "a.svg")]
+    assert (main(arguments), capfd.readouterr().err) == (0, "")
+    told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
+    measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
+    assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
+    for each in told["results"]:
+        assert set(each["systems"]) == {"Casty", "least work"}
+        assert all(one["operations_per_second"]["median"] > 0 for one in each["systems"].values())
+        roles = {"local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
+        assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
+    ElementTree.parse(tmp_path / "a.svg")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
+    """Ctrl-C ends it with status 130, and the file has the operations that were measured."""
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "--rounds", "1", "--json", str(file)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8") as run:
+        assert run.stdout is not None
+        assert "local send" in "".join(run.stdout.readline() for _ in range(2))
+        run.send_signal(signal.SIGINT)
+        _, errors = run.communicate(timeout=250)
+    assert (run.returncode, errors) == (130, "interrupted\n")
+    assert 1 <= len(json.loads(file.read_text(encoding="utf-8"))["results"]) < 14

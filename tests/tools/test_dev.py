@@ -1,0 +1,164 @@
+"""`tools/dev` accepts paths relative to the caller, and creates an environment if there is no usable one."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+
+SAYS = """#!/bin/sh
+[ "$1" = -c ] || echo "$(basename "$0") in $(pwd -P): $*"
+"""
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A checkout in which every command prints its directory and its arguments."""
+    root = tmp_path.resolve() / "a checkout"
+    programs = root / ".venv" / "bin"
+    programs.mkdir(parents=True)
+    (root / "tools").mkdir()
+    (root / "tests" / "raft").mkdir(parents=True)
+    (root / "tests" / "raft" / "test_log.py").touch()
+    shutil.copy(ROOT / "tools" / "dev", root / "tools")
+    (root / "pyproject.toml").write_text("the same")
+    for group in ("dev", "run"):
+        (programs.parent / f"installed-{group}").write_text("the same")
+    for name in ("python", "casty", "conformance"):
+        (programs / name).write_text(f"{SAYS}# {programs}/python")
+        (programs / name).chmod(0o755)
+    return root
+
+
+def output_of(program: Path | str, *arguments: str, cwd: Path, **more: str) -> str:
+    environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
+    environment |= {"CASTY_WORKERS": "0", "CDPATH": str(cwd), **more}
+    command = [str(program), *arguments]
+    ended = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
+    assert ended.stderr == ""
+    return ended.stdout.strip()
+
+
+@pytest.mark.parametrize("called", ["relative", "absolute", "linked"])
+def test_commands_run_in_the_directory_of_the_caller(checkout: Path, called: str) -> None:
+    here = checkout / "tests" / "raft"
+    (here / "link").symlink_to(checkout / "tools" / "dev")
+    ways = {"relative": "../../tools/dev", "absolute": str(checkout / "tools" / "dev"), "linked": "./link"}
+    dev = ways[called]
+    assert output_of(dev, "run", "python", "x.py", cwd=here) == f"python in {here}: x.py"
+    assert output_of(dev, "demo", "--keep", "x", cwd=here) == f"casty in {here}: demo --keep x"
+    assert output_of(dev, "conformance", "list", cwd=here) == f"conformance in {here}: list"
+    assert "tools/dev test [ARGS]" in output_of(dev, "help", cwd=here)
+
+
+def test_test_paths_are_relative_to_the_caller_and_optional(checkout: Path, tmp_path: Path) -> None:
+    here, dev = checkout / "tests" / "raft", checkout / "tools" / "dev"
+    pytest_in = "python in {}: -m pytest --numprocesses=0 --dist=worksteal"
+    for path in ("test_log.py", "test_log.py::test_x", "../raft", str(here)):
+        assert output_of(dev, "test", path, "-q", cwd=here) == f"{pytest_in.format(here)} {path} -q"
+    for place in (checkout, here, tmp_path.resolve()):
+        quick = f"{pytest_in.format(place)} -k some --quick {checkout}/tests"
+        assert output_of(dev, "test", "-k", "some", cwd=place) == quick
+
+
+def test_casty_python_is_relative_to_the_caller(checkout: Path) -> None:
+    here = checkout / "tests"
+    programs = (checkout / ".venv").rename(checkout / ".venv-mine") / "bin"
+    (programs / "casty").write_text(f"{SAYS}# {programs}/python")
+    told = {"CASTY_PYTHON": "./mine"}
+    assert output_of("../tools/dev", "run", "python", "x", cwd=here, **told) == f"python in {here}: x"
+
+
+PYTHON = rf"""#!/bin/sh
+case "$1 $2" in
+"-c import fcntl"*)
+    exec "{sys.executable}" "$@"
+    ;;
+"-m venv")
+    mkdir -p "$4/bin"
+    cp "$0" "$4/bin/python"
+    cp "$0" "$4/bin/pip"
+    ;;
+"-m pip")
+    printf '#!/bin/sh\n# %s/.venv/bin/python\n' "$PWD" >.venv/bin/casty
+    chmod +x .venv/bin/casty
+    ;;
+esac
+"""
+"""Imitates Python: creates environments and installs Casty. Real Python locks the environment."""
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> dict[str, str]:
+    """The environment variables of a machine with only this Python and no home directory."""
+    programs = tmp_path / "programs"
+    programs.mkdir()
+    for name in (
+        "basename",
+        "chmod",
+        "cmp",
+        "cp",
+        "dirname",
+        "grep",
+        "ln",
+        "ls",
+        "mkdir",
+        "readlink",
+        "rm",
+        "sh",
+    ):
+        (programs / name).symlink_to(shutil.which(name) or pytest.fail(f"{name} is missing"))
+    (programs / "python3").write_text(PYTHON)
+    (programs / "python3").chmod(0o755)
+    return {"PATH": str(programs)}
+
+
+def errors_of(checkout: Path, environment: dict[str, str], *arguments: str) -> str:
+    """The standard error of `tools/dev`."""
+    command = [str(checkout / "tools" / "dev"), *arguments]
+    ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    return ended.stderr
+
+
+def test_a_python_is_found_without_a_home(checkout: Path, machine: dict[str, str]) -> None:
+    """Containers and service managers may not set HOME."""
+    assert errors_of(checkout, machine, "python") == ""
+
+
+def test_an_environment_is_created_once(checkout: Path, machine: dict[str, str]) -> None:
+    shutil.rmtree(checkout / ".venv")
+    assert "creating .venv" in errors_of(checkout, machine, "demo")
+    assert errors_of(checkout, machine, "demo") == ""
+
+
+def test_an_incomplete_environment_is_created_again(checkout: Path, machine: dict[str, str]) -> None:
+    """It may have a Python already, but no pip."""
+    for later in (*(checkout / ".venv").glob("installed-*"), checkout / ".venv" / "bin" / "casty"):
+        later.unlink()
+    assert "creating .venv" in errors_of(checkout, machine, "demo")
+
+
+def test_a_moved_or_copied_checkout_gets_its_own_environment(checkout: Path, machine: dict[str, str]) -> None:
+    """The copied environment would run the code at the old place, or nothing."""
+    shutil.rmtree(checkout / ".venv")
+    errors_of(checkout, machine, "demo")
+    copy = checkout.with_name("a copy")
+    shutil.copytree(checkout, copy, symlinks=True)
+    assert "creating .venv" in errors_of(copy, machine, "demo")
+    assert errors_of(copy, machine, "demo") == ""
+
+
+def test_two_calls_at_the_same_time_create_one_environment(checkout: Path, machine: dict[str, str]) -> None:
+    """CI starts several steps in parallel. Two installations in one environment destroy each other's files."""
+    shutil.rmtree(checkout / ".venv")
+    with ThreadPoolExecutor() as threads:
+        calls = [threads.submit(errors_of, checkout, machine, "demo") for _ in range(4)]
+        errors = [call.result() for call in calls]
+    assert sum("creating .venv" in error for error in errors) == 1, errors

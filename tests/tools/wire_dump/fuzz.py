@@ -1,0 +1,206 @@
+"""Fuzzer: `python -m tests.tools.wire_dump.fuzz --inputs 1000000` reads damaged inputs in every way.
+
+The inputs are valid ones with changes to lengths, types and formats of fields, to headers of packets and files,
+and to the order of segments. An input fails if it raises an exception, takes longer than `SECONDS_MAX`, or
+produces a broken line. Its seed and number create it again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import json
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from types import FrameType
+from typing import Final
+
+from casty_console import complain, program
+from conformance.trace.invariants import Checker, attribution
+from conformance.trace.timeline import build_timeline
+from conformance.trace.timeline_rows import Arrow
+from conformance.wire.message import check as problems_of
+from tests.tools.wire_dump.damage import damaged_input, worse
+from tests.tools.wire_dump.valid_frames import valid_frames
+from wire_dump.commands import stats
+from wire_dump.commands.stats import Totals
+from wire_dump.errors import FilterError, UsageError
+from wire_dump.json_frames import frame_object, frame_of
+from wire_dump.output import writer
+from wire_dump.read import connections, fragments, naming, reassembly, stream, traces
+from wire_dump.read.events import Event, Seen, records
+from wire_dump.read.input import Input
+from wire_dump.read.naming import parse_names
+from wire_dump.read.sources import Kind, source_of
+from wire_dump.select.filters import parse
+from wire_dump.select.redaction import parse_marks, redacted
+from wire_dump.text import Style
+
+SECONDS_MAX: Final = 5.0
+"""Processor time, a hundred times that of the slowest valid input."""
+_FORMS: Final = (
+    "text",
+    "json",
+    "hex",
+    "fields=time,src,type,term,entries.kind,message.op,error",
+    "fields=number,conn,dst,kind,name,size,offset,fate,rule,value,entries,vote_granted,cluster_id,text",
+)
+_EXPRESSIONS: Final = (
+    "type==AE and term>=1",
+    'entries.kind=="command" or not name~"n."',
+    "message.amount<3",
+    "term in (1, 2)",
+    'dst != "n2" or conn == 0x1 or type == "ae"',
+    'kind ~ "PEER" and (rule contains "PAY" or vote_granted != true)',
+    'cluster_id ~ "00" or message == nil or entries > 1',
+    "value contains 1 or last_log_index == term or type in (RV, VR)",
+    "(" * 100 + "term",
+)
+_MARKS: Final[tuple[list[str], ...]] = (["$kv.value"], ["*.*"], ["counter.amount", "$kv.op"], [])
+
+
+def read(rng: random.Random, data: bytes) -> int:
+    """Reads the input in every way and returns the number of events. Raises if something is wrong."""
+    with _lower_limits() if rng.random() < 0.1 else nullcontext():
+        return _read(rng, data)
+
+
+def _read(rng: random.Random, data: bytes) -> int:
+    kind = rng.choice(tuple(Kind)) if rng.random() < 0.03 else None
+    names = {rng.choice(("10.0.0.1:8001", "8001")): "n7"} if rng.random() < 0.1 else None
+    source = source_of(Input(io.BytesIO(data)), kind=kind, resync=rng.random() < 0.3, names=names)
+    events: list[Event] = list(source.events)
+    style = Style(
+        rng.random() < 0.5, rng.randrange(5), rng.choice(("rel", "abs", "delta")), rng.choice((None, 20))
+    )
+    out = writer(rng.choice(_FORMS), style, source.clock)
+    for event in events:
+        for line in out.lines(event):
+            assert "\n" not in line, line
+            assert style.colour or "\x1b" not in line, line
+    if rng.random() < 0.3:
+        _read_further(rng, events)
+    return len(events)
+
+
+_LOW: Final = (
+    (connections, "CONNECTIONS_MAX", 1),
+    (connections, "HELD_BYTES_MAX", 60),
+    (reassembly, "WAITING_BYTES_MAX", 100),
+    (reassembly, "WINDOW_BYTES_MAX", 100),
+    (fragments, "UNFINISHED_MAX", 1),
+    (stream, "SEARCHED_BYTES_MAX", 100),
+    (naming, "KNOWN_MAX", 1),
+    (traces, "CONNECTIONS_MAX", 1),
+    (stats, "OPEN_MAX", 1),
+    (stats, "PAIRS_MAX", 1),
+    (attribution, "CONNECTIONS_MAX", 1),
+    (naming, "LOOK_AHEAD_EVENTS", 1),
+)
+
+
+@contextmanager
+def _lower_limits() -> Generator[None]:
+    """Lowers the limits so that small inputs reach them."""
+    before = [getattr(module, name) for module, name, _ in _LOW]
+    for module, name, value in _LOW:
+        setattr(module, name, value)
+    try:
+        yield
+    finally:
+        for (module, name, _), value in zip(_LOW, before, strict=True):
+            setattr(module, name, value)
+
+
+def _read_further(rng: random.Random, events: list[Event]) -> None:
+    wanted = parse(rng.choice(_EXPRESSIONS[:-1]))
+    totals, checker = Totals(), Checker(complete=rng.random() < 0.5)
+    for event in events:
+        wanted(event)
+        totals.add(event)
+    list(totals.lines())
+    json.dumps(totals.as_object())
+    for record in records(events):
+        try:
+            checker.feed(record)
+        except ValueError:
+            pass  # a mark of the suite that makes no sense
+    timeline = build_timeline(records(events), everything=rng.random() < 0.5)
+    assert all(row.source in timeline.nodes for row in timeline.rows if isinstance(row, Arrow))
+    for event in events:
+        if isinstance(event, Seen):
+            problems_of(event.frame, first=rng.choice((None, True, False)))
+            again = frame_of(json.loads(json.dumps(frame_object(event.frame))))
+            assert again.type == event.frame.type
+    list(redacted(events, parse_marks(rng.choice(_MARKS))))
+
+
+def expression(rng: random.Random) -> None:
+    """Reads a damaged filter expression."""
+    text = worse(rng, rng.choice(_EXPRESSIONS).encode(), rng.randint(0, 2)).decode("utf-8", "replace")
+    try:
+        parse(text)
+    except FilterError:
+        pass
+
+
+def written(rng: random.Random) -> None:
+    """Reads damaged JSON and --names."""
+    text = json.dumps(frame_object(rng.choice(valid_frames(rng))))
+    try:
+        frame_of(json.loads(worse(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
+        parse_names(worse(rng, b"n1=127.0.0.1:1,n2=2", 1).decode("utf-8", "replace"))
+    except (UsageError, json.JSONDecodeError):
+        pass
+
+
+@program
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Returns 1 if an input failed, and prints its seed and number."""
+    parser = argparse.ArgumentParser(prog="tests.tools.wire_dump.fuzz", description=__doc__)
+    parser.add_argument("--inputs", type=int, default=10_000)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--first", type=int, default=0, help="the number of the first input")
+    parsed = parser.parse_args(arguments)
+    signal.signal(signal.SIGPROF, _hang)
+    counts: Counter[str] = Counter()
+    began = time.monotonic()
+    for number in range(parsed.first, parsed.first + parsed.inputs):
+        problem = try_one(parsed.seed, number, counts)
+        if problem:
+            print(f"seed {parsed.seed}, input {number}: {problem}")
+            return 1
+        if number % 50_000 == 49_999:
+            complain(f"{number + 1:,} inputs, {time.monotonic() - began:.0f} s")
+    print(
+        f"{parsed.inputs:,} inputs, {counts['events']:,} events: no exception, none longer than {SECONDS_MAX} s"
+    )
+    return 0
+
+
+def try_one(seed: int, number: int, counts: Counter[str]) -> str:
+    """The failure of this input, or an empty text."""
+    rng = random.Random(f"{seed}/{number}")
+    signal.setitimer(signal.ITIMER_PROF, SECONDS_MAX)
+    try:
+        if number % 20 == 0:
+            expression(rng)
+            written(rng)
+        counts["events"] += read(rng, damaged_input(rng))
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    finally:
+        signal.setitimer(signal.ITIMER_PROF, 0)
+    return ""
+
+
+def _hang(number: int, frame: FrameType | None) -> None:
+    raise TimeoutError(f"longer than {SECONDS_MAX} s")
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())
