@@ -1,9 +1,8 @@
 """`python -m tests.mutants`: plants every bug of `suite.toml` and sees that the cases it names find it.
 
     python -m tests.mutants                     all of them, two at a time
-    python -m tests.mutants --only 'vote-*'     some; adds new ones that are found to KILLED.md
+    python -m tests.mutants --only 'vote-*'     some
     python -m tests.mutants --sample 24         some of those that scripted cases find; others for each commit
-    python -m tests.mutants --table FILE        also write who killed whom, as markdown
     python -m tests.mutants --benign            the harmless changes, through every case of their layer
     python -m tests.mutants --reference CMD     another implementation, where a case wants one
 
@@ -12,7 +11,7 @@ its mutants survive. Such cases are listed and counted, also for benign changes.
 not, its evidence and the changed library stay in a temporary folder, whose path is printed.
 
 Exit status 0: all were found (or, benign, none complained about). 1: some were not as they should be; they are
-listed, and the survivors in the table.
+listed.
 """
 
 from __future__ import annotations
@@ -38,7 +37,6 @@ from conformance.outcome import HarnessError, Outcome, State
 from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
-from tests.mutants.killed import Row, document, update
 from tests.mutants.planting import LIBRARY
 from tests.mutants.sample import rotation_of, spread
 from tests.mutants.table import SUITE, Mutant
@@ -69,11 +67,6 @@ class Result:
         return [outcome for outcome in self.outcomes if not self._is_right(outcome)]
 
     @property
-    def killers(self) -> tuple[str, ...]:
-        """The cases that found it."""
-        return tuple(outcome.case for outcome in self.outcomes if outcome.state in _FOUND)
-
-    @property
     def remarks(self) -> list[str]:
         """A line for each case that was not played, and for the evidence of each wrong outcome."""
         unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
@@ -99,13 +92,10 @@ def main() -> int:
         "--rotation", type=int, metavar="N", help="which sample; by default, that of the commit"
     )
     parser.add_argument("--jobs", type=int, default=2)
-    parser.add_argument("--table", type=Path)
     parser.add_argument(
         "--reference", default=shlex.join(REFERENCE), metavar="CMD", help="the other node of mixed clusters"
     )
     parsed = parser.parse_args()
-    if parsed.benign and parsed.table is not None:
-        parser.error("--table tells of killed mutants; nobody kills a benign one")
     chosen = [
         mutant
         for mutant in load_mutants(SUITE)
@@ -135,11 +125,6 @@ def main() -> int:
     print(f"{len(states)} cases:", ", ".join(f"{states.count(it)} {it}" for it in State if it in states))
     survivors = [result for result in results if result.wrong]
     print(f"{len(results) - len(survivors)} of {len(results)} as they should be")
-    if parsed.table is not None:
-        rows = [Row(result.mutant, result.killers) for result in results]
-        parsed.table.write_text(document(rows, load()), encoding="utf-8")
-    elif not parsed.benign:
-        update([result.mutant.name for result in results if not result.wrong])
     return 1 if survivors or not results else 0
 
 

@@ -8,8 +8,6 @@ OLD is replaced wherever it is a whole word in the code or the address of an ent
 rules stay. All pairs are replaced at once, so that two names can be exchanged. Code that has left its function
 is looked for in all others. Entries that then do not fit are listed.
 
-KILLED.md follows the table, because a rename changes nothing that the last run found.
-
 Exit status 0: every entry fits. 1: some do not.
 """
 
@@ -22,7 +20,6 @@ from pathlib import Path
 from typing import Final
 
 from casty_console import complain, program
-from tests.mutants.killed import FILE, expected
 from tests.mutants.planting import DriftError, Library
 from tests.mutants.table import NODES, SIMULATOR, SUITE, load
 
@@ -40,13 +37,10 @@ def main() -> int:
         return 0 if sys.argv[1:] in (["--help"], ["-h"]) else 2
     names = {old: new for old, _, new in pairs}
     problems, library = list[str](), Library()
-    is_current = FILE.read_text(encoding="utf-8") == expected()
     for table in (SUITE, SIMULATOR, NODES):
         text = table.read_text(encoding="utf-8")
         table.write_text(renamed(text, names), encoding="utf-8")
         problems += update_addresses(table, library)
-    if is_current:
-        FILE.write_text(expected(), encoding="utf-8")
     for problem in problems:
         complain(problem)
     return 1 if problems else 0
