@@ -67,6 +67,11 @@ class Result:
         return [outcome for outcome in self.outcomes if not self._is_right(outcome)]
 
     @property
+    def killers(self) -> tuple[str, ...]:
+        """The cases that found it."""
+        return tuple(outcome.case for outcome in self.outcomes if outcome.state in _FOUND)
+
+    @property
     def remarks(self) -> list[str]:
         """A line for each case that was not played, and for the evidence of each wrong outcome."""
         unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
