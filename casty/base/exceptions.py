@@ -20,7 +20,7 @@ ENDS_PROGRAM = (KeyboardInterrupt, SystemExit)
 """Exceptions that asyncio raises out of its event loop, so that the program ends."""
 
 
-def legible(exc: BaseException) -> BaseException:
+def safe_exception(exc: BaseException) -> BaseException:
     """`exc`, or a RuntimeError in its place if its class makes its traceback or cause unreadable."""
     try:
         _ = exc.__class__, exc.__traceback__, exc.__cause__, exc.__context__

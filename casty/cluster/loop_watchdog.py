@@ -12,8 +12,8 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from casty.base import platform
-from casty.cluster.node.log_limiter import Repeats
-from casty.cluster.raft_host.applier import StateMachineRunner
+from casty.cluster.node.log_limiter import LogLimiter
+from casty.cluster.raft_host.applier import Applier
 from casty.runtime.cell import Cell
 
 logger = logging.getLogger(__name__)
@@ -40,7 +40,7 @@ class LoopWatchdog:
         self._loop = loop
         self._seconds = max(heartbeat, SECONDS_MIN)
         self._node = node
-        self._repeats = Repeats()
+        self._limiter = LogLimiter()
         self._thread_id = threading.get_ident()
         self._turned_at = time.monotonic()
         self._culprit: Culprit | None = None
@@ -69,7 +69,7 @@ class LoopWatchdog:
         self._timer = self._loop.call_later(self._seconds, self._turn)
 
     def _log(self, seconds: float, culprit: Culprit, now: float) -> None:
-        added = self._repeats.tell((culprit.owner,), "", now)
+        added = self._limiter.allow((culprit.owner,), "", now)
         if added is None:
             return
         if culprit.owner:
@@ -94,7 +94,7 @@ def culprit_in(frame: FrameType | None) -> Culprit:
         owner = frame.f_locals.get("self") if frame.f_code.co_qualname in _CALLERS else None
         if isinstance(owner, Cell):
             return Culprit(f"actor {owner.ref}", places[-1] if places else "between two messages")
-        if isinstance(owner, StateMachineRunner):
+        if isinstance(owner, Applier):
             return Culprit("the apply callback", places[-1] if places else "between two commands")
         if frame.f_code.co_qualname != "TracedActor.receive":
             places.append(f"{frame.f_code.co_filename}:{frame.f_lineno}, {frame.f_code.co_qualname}")
@@ -102,5 +102,5 @@ def culprit_in(frame: FrameType | None) -> Culprit:
     return Culprit("", places[0] if places else "unknown code")
 
 
-_CALLERS = frozenset({"Cell._run", "Cell._start", "Cell._finish", "StateMachineRunner._apply_one"})
+_CALLERS = frozenset({"Cell._run", "Cell._start", "Cell._finish", "Applier._apply_one"})
 """The functions that call the code of actors and callbacks."""

@@ -1,6 +1,6 @@
 """The public interface of a cluster node: seven mixins, one for each subject.
 
-The mixins have no state. They call `Connections`, `RemoteMessaging` and `RaftHost`, which own it.
+The mixins have no state. They call `Mesh`, `RemoteMessaging` and `RaftHost`, which own it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
-from casty.cluster.network.mesh import Connections
+from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.address import Address
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import checked_node_id
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.remote.spawning import Placement
+from casty.cluster.remote.spawning import Spawning
 from casty.cluster.services.admin import LeaderCalls, Member, members_of
 from casty.cluster.services.events import ClusterEvent, Events
 from casty.cluster.services.leases import Lease, LeaseClient
@@ -54,14 +54,14 @@ class ClusterSystem(ActorSystem):
     """The objects that the mixins call. `DistributedActorSystem` creates them."""
 
     node: Node
-    connections: Connections
+    mesh: Mesh
     remote: RemoteMessaging
     raft_host: RaftHost
     log_client: LogClient
     cluster_events: Events
     leader_calls: LeaderCalls
     replicas: Replicas
-    placement: Placement
+    spawning: Spawning
     leases: LeaseClient
     singletons: Singletons
     types: TypeRegistry
@@ -78,11 +78,11 @@ class PeerMixin(ClusterSystem):
     @property
     def peers(self) -> Mapping[NodeId, Address]:
         """The nodes that are connected to this one now, and their addresses."""
-        links = self.connections.links
-        here = {node_id for node_id, _ in [*links.dialled, *links.accepted]}
+        routes = self.mesh.routes
+        here = {node_id for node_id, _ in [*routes.dialled, *routes.accepted]}
         if not here:
             return MappingProxyType({})
-        known = self.connections.address_book.known()
+        known = self.mesh.address_book.known()
         return MappingProxyType({node_id: address for node_id, address in known if node_id in here})
 
     def events(self) -> AsyncIterator[ClusterEvent]:
@@ -116,7 +116,7 @@ class MessagingMixin(ClusterSystem):
         `name` is the name of the class on the wire; give it on all nodes, or on none. You may call this at any
         time. Raises TypeError for anything but an Actor class, and ValueError for a name that is taken.
         """
-        self.placement.admit(actor, name)
+        self.spawning.admit(actor, name)
         self.types.trust(get_origin(actor) or actor)
         self.types.admit(message_hint(actor), *_parameter_types(actor.__init__))
 
@@ -142,7 +142,7 @@ class MessagingMixin(ClusterSystem):
         if "supervision" in kwargs:
             msg = "spawn_on takes no `supervision`: a strategy does not travel; set it on the class"
             raise TypeError(msg)
-        return await self.placement.spawn_on(NodeId(node_id), actor, name, kwargs)
+        return await self.spawning.spawn_on(NodeId(node_id), actor, name, kwargs)
 
     @overload
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
@@ -270,7 +270,7 @@ class MembershipMixin(ClusterSystem):
         """The members of the cluster, as far as this node knows; empty before it has formed. Any thread may
         read it."""
         raft = self.raft_host.raft
-        return members_of(raft, self.node, self.connections) if raft is not None else ()
+        return members_of(raft, self.node, self.mesh) if raft is not None else ()
 
     async def change_members(
         self,
@@ -326,7 +326,7 @@ class LogReplicationMixin(ClusterSystem):
     @property
     def last_applied(self) -> int:
         """The last log index that was applied here. It keeps its value after the end."""
-        return self.raft_host.state_machine.last_applied
+        return self.raft_host.applier.last_applied
 
     def set_apply_callback(self, callback: ApplyCallback) -> None:
         """Sets the function that gets each committed command, in log order. It may be a coroutine function.
@@ -342,7 +342,7 @@ class LogReplicationMixin(ClusterSystem):
         failed here, and SystemStoppedError after the shutdown.
         """
         self.node.require_not_over("set_apply_callback()")
-        self.raft_host.state_machine.set_apply_callback(callback)
+        self.raft_host.applier.set_apply_callback(callback)
         self.types.admit_commands(callback, *_parameter_types(callback))
         self.raft_host.note_commands()
 
@@ -368,7 +368,7 @@ class LogReplicationMixin(ClusterSystem):
             self.types.admit_commands(cast("object", kind), message_hint(machine))
             self.replicas.add(name, cast("type[ReplicatedActor[Any]]", machine), kwargs)
         elif isinstance(machine, StateMachine) and not kwargs:
-            self.raft_host.state_machine.add(name, machine)
+            self.raft_host.applier.add(name, machine)
             self.types.admit_commands(machine.apply, *_parameter_types(machine.apply))
         else:
             what = f"{shown_value(machine)}{' with arguments' if kwargs else ''}"
@@ -439,16 +439,16 @@ class LogReplicationMixin(ClusterSystem):
         """
         await self.node.require_running("wait_applied()")
         wanted = Index(checked_count("index", index, least=0))
-        state_machine = self.raft_host.state_machine
-        await state_machine.calls.refuse_callbacks("wait_applied()")
+        applier = self.raft_host.applier
+        await applier.calls.refuse_callbacks("wait_applied()")
         if self.raft_host.raft is None:
             msg = "wait_applied() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
         try:
             async with asyncio.timeout(checked_timeout(timeout)):
-                await state_machine.calls.outcome(state_machine.applied(wanted))
+                await applier.calls.outcome(applier.applied(wanted))
         except TimeoutError:
-            applied = state_machine.last_applied
+            applied = applier.last_applied
             msg = f"after {timeout or 0.0:g} s the log is applied up to {applied}, not {wanted}"
             raise TimeoutError(msg) from None
 
@@ -541,7 +541,7 @@ class SnapshotMixin(ClusterSystem):
         are set once, and raise the same errors as `set_apply_callback`.
         """
         self.node.require_not_over("set_snapshot_callbacks()")
-        self.raft_host.state_machine.set_snapshot_callbacks(create, restore)
+        self.raft_host.applier.set_snapshot_callbacks(create, restore)
 
     async def create_snapshot(self) -> bool:
         """Saves the state of the state machine between two commands, and drops the log entries before it.

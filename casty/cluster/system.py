@@ -28,7 +28,7 @@ from casty.cluster.mixins import (
     PersistenceMixin,
     SnapshotMixin,
 )
-from casty.cluster.network.mesh import Connections
+from casty.cluster.network.mesh import Mesh
 from casty.cluster.network.tls import TLS
 from casty.cluster.node.address import Address, parse_address
 from casty.cluster.node.node import CancelScope, Node, to_the_end
@@ -46,7 +46,7 @@ from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
 from casty.cluster.remote.groups import RemoteGroups
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.service import ActorService
-from casty.cluster.remote.spawning import Placement
+from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
 from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
 from casty.cluster.services.events import Events
@@ -189,19 +189,19 @@ class DistributedActorSystem(
             scrub_rate=scrub_rate,
             name=str(self.listen),
         )
-        self.connections = Connections(self.node, addresses, self.raft_host, _checked_tls(tls), max_frame_size)
-        self.remote = RemoteMessaging(self.node, self.connections)
+        self.mesh = Mesh(self.node, addresses, self.raft_host, _checked_tls(tls), max_frame_size)
+        self.remote = RemoteMessaging(self.node, self.mesh)
         self.remote_groups = RemoteGroups(self.remote)
-        self.placement = Placement(self.node, self.remote)
-        self.raft_host.attach(self.connections)
+        self.spawning = Spawning(self.node, self.remote)
+        self.raft_host.attach(self.mesh)
         checked = commands if self._member else values  # others do not know which types all members admit
         self.log_client = LogClient(self.node, self.remote, self.raft_host, checked, values)
         states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
         self.replicas = Replicas(self.node, self.remote, self.raft_host, self.log_client, states, values)
-        self.leases = LeaseClient(self.node, self.connections, self.raft_host, self.log_client)
+        self.leases = LeaseClient(self.node, self.mesh, self.raft_host, self.log_client)
         self.singletons = Singletons(self.node, self.remote, self.leases)
-        self.leader_calls = LeaderCalls(self.node, self.connections, self.remote, self.raft_host)
-        self.cluster_events = Events(self.connections, self.raft_host)
+        self.leader_calls = LeaderCalls(self.node, self.mesh, self.remote, self.raft_host)
+        self.cluster_events = Events(self.mesh, self.raft_host)
         self.node.failure.listen(self._on_failure)
 
     _scope: CancelScope | None = None
@@ -252,16 +252,16 @@ class DistributedActorSystem(
         node.is_started = True
         node.loop = asyncio.get_running_loop()
         try:
-            bound = await self.connections.listen(self.listen)
+            bound = await self.mesh.listen(self.listen)
             self._require_open()
             default = default_node_id(self._advertised or bound, socket.gethostname())
             await self.raft_host.open(default, self._cluster, member=self._member)
             self._require_open()
             self.listen = bound
             node.advertise = self._advertised or bound
-            self.connections.start(self._random_seed)
+            self.mesh.start(self._random_seed)
             self.raft_host.start()
-            await self.spawn(ActorService, name=ACTORS_ACTOR, registry=self._registry, placement=self.placement)
+            await self.spawn(ActorService, name=ACTORS_ACTOR, registry=self._registry, spawning=self.spawning)
             if self._member:
                 await self.spawn(Operations, name=ACTOR, host=self.raft_host, calls=self.leader_calls)
                 await self.spawn(LogService, name=LOG_ACTOR, host=self.raft_host)
@@ -277,7 +277,7 @@ class DistributedActorSystem(
             await self._disconnect()  # a shutdown during the start has not seen what the start made later
             raise
         finally:
-            node.start_over.set()
+            node.start_finished.set()
 
     def _require_open(self) -> None:
         if self._registry.is_closed:
@@ -332,7 +332,7 @@ class DistributedActorSystem(
             # What others have sent to the members before they knew must arrive before the actors stop.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_SECONDS):
-                    await self.raft_host.pings.reach(self.connections.links.all())
+                    await self.raft_host.pings.reach(self.mesh.routes.all())
         await self.raft_host.hand_over()
 
     async def _disconnect(self) -> None:
@@ -354,7 +354,7 @@ class DistributedActorSystem(
             CommitUncertainError("this node has shut down; the command may still be committed"),
         )
         self.raft_host.announced.announce()
-        await self.connections.end()
+        await self.mesh.end()
         await self.node.end_tasks()
         await self.raft_host.close()
         if self._ended is not None and not self._ended.done():

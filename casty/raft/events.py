@@ -318,7 +318,7 @@ class Ready:
         """What the store must read, at the same time as it writes."""
 
     @property
-    def is_usual(self) -> bool:
+    def has_only_common_effects(self) -> bool:
         """Whether there is nothing to do beside writing, sending and applying."""
         return not (
             self.notices

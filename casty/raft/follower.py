@@ -59,8 +59,8 @@ def _flaw(request: AppendEntriesRequest) -> tuple[str, str] | None:
                 "APPEND-9",
                 f"entry {index} has term {entry.term}, after {term} in a request of {request.term}",
             )
-        is_usual = entry.kind is EntryKind.COMMAND and index > 1
-        wrong = None if is_usual else _flaw_in_data(index, entry)
+        has_only_common_effects = entry.kind is EntryKind.COMMAND and index > 1
+        wrong = None if has_only_common_effects else _flaw_in_data(index, entry)
         if wrong is not None:
             return "FORM-8", f"entry {index}: {wrong}"
         term = entry.term
@@ -100,9 +100,9 @@ def _take(state: State, sender: ServerId, request: AppendEntriesRequest, via: ob
     have = log.first_difference(first, entries)
     fresh, at = entries[have:], Index(first + have)
     if fresh:
-        objection = _objection(state, sender, request, at, fresh)
-        if objection is not None:
-            state.refuse(sender, via, *objection)
+        rejection = _objection(state, sender, request, at, fresh)
+        if rejection is not None:
+            state.refuse(sender, via, *rejection)
             _answer_no(state, sender, request, via)
             return
         if at <= log.last_index:

@@ -377,7 +377,7 @@ class Raft:
             else:
                 disk.hold(state.gated)
             state.gated = []
-        if out.write is None and not out.messages and not out.apply and out.is_usual:
+        if out.write is None and not out.messages and not out.apply and out.has_only_common_effects:
             return None
         state.out = Ready()
         return out

@@ -1,4 +1,4 @@
-"""`ReplicatedActor`, the class of users' replicated actors, and `ActorFamily`, all of them with one name.
+"""`ReplicatedActor`, the class of users' replicated actors, and `EntityType`, all of them with one name.
 
 How it works. A family is one state machine. Its commands are [key, message] (spec REPLICA-1). Each member
 gives the message to its own replica of the actor with that key. So `receive` runs on every member, and must do
@@ -23,7 +23,7 @@ from types import MemberDescriptorType
 from typing import Any, Final, NoReturn, Protocol, TypeGuard, cast, get_origin
 
 from casty.actor import Actor, ActorRef, Context, Request, System
-from casty.base.exceptions import ENDS_PROGRAM, for_log, legible, text_of
+from casty.base.exceptions import ENDS_PROGRAM, for_log, safe_exception, text_of
 from casty.base.threads import run_in_thread
 from casty.errors import SerializationError, StorageError
 from casty.replication.machines import LogPosition, StateMachine
@@ -31,7 +31,7 @@ from casty.replication.sessions import Response, Status
 from casty.runtime.construction import construct
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import message_types
-from casty.runtime.no_await import WAITS, run_at_once
+from casty.runtime.no_await import WAITS, run_without_await
 from casty.wire.packing import array_of_packed, pack, split_array, unpack
 
 logger = logging.getLogger(__name__)
@@ -183,7 +183,7 @@ class Codec(Protocol):
     def decode(self, data: bytes, /) -> object: ...
 
 
-class ActorFamily(StateMachine[Any, Response]):
+class EntityType(StateMachine[Any, Response]):
     """The replicated actors with one name, by key."""
 
     def __init__(
@@ -241,7 +241,7 @@ class ActorFamily(StateMachine[Any, Response]):
         except (*ENDS_PROGRAM, StorageError):
             raise
         except BaseException as error:
-            return self._note(legible(error), key, message)
+            return self._note(safe_exception(error), key, message)
         response = self._handle(actor, key, message, at.index, at.time)
         if actor.context.is_stopped:
             del self._changed[key]
@@ -265,13 +265,13 @@ class ActorFamily(StateMachine[Any, Response]):
         try:
             self._check_type(message, key)
             before = attributes(actor) if is_query(message) else None
-            run_at_once(actor.receive(message, context))
+            run_without_await(actor.receive(message, context))
             if before is not None:
                 _refuse_changes(actor, before)
         except ENDS_PROGRAM:
             raise
         except BaseException as error:
-            response = self._note(legible(error), key, message)
+            response = self._note(safe_exception(error), key, message)
         return context.end() or response
 
     def _check_type(self, message: object, key: str) -> None:

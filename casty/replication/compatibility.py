@@ -1,4 +1,4 @@
-"""`Admission` decides which commands may enter the log: those that every member can read (spec REQUEST-6).
+"""`Compatibility` decides which commands may enter the log: those that every member can read (spec REQUEST-6).
 
 Each member tells the others its schema. While a member is away, its last schema counts. A member that was never
 heard of counts as one like this node, because the cluster must work without it.
@@ -19,7 +19,7 @@ from casty.wire.packing import is_map, pack
 from casty.wire.types import TypeRegistry
 
 
-class Admission:
+class Compatibility:
     """The schemas of the members. Almost always they are all alike, and then no command is looked at."""
 
     def __init__(self, types: TypeRegistry, machines: StateMachines, encode: Callable[[object], bytes]) -> None:
@@ -40,8 +40,8 @@ class Admission:
         """The state machines that all members are known to have."""
         self._others: dict[NodeId, Mapping[str, Shape]] | None = None
         """The types of the members that have other ones than this node; None if that must be found out."""
-        self.settled: set[str] = set()
-        """The state machines whose commands need no check: see `settle`."""
+        self.checked: set[str] = set()
+        """The state machines whose commands need no check: see `mark_checked`."""
 
     @property
     def here(self) -> Schema:
@@ -60,7 +60,7 @@ class Admission:
     def renew(self) -> None:
         """Notes that the state machines or types of this node have changed."""
         self._here = self._encoded = self._others = None
-        self.settled.clear()
+        self.checked.clear()
 
     def learn(self, server: ServerId, data: bytes | None) -> None:
         """Notes the schema of another server; None if it sends none. Raises ValueError if it is invalid."""
@@ -86,13 +86,13 @@ class Admission:
         self.old_members = [node_id for node_id, schema in self._members.items() if schema is None]
         self._everywhere = {SESSIONS}
         self._others = None
-        self.settled.clear()
+        self.checked.clear()
 
-    def settle(self, name: str) -> None:
+    def mark_checked(self, name: str) -> None:
         """Notes that a command for this state machine was admitted. If all members have the same types, others
         need no check, until a member changes."""
         if not self._others and self._others is not None:
-            self.settled.add(name)
+            self.checked.add(name)
 
     def check_machine(self, name: str) -> None:
         """Raises NotExecutedError if some member has other state machines, but not this one."""
@@ -116,7 +116,7 @@ class Admission:
         schemas = self._members.values()
         return 0 < len(schemas) == len(servers) - 1 and all(schema == self.here for schema in schemas)
 
-    def fit(self, command: bytes) -> bytes:
+    def downgrade(self, command: bytes) -> bytes:
         """The command in a form that all members can read. Raises SerializationError if there is none.
 
         It lacks the fields that some member does not know, if they have their default (spec REQUEST-6).
@@ -127,9 +127,9 @@ class Admission:
                 for node_id, schema in self._members.items()
                 if schema is not None and schema.has_state and schema.types not in (None, self.here.types)
             }
-        return with_types(command, self._fit_type) if self._others else command
+        return with_types(command, self._downgrade_type) if self._others else command
 
-    def _fit_type(self, name: str, content: Any) -> object:
+    def _downgrade_type(self, name: str, content: Any) -> object:
         """The fields of a dataclass, or the value of an enum, for all members."""
         shapes = {node_id: types.get(name) for node_id, types in (self._others or {}).items()}
         if is_map(content):

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Any, Final, cast
 
 from casty.base.arguments import checked_callable
-from casty.base.exceptions import legible
+from casty.base.exceptions import safe_exception
 from casty.base.threads import run_in_thread
 from casty.errors import SerializationError
 from casty.raft.types import Index, Millis, Term
@@ -315,7 +315,7 @@ def _restore_chunks(restore: Callable[[Iterator[bytes]], None], chunks: Iterator
     try:
         restore(chunks)
     except BaseException as error:
-        failure = as_failure(legible(error))
+        failure = as_failure(safe_exception(error))
     else:
         return
     raise failure

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from casty.base.exceptions import legible, text_of
+from casty.base.exceptions import safe_exception, text_of
 from casty.raft.types import Millis
 from casty.replication.requests import HEADER_START, MARK, header_of, read_header
 from casty.wire.packing import array_of_packed, pack
@@ -48,7 +48,7 @@ class SnapshotData:
         except GeneratorExit:
             raise
         except BaseException as error:
-            failure = as_failure(legible(error))
+            failure = as_failure(safe_exception(error))
         else:
             return
         raise failure

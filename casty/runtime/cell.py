@@ -38,8 +38,8 @@ from casty.base.exceptions import (
     for_log,
     is_cancelled,
     is_torn_down,
-    legible,
     line_of,
+    safe_exception,
     text_of,
 )
 from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
@@ -311,7 +311,7 @@ class Cell(TreeNode["Cell"]):
 
         `hook` raised the exception; for `receive`, `kind` is the class name of the message.
         """
-        exc = legible(exc)
+        exc = safe_exception(exc)
         where = f"receive of {kind}" if kind else getattr(hook, "__name__", "a hook")
         waiting = asker if asker is not None and not asker.done() else None
         torn_down = is_torn_down(exc, self.task)
@@ -326,7 +326,7 @@ class Cell(TreeNode["Cell"]):
         try:
             goes_on = await call_on_error(self.actor, exc)
         except BaseException as raised:
-            error = legible(raised)
+            error = safe_exception(raised)
             if is_torn_down(error, self.task):
                 raise
             self._report().add_cause(Fault(exc, where))
@@ -391,7 +391,7 @@ class Cell(TreeNode["Cell"]):
             if task.cancelling():
                 await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
         except BaseException as error:
-            exc = explained(legible(error), self.actor.on_start)
+            exc = explained(safe_exception(error), self.actor.on_start)
             if is_torn_down(exc, task):
                 if not self.host.loop.is_closed():
                     self.close(drain=False)

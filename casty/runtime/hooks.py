@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from casty.actor import Actor, Context
-from casty.base.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, legible, line_of, text_of
+from casty.base.exceptions import ENDS_PROGRAM, for_actor, is_cancelled, line_of, safe_exception, text_of
 
 HOOKS: dict[str, tuple[str, ...]] = {
     "receive": ("msg", "ctx"),
@@ -34,7 +34,7 @@ async def call_on_stop(actor: Actor[Any]) -> None:
         async with limit:
             await actor.on_stop()
     except BaseException as raised:
-        exc = legible(raised)
+        exc = safe_exception(raised)
         error = explained(exc, actor.on_stop)
         if error is not raised:
             raise error from exc

@@ -18,7 +18,7 @@ from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervisi
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import CastyError
 from casty.runtime.mailbox import ASKS_MAX, maker_of
-from casty.runtime.no_await import refuse_at_once
+from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import Tracing
 
 logger = logging.getLogger(__name__)
@@ -93,7 +93,7 @@ class Host[C]:
     def check_loop(self) -> None:
         """Raises RuntimeError if another event loop than the system's own is running, or none."""
         if self._is_bound and (loop := running_loop()) is not self.loop:
-            refuse_at_once(loop)
+            refuse_await(loop)
             raise RuntimeError(
                 "an actor system was used outside the event loop and the thread it belongs to; another "
                 "thread calls asyncio.run_coroutine_threadsafe(...)"

@@ -1,4 +1,5 @@
-"""`run_at_once` runs a coroutine that must end without waiting, and refuses all that needs the event loop."""
+"""`run_without_await` runs a coroutine that must end without waiting, and refuses all that needs the event
+loop."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ class _NoLoop:
 _NO_LOOP: Final = cast("asyncio.AbstractEventLoop", _NoLoop())
 
 
-def run_at_once(awaitable: Awaitable[object]) -> None:
+def run_without_await(awaitable: Awaitable[object]) -> None:
     """Runs a coroutine to its end, or raises what it raises.
 
     If it awaits something that is not done, it is closed. Then, and if it uses the event loop, it ends with the
@@ -45,7 +46,7 @@ def run_at_once(awaitable: Awaitable[object]) -> None:
     raise RuntimeError(WAITS)
 
 
-def refuse_at_once(loop: asyncio.AbstractEventLoop | None) -> None:
-    """Raises the error of `run_at_once` if this is what its coroutine finds instead of a loop."""
+def refuse_await(loop: asyncio.AbstractEventLoop | None) -> None:
+    """Raises the error of `run_without_await` if this is what its coroutine finds instead of a loop."""
     if loop is _NO_LOOP:
         raise RuntimeError(WAITS)

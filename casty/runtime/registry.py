@@ -177,8 +177,8 @@ class Registry(Host["Cell"]):
         cell = self._cells.get(name)
         return None if cell is None or cell.state is not LIVE or name.startswith("@") else cell
 
-    def deliver(self, address: str, envelope: Envelope, *, at_once: bool = True) -> None:
-        """Delivers a message from another node, without waiting. With `at_once`, an ask runs an idle actor at
+    def deliver(self, address: str, envelope: Envelope, *, eager: bool = True) -> None:
+        """Delivers a message from another node, without waiting. With `eager`, an ask runs an idle actor at
         once.
 
         If delivery fails, the ask fails; a message without an asker becomes a dead letter.
@@ -197,7 +197,7 @@ class Registry(Host["Cell"]):
                 raise ActorFailedError("UnhandledMessage", text, self.system.node_id, address, kind)
             if isinstance(cell.inbox, BoundedMailbox):
                 make_room(cell, can_wait=False)
-            if asker is None or not at_once:
+            if asker is None or not eager:
                 cell.post(envelope)
             else:
                 cell.ask(envelope)

@@ -20,7 +20,7 @@ from typing import Any
 
 from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
 from casty.base import platform
-from casty.base.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, legible, line_of
+from casty.base.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, line_of, safe_exception
 from casty.runtime.cell import Cell, stop_in_order
 from casty.runtime.construction import give_context
 from casty.runtime.context import MessageContext
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 class SupervisedCell(Cell):
     """Does what the strategy says when the actor fails and its `on_error` does not keep it."""
 
-    __slots__ = ("_failures", "_make", "_strategy", "_wake")
+    __slots__ = ("_failures", "_make", "_strategy", "_wakeup")
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class SupervisedCell(Cell):
         self._make = make
         self._failures: deque[float] | None = None
         """When the actor failed within the last `within` seconds."""
-        self._wake: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
         """Ends a pause early."""
 
     def close(self, *, drain: bool) -> None:
@@ -109,7 +109,7 @@ class SupervisedCell(Cell):
                 self.actor = actor if tracing is None else tracing.traced(actor, self.ref)
                 await actor.on_start()
             except BaseException as raised:
-                error = legible(raised)
+                error = safe_exception(raised)
                 if is_torn_down(error, self.task) or is_cancelled(error) or isinstance(error, ENDS_PROGRAM):
                     raise
                 fault = Fault(error, "on_start")
@@ -150,17 +150,17 @@ class SupervisedCell(Cell):
     async def _pause(self, seconds: float) -> None:
         if not seconds:
             return
-        self._wake = self.host.loop.create_future()
+        self._wakeup = self.host.loop.create_future()
         timer = self.host.loop.call_later(seconds, self._end_pause)
         try:
-            await self._wake
+            await self._wakeup
         finally:
             timer.cancel()
-            self._wake = None
+            self._wakeup = None
 
     def _end_pause(self) -> None:
-        if self._wake is not None and not self._wake.done():
-            self._wake.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
 
 async def _fail_like_child(exc: BaseException) -> None:

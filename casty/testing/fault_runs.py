@@ -123,7 +123,7 @@ class _Trial:
 
     def _prepare(self, system: DistributedActorSystem) -> object:
         """Notes what a member applies."""
-        machines = system.raft_host.state_machine.machines
+        machines = system.raft_host.applier.machines
         answer = machines.answer
 
         def note(index: Any, request: ClientRequest) -> Response | None:
@@ -168,7 +168,7 @@ async def _state(system: DistributedActorSystem) -> tuple[int, bytes]:
     """The index of a member's last command, and the snapshots of its state machines."""
     await system.read_barrier()
     index = system.last_applied
-    data = (await system.raft_host.state_machine.machines.snapshot()).whole()
+    data = (await system.raft_host.applier.machines.snapshot()).whole()
     return index, data[read_header(data)[1] :]
 
 

@@ -13,7 +13,7 @@ from typing import Any
 
 from casty import DistributedActorSystem
 from casty.cluster.mixins import LogReplicationMixin
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.raft.types import NodeId
 
 CLUSTER = f"test {os.getpid()}"
@@ -79,14 +79,14 @@ async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Di
         yield a, b
 
 
-def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Link:
+def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node dialled to the other."""
-    return here.connections.links.dialled[NodeId(there), lane]
+    return here.mesh.routes.dialled[NodeId(there), lane]
 
 
-def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Link:
+def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node accepted of the other."""
-    return here.connections.links.accepted[NodeId(there), lane]
+    return here.mesh.routes.accepted[NodeId(there), lane]
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:
@@ -111,8 +111,8 @@ async def meshed(*nodes: DistributedActorSystem) -> None:
     def reached(here: DistributedActorSystem) -> set[str]:
         return {
             who
-            for (who, lane), link in here.connections.links.dialled.items()
-            if lane == "actor" and link.is_open
+            for (who, lane), connection in here.mesh.routes.dialled.items()
+            if lane == "actor" and connection.is_open
         }
 
     names = {each.node.identity.node_id for each in nodes}

@@ -20,7 +20,7 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.cluster.network import connection as link_module
+from casty.cluster.network import connection as connection_module
 from casty.cluster.raft_host.log_store import open_store
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
@@ -202,7 +202,7 @@ async def test_a_peer_that_does_not_read_delays_the_shutdown_only_briefly(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Rule 24, phase 6: sending queued frames has a time limit."""
-    monkeypatch.setattr(link_module, "LINGER_SECONDS", 0.05)
+    monkeypatch.setattr(connection_module, "LINGER_SECONDS", 0.05)
     async with clogged() as clog:
         await within(clog.node.shutdown())
         await within(clog.sending)
@@ -229,7 +229,7 @@ async def test_no_node_is_dialled_after_the_end() -> None:
         await asyncio.sleep(0.15)
         assert listener.count == count
         assert _unfinished() == []
-        assert a.connections._dial_timer._handle is None
+        assert a.mesh._dial_timer._handle is None
 
 
 def _unfinished() -> list[asyncio.Task[Any]]:

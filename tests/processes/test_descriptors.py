@@ -27,7 +27,7 @@ TWO = ("--size", "2", "--election-ms", "400", "--heartbeat-ms", "100")
 
 
 class Crowd:
-    """Connections that do nothing."""
+    """A mesh that does nothing."""
 
     def __init__(self, crowded: NodeProcess) -> None:
         self.open: list[Peer] = []
@@ -110,7 +110,7 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
 
             assert await committed(at_poor, at_rich) > first
             assert (await at_poor.ask("$raft", {"op": "snapshot"}, 78))["value"] == {"ok": True}
-            assert (await status(at_rich))["term"] == term  # no election: no link of Raft was lost
+            assert (await status(at_rich))["term"] == term  # no election: no connection of Raft was lost
             assert poor.log.count("this node closes new connections: ") == 1
             assert "lost node n2" not in poor.log
             assert "Traceback" not in poor.log

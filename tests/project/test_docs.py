@@ -78,7 +78,7 @@ def test_every_block_has_a_test() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    """Under 900 words: the rest is in the pages it links to."""
+    """Under 900 words: the rest is in the pages it connections to."""
     assert len(README.split()) < 900
 
 
@@ -176,17 +176,17 @@ async def guide_actors() -> None:
 
 async def guide_supervision() -> None:
     """The first connection fails once; the next one works."""
-    connections: list[Connection] = []
+    mesh: list[Connection] = []
 
     class Connection:
         async def run(self, text: str) -> str:
-            if len(connections) == 1:
+            if len(mesh) == 1:
                 raise OSError("connection lost")
             return text.upper()
 
     async def connect() -> Connection:
-        connections.append(Connection())
-        return connections[-1]
+        mesh.append(Connection())
+        return mesh[-1]
 
     names = namespace(blocks(GUIDE)["supervision"][0], connect=connect)
     async with ActorSystem() as system:
@@ -350,7 +350,7 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    assert system.connections._tls.cert.name == "node.pem"
+    assert system.mesh._tls.cert.name == "node.pem"
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:

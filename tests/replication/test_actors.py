@@ -22,7 +22,7 @@ from casty import (
 )
 from casty.actor import ActorRef
 from casty.replication import actors as module
-from casty.replication.actors import ActorFamily
+from casty.replication.actors import EntityType
 from casty.replication.sessions import Status
 from casty.runtime.no_await import WAITS
 from casty.wire.types import TypeRegistry
@@ -57,23 +57,23 @@ class Member:
             TypeRegistry(["tests"]), ref_parts=_parts, make_ref=lambda _, address: Name(address)
         )
         self.values = values
-        self.family = ActorFamily("it", kind, arguments, states=values, replies=values, make_ref=Name)
+        self.entity_type = EntityType("it", kind, arguments, states=values, replies=values, make_ref=Name)
         self.index = 0
 
     def handle(self, message: object, key: str = "") -> Any:
         """The reply, or the text of the failure."""
         self.index += 1
-        response = self.family.apply([key, message], LogPosition(self.index, 1, self.index / 10))
+        response = self.entity_type.apply([key, message], LogPosition(self.index, 1, self.index / 10))
         return self._outcome(*response)
 
     def answer(self, query: Query[Any], key: str = "") -> Any:
-        return self._outcome(*self.family.answer(key, query, self.index, self.index / 10))
+        return self._outcome(*self.entity_type.answer(key, query, self.index, self.index / 10))
 
     def _outcome(self, status: Status, data: bytes) -> Any:
         return self.values.decode(data) if status is Status.OK else data.decode()
 
     async def saved(self) -> bytes:
-        return (await self.family.snapshot())()
+        return (await self.entity_type.snapshot())()
 
 
 def _parts(value: object) -> tuple[str, str] | None:
@@ -242,15 +242,15 @@ async def test_a_snapshot_has_all_actors() -> None:
     one.handle("more", "7")
     one.handle("end", "8")
     for data, seven, eight in ((first, [7, 157], [8, 158]), (await one.saved(), [7, 157, "more"], [])):
-        await two.family.restore(data)
+        await two.entity_type.restore(data)
         assert [two.answer(All(), key) for key in ("7", "8", "149", "new")] == [seven, eight, [149], []]
 
 
 async def test_other_implementations_can_read_responses_and_snapshots() -> None:
     """REPLICA-1, REPLICA-3: the bytes, without the code that writes them."""
     member, position = Member(Log), LogPosition(1, 1, 0.0)
-    assert member.family.apply(["a", 1], position) == (Status.OK, b"\x91\x01")
-    assert member.family.apply(["b", "fail"], position) == (Status.FAILED, b"ValueError: as told")
+    assert member.entity_type.apply(["a", 1], position) == (Status.OK, b"\x91\x01")
+    assert member.entity_type.apply(["b", "fail"], position) == (Status.FAILED, b"ValueError: as told")
     states: dict[str, bytes] = {}
     for part in msgpack.unpackb(await member.saved()):
         states |= part
@@ -264,7 +264,7 @@ async def test_a_restored_family_continues() -> None:
     """REPLICA-3."""
     member = Member(Log)
     member.handle(1, "a")
-    await member.family.restore(await member.saved())
+    await member.entity_type.restore(await member.saved())
     assert member.handle(2, "a") == [1, 2]
 
 
@@ -273,7 +273,7 @@ async def test_other_tasks_run_while_a_snapshot_is_taken() -> None:
     member = Member(Log)
     for number in range(10 * module.ENCODED_AT_ONCE):
         member.handle(number, str(number))
-    saving = asyncio.ensure_future(member.family.snapshot())
+    saving = asyncio.ensure_future(member.entity_type.snapshot())
     turns = 0
     while not saving.done():
         assert member.answer(All(), "5") == [5]
@@ -338,7 +338,7 @@ async def test_a_state_that_cannot_be_saved_is_named() -> None:
     member = Member(doing(later))
     member.handle(0, "a")
     with pytest.raises(TypeError, match=r"replicated actor it/a .* its attribute 'lock'"):
-        await member.family.snapshot()
+        await member.entity_type.snapshot()
 
 
 async def test_a_state_that_cannot_be_restored_ends_the_member() -> None:
@@ -352,7 +352,7 @@ async def test_a_state_that_cannot_be_restored_ends_the_member() -> None:
             raise ValueError("what is that?")
 
     other = Member(Changed)
-    await other.family.restore(data)
+    await other.entity_type.restore(data)
     with pytest.raises(StorageError, match=r"the state of replicated actor it cannot be .*what is that"):
         other.handle(1)
 
@@ -404,7 +404,7 @@ async def test_a_class_that_cannot_work_is_refused() -> None:
         Member(Log, first=object())
     assert Member(Sync).handle(0) == "TypeError: `receive` must be async, and returned NoneType"
     with pytest.raises(TypeError, match="'it' is a replicated actor: use lookup"):
-        Member(Log).family.apply("x", LogPosition(1, 1, 0.0))
+        Member(Log).entity_type.apply("x", LogPosition(1, 1, 0.0))
 
 
 async def test_an_interrupt_ends_the_program() -> None:

@@ -1,4 +1,4 @@
-"""`Admission` and `Schema`, without nodes."""
+"""`Compatibility` and `Schema`, without nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from casty.errors import NotExecutedError, SerializationError
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
-from casty.replication.compatibility import Admission
+from casty.replication.compatibility import Compatibility
 from casty.replication.machines import StateMachines
 from casty.replication.schema import BYTES_MAX, Bits, Fields, Schema, Values
 from casty.wire.packing import pack
@@ -50,18 +50,18 @@ def registry() -> TypeRegistry:
     return types
 
 
-def admission(**schemas: Schema | None) -> tuple[Admission, Callable[[Any], object]]:
+def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[Any], object]]:
     """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
     types, machines = registry(), StateMachines()
     machines.set_apply_callback(apply)
     codec = ValueCodec(CommonTypes(types), replicated=True)
-    made = Admission(types, machines, codec.encode)
+    made = Compatibility(types, machines, codec.encode)
     made.follow(CLUSTER)
     for server in (N2, N3):
         if server.node_id in schemas:
             schema = schemas[server.node_id]
             made.learn(server, schema.encode() if schema is not None else None)
-    return made, lambda command: codec.decode(made.fit(codec.encode(command)))
+    return made, lambda command: codec.decode(made.downgrade(codec.encode(command)))
 
 
 def test_a_schema_has_the_types_that_commands_may_hold() -> None:
@@ -102,14 +102,14 @@ def test_an_invalid_schema_is_refused(data: bytes) -> None:
 def test_a_member_that_says_nothing_stops_no_command() -> None:
     """REQUEST-6: it was never heard of, is older, has no state machine yet, or does not tell its types."""
     for schemas in ({}, {"n2": None}, {"n2": Schema(frozenset(), {})}, {"n3": Schema(frozenset({""}), None)}):
-        made, check = admission(**schemas)
+        made, check = compatibility(**schemas)
         assert check([Rights.READ, 1]) == [Rights.READ, 1]
         assert made.old_members == [name for name, schema in schemas.items() if schema is None]
 
 
 def test_only_members_count() -> None:
     """REQUEST-6: a server that was removed, or never added, may be of any version."""
-    made, check = admission(n2=Schema(frozenset({""}), {}))
+    made, check = compatibility(n2=Schema(frozenset({""}), {}))
     with pytest.raises(SerializationError, match=r"this rights \(n2: no such type\)"):
         check({Rights.READ: 1})
     made.follow(CLUSTER._replace(voters=(N3,)))
@@ -118,7 +118,7 @@ def test_only_members_count() -> None:
 
 def test_a_missing_state_machine_is_named() -> None:
     """REQUEST-6."""
-    made, _ = admission(n2=Schema(frozenset({"x"}), None), n3=Schema(frozenset({"x", ""}), None))
+    made, _ = compatibility(n2=Schema(frozenset({"x"}), None), n3=Schema(frozenset({"x", ""}), None))
     made.check_machine("x")
     made.check_machine("$sessions")
     with pytest.raises(NotExecutedError, match=r"no apply callback on n2$"):
@@ -127,7 +127,7 @@ def test_a_missing_state_machine_is_named() -> None:
 
 def test_servers_that_are_gone_are_forgotten() -> None:
     """A peer may invent any number of servers. Members are kept while they are away."""
-    made, check = admission(n2=Schema(frozenset({""}), {}), n3=Schema(frozenset({""}), {}))
+    made, check = compatibility(n2=Schema(frozenset({""}), {}), n3=Schema(frozenset({""}), {}))
     made.follow(CLUSTER._replace(voters=(N3,)))
     made.keep([])
     made.follow(CLUSTER)

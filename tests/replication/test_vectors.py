@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 
 from casty.cli.node.services import Replica
-from casty.cluster.raft_host.applier import Applied, StateMachineRunner
+from casty.cluster.raft_host.applier import Applied, Applier
 from casty.errors import StorageError
 from casty.raft.events import Committed, Restored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
@@ -44,7 +44,7 @@ async def run(index: int, command: bytes | None, before: bytes | None = None) ->
         return (before or b"")[offset : offset + size]
 
     codec = value_codec()
-    runner = StateMachineRunner(codec.decode, codec.encode, read, save, read_chunk, fail)
+    runner = Applier(codec.decode, codec.encode, read, save, read_chunk, fail)
     Replica(cast("Any", runner))  # sets its callbacks
     if before is not None:
         members = Configuration(ClusterId(bytes(16)), ())

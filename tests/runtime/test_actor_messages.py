@@ -85,33 +85,33 @@ class Keeper(Actor[list[int]]):
 async def test_messages_are_passed_by_reference() -> None:
     """[ACTOR-7]"""
     async with ActorSystem() as system:
-        keeper = await system.spawn(Keeper)
+        renewer = await system.spawn(Keeper)
         numbers = [1]
-        assert await keeper.ask(numbers) is numbers
+        assert await renewer.ask(numbers) is numbers
 
 
 async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None:
     """[ACTOR-7]"""
     async with Copying(copy_messages=True) as system:
-        keeper = await system.spawn(Keeper)
+        renewer = await system.spawn(Keeper)
         numbers = [1]
-        await keeper.send(numbers)
+        await renewer.send(numbers)
         numbers.append(2)
-        reply = await keeper.ask([])
+        reply = await renewer.ask([])
         assert reply == [1]
         reply.append(3)
-        assert await keeper.ask([]) == [1]
+        assert await renewer.ask([]) == [1]
 
 
 async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
     """[ACTOR-7]"""
     async with Copying(copy_messages=True) as system:
-        keeper: Any = await system.spawn(Keeper)
+        renewer: Any = await system.spawn(Keeper)
         with pytest.raises(SerializationError, match="'text' is not a list"):
-            await keeper.send("text")
+            await renewer.send("text")
         with pytest.raises(SerializationError, match="'text' is not a list"):
-            await keeper.ask("text")
-        assert await keeper.ask([5]) == [5]
+            await renewer.ask("text")
+        assert await renewer.ask([5]) == [5]
 
 
 async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_actor(
@@ -119,9 +119,9 @@ async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_
 ) -> None:
     """[ACTOR-7]"""
     async with Copying(copy_messages=True) as system:
-        keeper = await system.spawn(Keeper)
+        renewer = await system.spawn(Keeper)
         with pytest.raises(SerializationError, match="'not a list' is not a list"):
-            await keeper.ask([0])
-        assert await keeper.ask([5]) == [0]
+            await renewer.ask([0])
+        assert await renewer.ask([5]) == [0]
     (line,) = logged(caplog)
     assert re.fullmatch(r"actor @1 replied to list with a str that cannot be copied: .+", line)

@@ -140,8 +140,8 @@ async def test_a_watcher_learns_that_a_node_is_gone() -> None:
             there = await a.lookup("probe", timeout=BOUND)
             end = asyncio.create_task(there.terminated())
             await asyncio.sleep(0.01)
-            for link in list(b.connections.links.all()):
-                link.close()
+            for connection in list(b.mesh.routes.all()):
+                connection.close()
             event = await within(end)
             assert (event.reason, event.text) == (
                 "unreachable",

@@ -13,7 +13,7 @@ from typing import Any, cast
 import msgpack
 
 from casty import DistributedActorSystem
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.wire import _protocol as p
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
 from tests.cluster.harness import BOUND, CLUSTER, client, dialled, until
@@ -248,7 +248,7 @@ class Clog:
 
     node: DistributedActorSystem
     peer: Peer
-    link: Link
+    connection: Connection
     sending: asyncio.Task[None]
 
 
@@ -257,9 +257,9 @@ async def clogged() -> AsyncIterator[Clog]:
     """Node "a", dialled to "peer", with a sender that has to wait."""
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a.connections.links.dialled)
+        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
-        link = dialled(a, "peer")
-        await until(lambda: link.is_paused)
-        yield Clog(a, peer, link, sending)
+        connection = dialled(a, "peer")
+        await until(lambda: connection.is_paused)
+        yield Clog(a, peer, connection, sending)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.network.handshake import judge
+from casty.cluster.network.handshake import check_hello
 from casty.cluster.node.node import Identity
 from casty.errors import ProtocolError, SerializationError, UnknownTypeError
 from casty.raft.types import NodeId, StoreId
@@ -127,7 +127,7 @@ def what_is_wrong(node: Node, vector: Vector, frame: Frame) -> str | None:
     try:
         message = decode(node, vector, frame)
         error = undecodable(message)
-        if isinstance(message, Hello) and (objection := judge(message, ME, None)) is not None:
+        if isinstance(message, Hello) and (objection := check_hello(message, ME, None)) is not None:
             return objection.code
     except ProtocolError as fault:
         return fault.code

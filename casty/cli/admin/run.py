@@ -78,14 +78,14 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
             )
             return EXIT_UNREACHABLE
         end = time.monotonic() + ANSWER_SECONDS
-        while system.connections.address_book.is_reaching_seeds and time.monotonic() < end:
+        while system.mesh.address_book.is_reaching_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
         return await COMMANDS[arguments.command](system, arguments)
 
 
 async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
     """Waits until a node of the cluster can be asked. Returns why none can be, or None."""
-    refusals, reasons = system.connections.refusals, list[str]()
+    refusals, reasons = system.mesh.refusals, list[str]()
     for _ in range(FIND_ATTEMPTS):
         try:
             await system.lookup(ACTOR, timeout=1.0)

@@ -213,9 +213,9 @@ class Introspection(Actor[dict[str, Any]]):
 
     async def _catch_up(self) -> None:
         """Waits until all committed entries are applied, or a state machine that they need is missing."""
-        state_machine = self._system.raft_host.state_machine
-        applied = state_machine.applied(Index(self._system.commit_index))
-        while not applied.done() and state_machine.lack is None:
+        applier = self._system.raft_host.applier
+        applied = applier.applied(Index(self._system.commit_index))
+        while not applied.done() and applier.lack is None:
             await asyncio.wait([applied], timeout=0.02)
         if not applied.cancel():
             applied.result()  # raises the error that has ended the state machine

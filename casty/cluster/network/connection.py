@@ -1,19 +1,19 @@
-"""A link: one TCP connection with a peer, from bytes to frames and back.
+"""`Connection`: one TCP connection with a peer, from bytes to frames and back.
 
-How it works. `buffer_updated` cuts the bytes into frames and gives each to the owner (`Connections`). `send`
+How it works. `buffer_updated` cuts the bytes into frames and gives each to the owner (`Mesh`). `send`
 queues a frame. The frames of one turn of the event loop leave together, and so do the answers to frames that
-arrived together. If they are many, some leave earlier (`FLUSH_AT`): the peer then handles these while this node
-continues. Otherwise each of the two would wait while the other one works.
+arrived together. If they are many, some leave earlier (`FLUSH_FRAMES`): the peer then handles these while this
+node continues. Otherwise each of the two would wait while the other one works.
 
 What must never happen: a peer that does not read makes this node use unlimited memory. So the unsent bytes (the
 backlog) are bounded:
 
-- From `PAUSE_AT` on, senders that can wait do so, in the order in which they came (`in_turn`). Each keeps its
-  own message meanwhile, so the backlog holds at most `PAUSE_AT` and one frame of them.
+- From `HIGH_WATER` on, senders that can wait do so, in the order in which they came (`wait_writable`). Each
+  keeps its own message meanwhile, so the backlog holds at most `HIGH_WATER` and one frame of them.
 - From `CONGESTED_AT` on, Raft messages are dropped. Raft sends them again.
 - Answers can neither wait nor be dropped. Instead, this node stops reading from the peer until the peer reads
   (spec MSG-10). So the backlog holds only the answers to asks that were already here.
-- From `HOPELESS_AT` on, the connection ends if the peer reads nothing, and at `FULL_AT` in any case.
+- From `DISCONNECT_AT` on, the connection ends if the peer reads nothing, and at `BACKLOG_MAX` in any case.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ logger = logging.getLogger(__name__)
 HELLO_BYTES_MAX = 4096
 """Frame size limit until the peer's hello is accepted (spec HELLO-3)."""
 
-PAUSE_AT = 1 << 20
+HIGH_WATER = 1 << 20
 """Unsent bytes from which senders wait. From here on, a peer that does not read its answers is not read from
 (spec MSG-10)."""
 
 CONGESTED_AT = 16 << 20
 """Unsent bytes from which messages that can be dropped are dropped. A frame of the largest size still fits."""
 
-HOPELESS_AT = 64 << 20
-HOPELESS_SECONDS = 2.0
+DISCONNECT_AT = 64 << 20
+DISCONNECT_SECONDS = 2.0
 """Unsent bytes at which the connection ends if the peer has read nothing for so many seconds. Answers cannot be
 dropped, but a peer must not fill this node's memory by asking without reading (spec MSG-10)."""
 
-FULL_AT = 256 << 20
+BACKLOG_MAX = 256 << 20
 """Unsent bytes at which the connection ends, even if the peer reads."""
 
 STALL_SECONDS = 10.0
@@ -67,11 +67,11 @@ BATCH_MAX = 4
 """Limit of frames that are handled together. Their answers may be sent together, too. With many, a lot would be
 answered before this node notices that the peer does not read (spec MSG-10)."""
 
-FLUSH_AT = 16
+FLUSH_FRAMES = 16
 """So many queued frames are written before the end of the turn. Each write costs about as much as a tenth of
 their handling."""
 
-TURN_AT = 64 << 10
+ITERATION_BYTES_MAX = 64 << 10
 """A sender that has queued so many bytes in one turn of the loop lets other tasks run."""
 
 COMPLAINTS_MAX = 300
@@ -88,17 +88,17 @@ LINGER_SECONDS = 2.0
 
 
 class Owner(Protocol):
-    """Gets the events of a link. `Connections` is the owner."""
+    """Gets the events of a connection. `Mesh` is the owner."""
 
-    def link_made(self, link: Link) -> None: ...
-    def link_frame(self, link: Link, frame: Frame) -> None: ...
-    def link_fault(self, link: Link, fault: ProtocolError) -> None: ...
-    def link_cut(self, link: Link, what: str) -> None: ...
-    def link_unread(self, link: Link) -> None: ...
-    def link_lost(self, link: Link) -> None: ...
+    def connection_started(self, connection: Connection) -> None: ...
+    def frame_received(self, connection: Connection, frame: Frame) -> None: ...
+    def close_with_error(self, connection: Connection, fault: ProtocolError) -> None: ...
+    def frame_truncated(self, connection: Connection, what: str) -> None: ...
+    def peer_stalled(self, connection: Connection) -> None: ...
+    def connection_ended(self, connection: Connection) -> None: ...
 
 
-class Link(asyncio.BufferedProtocol):
+class Connection(asyncio.BufferedProtocol):
     """One connection. `dial` has the address and lane if this node dialled it, and is None if it was accepted.
 
     It reads into its own buffer. With `asyncio.Protocol`, the loop would allocate 256 KiB for each read, which
@@ -139,7 +139,7 @@ class Link(asyncio.BufferedProtocol):
         self.is_single = False
         """The frame that is being handled arrived alone. So no other answer can leave with its own."""
         self.is_busy = False
-        """Senders have to wait: see `in_turn`."""
+        """Senders have to wait: see `wait_writable`."""
         self.complaints: set[str] = set()
         """The mistakes that were already reported to the peer or in the log."""
         self._owner = owner
@@ -150,7 +150,7 @@ class Link(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._out: list[bytes] = []
         self.queued_bytes = 0
-        """All bytes that were ever queued on this link."""
+        """All bytes that were ever queued on this connection."""
         self._handed = 0
         """Of those, the bytes that the transport got."""
         self._turn_start = 0
@@ -173,33 +173,33 @@ class Link(asyncio.BufferedProtocol):
 
     def __repr__(self) -> str:
         way = "to" if self.dial is not None else "from"
-        return f"<Link {way} {self.node_id or self.peer_host or '?'} {'open' if self.is_open else 'not open'}>"
+        return f"<Connection {way} {self.node_id or self.peer_host or '?'} {'open' if self.is_open else 'not open'}>"
 
-    def is_news(self, complaint: str) -> bool:
+    def is_new(self, complaint: str) -> bool:
         """Whether this mistake is new on this connection. False after COMPLAINTS_MAX, because a peer may invent
         some."""
-        is_news = complaint not in self.complaints and len(self.complaints) < COMPLAINTS_MAX
-        if is_news:
+        is_new = complaint not in self.complaints and len(self.complaints) < COMPLAINTS_MAX
+        if is_new:
             self.complaints.add(complaint)
-        return is_news
+        return is_new
 
     # -------------------------------------------------------------------------------------------- sending
 
-    def send(self, data: bytes, *, at_once: bool = False) -> None:
+    def send(self, data: bytes, *, flush: bool = False) -> None:
         """Queues an encoded frame. It leaves at the latest at the end of this turn of the event loop. Never
         waits.
 
-        Frames sent while a read is handled leave at the latest when the whole read is handled. `at_once` sends
+        Frames sent while a read is handled leave at the latest when the whole read is handled. `flush` sends
         now, which is faster if no other frame follows. Does nothing if the connection has ended.
         """
         if self.is_over:
             return
-        if self.is_paused and self.backlog >= HOPELESS_AT and self._is_unread():
+        if self.is_paused and self.backlog >= DISCONNECT_AT and self._is_unread():
             return
         out = self._out
         out.append(data)
         self.queued_bytes = queued = self.queued_bytes + len(data)
-        if at_once or len(out) >= FLUSH_AT or queued - self._handed >= PAUSE_AT:
+        if flush or len(out) >= FLUSH_FRAMES or queued - self._handed >= HIGH_WATER:
             self.flush()
         elif not self._flush_due:
             self._flush_due = True
@@ -233,7 +233,7 @@ class Link(asyncio.BufferedProtocol):
     @property
     def has_queued_enough(self) -> bool:
         """Whether a sender should let other tasks run before it sends more."""
-        return self.queued_bytes - self._turn_start >= TURN_AT
+        return self.queued_bytes - self._turn_start >= ITERATION_BYTES_MAX
 
     @property
     def is_congested(self) -> bool:
@@ -242,7 +242,7 @@ class Link(asyncio.BufferedProtocol):
 
     # ----------------------------------------------------------------------------------------- waiting to send
 
-    async def in_turn(self, put: Callable[[], object]) -> None:
+    async def wait_writable(self, put: Callable[[], object]) -> None:
         """Waits until the peer has read enough and all earlier senders have sent, then calls `put`, which
         sends.
 
@@ -262,10 +262,11 @@ class Link(asyncio.BufferedProtocol):
     def _serve_line(self) -> None:
         """Lets the waiting senders send, in order, until the peer has enough unsent bytes again.
 
-        In one turn of the loop they send little more than `TURN_AT` bytes, so that other tasks can run.
+        In one turn of the loop they send little more than `ITERATION_BYTES_MAX` bytes, so that other tasks can
+        run.
         """
         self._is_served = False
-        limit = self.queued_bytes + TURN_AT
+        limit = self.queued_bytes + ITERATION_BYTES_MAX
         while self._line and not (self.is_paused or self.is_over) and self.queued_bytes < limit:
             turn, put = self._line.popitem(last=False)
             if turn.done():
@@ -356,8 +357,8 @@ class Link(asyncio.BufferedProtocol):
         """Where the peer is, before its hello: the dialled address, or the host that it came from."""
         return self.dial.address if self.dial is not None else self.peer_host
 
-    def is_other_end_of(self, other: Link) -> bool:
-        """Whether both links are the two ends of one connection, because this node dialled itself."""
+    def is_other_end_of(self, other: Connection) -> bool:
+        """Whether both objects are the two ends of one connection, because this node dialled itself."""
         if self._transport is None or other._transport is None:
             return False
         here, there = self._transport.get_extra_info, other._transport.get_extra_info
@@ -380,11 +381,11 @@ class Link(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._transport.set_write_buffer_limits(high=PAUSE_AT)
+        self._transport.set_write_buffer_limits(high=HIGH_WATER)
         if self.dial is not None and (made := transport.get_extra_info("socket")) is not None:
             descriptors.claim(made.fileno())  # the listener claims accepted ones
         self.heard_at = self._loop.time()
-        self._owner.link_made(self)
+        self._owner.connection_started(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._room
@@ -397,7 +398,7 @@ class Link(asyncio.BufferedProtocol):
         if not self._has_begun:
             self._has_begun = True
             if (error := _other_protocol(data[:16])) is not None:
-                self._owner.link_fault(self, error)
+                self._owner.close_with_error(self, error)
                 return
         self._decoder.receive_data(data)
         if self._held:
@@ -407,7 +408,7 @@ class Link(asyncio.BufferedProtocol):
             self._handle_frames()
 
     def _handle_frames(self) -> None:
-        """Handles the frames that are complete, unless the link is held."""
+        """Handles the frames that are complete, unless the connection is held."""
         decoder, owner = self._decoder, self._owner
         was_due, self._flush_due = self._flush_due, True
         count = 0
@@ -420,11 +421,11 @@ class Link(asyncio.BufferedProtocol):
                 has_more = decoder.has_more
                 self.is_single = count == 1 and not has_more
                 self.ends_batch = not has_more or count % BATCH_MAX == 0
-                owner.link_frame(self, frame)
+                owner.frame_received(self, frame)
                 if not has_more:
                     break
         except ProtocolError as fault:
-            owner.link_fault(self, fault)
+            owner.close_with_error(self, fault)
         finally:
             self._flush_due = was_due
             self.is_single = False
@@ -491,14 +492,14 @@ class Link(asyncio.BufferedProtocol):
         if self._is_stalled:
             self._dismiss(self._stalled())
         backlog = self.backlog
-        if backlog >= FULL_AT or (backlog >= HOPELESS_AT and now - self._moved_at >= HOPELESS_SECONDS):
-            self._owner.link_unread(self)
+        if backlog >= BACKLOG_MAX or (backlog >= DISCONNECT_AT and now - self._moved_at >= DISCONNECT_SECONDS):
+            self._owner.peer_stalled(self)
             self.abort()
 
     def eof_received(self) -> bool:
         cut = self._decoder.receive_eof()
         if cut is not None:
-            self._owner.link_cut(self, cut)
+            self._owner.frame_truncated(self, cut)
         return False  # closes this side, too (spec FRAME-8)
 
     def pause_writing(self) -> None:
@@ -530,7 +531,7 @@ class Link(asyncio.BufferedProtocol):
         for waiter in waiters:
             if not waiter.done():
                 waiter.set_result(None)
-        self._owner.link_lost(self)
+        self._owner.connection_ended(self)
 
 
 def _fail(turn: asyncio.Future[None], error: Exception) -> None:

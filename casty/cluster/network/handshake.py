@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
-from casty.cluster.network.connection import Link
-from casty.cluster.network.routes import Links
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.routes import Routes
 from casty.cluster.network.tls import TLS, certificate_names
 from casty.cluster.node.address import Address, parse_address
 from casty.cluster.node.node import Identity, Node
@@ -21,7 +21,7 @@ from casty.wire.messages import ErrorFrame, Hello, Ping
 
 logger = logging.getLogger(__name__)
 
-CONTEST_SECONDS = 1.0
+ID_CONFLICT_SECONDS = 1.0
 """How long the owner of a node id has to answer a ping when another process claims the id (spec HELLO-7)."""
 
 DECIDED = frozenset(
@@ -49,7 +49,7 @@ FAULT_CHARS_MAX = 500
 """Limit for the text of an ERROR: it must fit into a frame that only has room for a hello."""
 
 
-def judge(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
+def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
     """Why this node refuses the sender of that hello; None if it accepts it (spec HELLO-4 to HELLO-6).
 
     Both nodes log the text, so it never says "this node".
@@ -114,14 +114,14 @@ class ClusterView(Protocol):
         """The commands that this node can read (spec PEER-16)."""
         ...
 
-    def is_preferred(self, hello: Hello, rival: Link) -> bool:
+    def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
         """Whether the cluster needs the sender more than a connected process with its node id (spec
         HELLO-12)."""
         ...
 
     @property
     def revision(self) -> int | None: ...
-    def objection_to_data(self, hello: Hello) -> str | None:
+    def rejection_of_data(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
         ...
 
@@ -136,16 +136,16 @@ class Handshakes:
     def __init__(
         self,
         node: Node,
-        links: Links,
+        routes: Routes,
         cluster: ClusterView,
         tls: TLS | None,
         *,
-        accept: Callable[[Link, Hello], None],
-        refuse: Callable[[Link, ProtocolError], None],
+        accept: Callable[[Connection, Hello], None],
+        refuse: Callable[[Connection, ProtocolError], None],
         found_own: Callable[[Address], None],
     ) -> None:
         self._node = node
-        self._links = links
+        self._routes = routes
         self._cluster = cluster
         self._tls = tls
         self._accept = accept
@@ -170,76 +170,80 @@ class Handshakes:
             )
         )
 
-    def read(self, link: Link, frame: Frame) -> None:
+    def read(self, connection: Connection, frame: Frame) -> None:
         """Reads the first frame of a connection, which must be a hello (spec HELLO-1 to HELLO-8).
 
         Raises ProtocolError if the hello is refused.
         """
         hello = self._node.wire.decode_hello(frame)
-        objection = judge(hello, self._node.identity, self._cluster.cluster_id)
-        if objection is not None:
-            if objection.code == "SELF_CONNECTION":
-                self._found_self(link)
-            raise objection
+        rejection = check_hello(hello, self._node.identity, self._cluster.cluster_id)
+        if rejection is not None:
+            if rejection.code == "SELF_CONNECTION":
+                self._found_self(connection)
+            raise rejection
         if self._tls is not None and self._tls.check_node_id:
-            names = certificate_names(link.certificate)
+            names = certificate_names(connection.certificate)
             if hello.node_id not in names:
                 text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
                 raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
-        self._admit(link, hello)
+        self._admit(connection, hello)
 
-    def _found_self(self, link: Link) -> None:
+    def _found_self(self, connection: Connection) -> None:
         """Finds the dialled address that is this node's own, by the other end of the connection."""
-        for pending in self._links.pending:
-            if pending.dial is not None and pending.is_other_end_of(link):
+        for pending in self._routes.pending:
+            if pending.dial is not None and pending.is_other_end_of(connection):
                 self._found_own(pending.dial.address)
 
-    def _admit(self, link: Link, hello: Hello) -> None:
-        rivals = [other for other in self._links.of(hello.node_id) if other.boot_id != hello.boot_id]
-        if not all(self._cluster.is_preferred(hello, rival) for rival in rivals):
-            self._contest(link, hello, rivals)
-        elif (objection := self._cluster.objection_to_data(hello)) is not None:
-            self._refuse(link, ProtocolError("STALE_DATA", "HELLO-11", objection))
+    def _admit(self, connection: Connection, hello: Hello) -> None:
+        incumbents = [other for other in self._routes.of(hello.node_id) if other.boot_id != hello.boot_id]
+        if not all(self._cluster.is_preferred(hello, incumbent) for incumbent in incumbents):
+            self._begin_id_conflict(connection, hello, incumbents)
+        elif (rejection := self._cluster.rejection_of_data(hello)) is not None:
+            self._refuse(connection, ProtocolError("STALE_DATA", "HELLO-11", rejection))
         else:
-            self._replace(rivals, hello)
-            self._accept(link, hello)
+            self._replace(incumbents, hello)
+            self._accept(connection, hello)
 
-    def _replace(self, rivals: Iterable[Link], hello: Hello) -> None:
+    def _replace(self, incumbents: Iterable[Connection], hello: Hello) -> None:
         """Closes the connections of other processes with this node id, because the cluster needs the sender."""
         text = (
             f"the server that the cluster knows as {hello.node_id} is here, and this process has another "
             "store: stop it, or give it another node id"
         )
-        for rival in rivals:
-            rival.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
-            rival.retire()
+        for incumbent in incumbents:
+            incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
+            incumbent.retire()
             said = f"closing the connections with another process that has the node id {hello.node_id}: {text}"
             self._node.note(logger, logging.WARNING, ("replaced", hello.node_id), said)
 
-    def _contest(self, link: Link, hello: Hello, rivals: list[Link]) -> None:
+    def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
         """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""
-        link.hold()
-        self._links.contested.add(link)
+        connection.hold()
+        self._routes.in_id_conflict.add(connection)
         # The clock of uvloop counts milliseconds, so the answer may have the same time as the ping.
         since = math.nextafter(self._node.loop.time(), -math.inf)
-        for rival in rivals:
-            rival.heard_at = min(rival.heard_at, since)
-            rival.send(self._node.wire.encode(Ping(id=0, pong=False)))
-        self._node.loop.call_later(CONTEST_SECONDS, self._settle_contest, link, hello, rivals, since)
+        for incumbent in incumbents:
+            incumbent.heard_at = min(incumbent.heard_at, since)
+            incumbent.send(self._node.wire.encode(Ping(id=0, pong=False)))
+        self._node.loop.call_later(
+            ID_CONFLICT_SECONDS, self._resolve_id_conflict, connection, hello, incumbents, since
+        )
 
-    def _settle_contest(self, link: Link, hello: Hello, rivals: list[Link], since: float) -> None:
-        self._links.contested.discard(link)
-        if link.is_over:
+    def _resolve_id_conflict(
+        self, connection: Connection, hello: Hello, incumbents: list[Connection], since: float
+    ) -> None:
+        self._routes.in_id_conflict.discard(connection)
+        if connection.is_over:
             return
-        if any(not rival.lost and rival.heard_at > since for rival in rivals):
+        if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
             text = f"another running node has the node id {hello.node_id}"
-            self._refuse(link, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
+            self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
             return
-        for rival in rivals:
-            rival.disown()
-        self._admit(link, hello)  # by now a third process may have the id
-        if link.is_open:
-            link.release()
+        for incumbent in incumbents:
+            incumbent.disown()
+        self._admit(connection, hello)  # by now a third process may have the id
+        if connection.is_open:
+            connection.release()
 
 
 class Refusals:
@@ -310,7 +314,7 @@ class Refusals:
         refused = [(seed, why) for seed, why in self._why.items() if why]
         return stale + [f"{seed} and this node refuse each other: {why}" for seed, why in refused]
 
-    def verdict(self) -> HandshakeError | None:
+    def fatal_error(self) -> HandshakeError | None:
         """The error if all seeds and this node refuse each other, or if a peer reports this node's data as an
         older copy; else None."""
         are_all = bool(self._why) and all(self._why.values())

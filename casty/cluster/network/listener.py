@@ -18,7 +18,7 @@ from typing import Any
 from casty.base import descriptors, platform
 from casty.base.containers import OrderedSet
 from casty.base.threads import run_in_thread
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.cluster.node.address import Address
 
 logger = logging.getLogger(__name__)
@@ -35,11 +35,11 @@ more."""
 
 
 class Listener:
-    """Listens on an address, and makes a link of each new connection while `has_room` allows it."""
+    """Listens on an address, and makes a `Connection` of each new socket while `has_room` allows it."""
 
     def __init__(
         self,
-        make: Callable[[], Link],
+        make: Callable[[], Connection],
         has_room: Callable[[], bool],
         *,
         tls: Callable[[], ssl.SSLContext] | None,
@@ -47,8 +47,8 @@ class Listener:
         note: Callable[[tuple[str, str], str], None],
     ) -> None:
         """`note` writes a log line: it gets the subject, which may recur, and the text."""
-        self.arriving: set[Link] = set()
-        """Links whose connection is not made yet, for example because TLS takes long. Their owner removes
+        self.arriving: set[Connection] = set()
+        """Connections that are not made yet, for example because TLS takes long. Their owner removes
         them."""
         self._make = make
         self._has_room = has_room
@@ -95,7 +95,7 @@ class Listener:
             self._loop.add_reader(listening, self._accept, listening)
 
     async def close(self) -> None:
-        """Stops accepting. On return, each connection that was being accepted is a link or closed."""
+        """Stops accepting. On return, each socket that was being accepted has a `Connection` or is closed."""
         for retry in self._retries:
             retry.cancel()
         for listening in self._sockets:
@@ -113,38 +113,38 @@ class Listener:
         for _ in range(BACKLOG):
             try:
                 with descriptors.opening:
-                    connection, place = listening.accept()
-                    descriptors.claim(connection.fileno())
+                    sock, place = listening.accept()
+                    descriptors.claim(sock.fileno())
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # no descriptor or memory left: the connection waits in the kernel
                 self._warn(f"accepts nothing for now: {error}")
                 self._pause(listening)
                 return
-            self._take(connection, str(place[0]))
+            self._take(sock, str(place[0]))
 
-    def _take(self, connection: socket.socket, host: str) -> None:
+    def _take(self, sock: socket.socket, host: str) -> None:
         if not self._has_room():
-            connection.close()
-        elif (used := connection.fileno()) >= (most := _descriptors_for_connections()):
-            connection.close()
+            sock.close()
+        elif (used := sock.fileno()) >= (most := _descriptors_for_connections()):
+            sock.close()
             self._warn(
                 f"closes new connections: {used} descriptors are open, of {most} that connections may use"
             )
         else:
-            connection.setblocking(False)
-            task = asyncio.Task(self._join(connection, host), loop=self._loop, eager_start=True)
+            sock.setblocking(False)
+            task = asyncio.Task(self._join(sock, host), loop=self._loop, eager_start=True)
             if not task.done():
                 self._joining.add(task)
                 task.add_done_callback(self._joining.discard)
 
-    async def _join(self, connection: socket.socket, host: str) -> None:
-        link = self._make()
-        self.arriving.add(link)
+    async def _join(self, sock: socket.socket, host: str) -> None:
+        connection = self._make()
+        self.arriving.add(connection)
         try:
             await self._loop.connect_accepted_socket(
-                lambda: link,
-                connection,
+                lambda: connection,
+                sock,
                 ssl=self._tls() if self._tls is not None else None,
                 ssl_handshake_timeout=self._tls_seconds,
             )
@@ -153,7 +153,7 @@ class Listener:
                 self._note(("handshake", host), f"the TLS handshake of {host} fails: {error}")
             logger.debug("a connection was not made: %r", error)
         finally:
-            self.arriving.discard(link)
+            self.arriving.discard(connection)
 
     # ------------------------------------------------------------------------------------ no descriptor left
 

@@ -6,11 +6,11 @@ it cannot dial the other node, it uses a connection that the other one dialled (
 
 A connection passes through these steps:
 
-- `link_made`: it exists, and is `pending`. If this node dialled, it sends its hello.
+- `connection_started`: it exists, and is `pending`. If this node dialled, it sends its hello.
 - `Handshakes` reads the peer's hello: it accepts it, refuses it, or finds out which process owns a node id.
 - `_accept`: it is open. `AddressBook` notes it, and the observers hear of it.
 - `_sweep`: once a second, it pings silent peers; after five silent seconds the connection ends.
-- `link_lost`: it is gone. `AddressBook` says when to dial again.
+- `connection_ended`: it is gone. `AddressBook` says when to dial again.
 
 What must never happen:
 
@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from casty.cluster.network.address_book import LANES, AddressBook, Dial
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.cluster.network.dialler import Dialler, hand_over
 from casty.cluster.network.handshake import (
     FAULT_CHARS_MAX,
@@ -40,7 +40,7 @@ from casty.cluster.network.handshake import (
     shown_error,
 )
 from casty.cluster.network.listener import Listener
-from casty.cluster.network.routes import Links, address_of, remove_link
+from casty.cluster.network.routes import Routes, address_of, remove_connection
 from casty.cluster.network.tls import TLS, Certificates
 from casty.cluster.node.address import Address, parse_address
 from casty.cluster.node.node import Node
@@ -74,25 +74,25 @@ REDIAL_SECONDS = 0.05
 PEER-5)."""
 
 FLAPS_MAX = 10
-"""Log lines about one peer that connects and disconnects, before `Repeats` leaves them out."""
+"""Log lines about one peer that connects and disconnects, before `LogLimiter` leaves them out."""
 
 KEEPS_CONNECTION = frozenset({"BAD_PAYLOAD"})
 """Errors that concern one frame only. The connection stays open."""
 
 
-class ConnectionObserver:
-    """Gets the events of `Connections`. Every method does nothing unless it is overridden."""
+class MeshObserver:
+    """Gets the events of `Mesh`. Every method does nothing unless it is overridden."""
 
-    def peer_up(self, link: Link) -> None:
+    def peer_up(self, connection: Connection) -> None:
         """This connection is open: the peer's hello was accepted."""
 
-    def route_opened(self, link: Link, lane: str) -> None:
+    def route_opened(self, connection: Connection, lane: str) -> None:
         """This node's own frames to that peer now go on this connection, in that lane."""
 
     def route_lost(self, node_id: NodeId) -> None:
         """This node's own frames to that peer no longer go on the connection they went on."""
 
-    def link_lost(self, link: Link) -> None:
+    def connection_ended(self, connection: Connection) -> None:
         """The connection has ended. Its hello may or may not have been accepted."""
 
     def dial_failed(self) -> None:
@@ -101,17 +101,17 @@ class ConnectionObserver:
     def refused(self) -> None:
         """A peer refused this node, or this node a peer; `refusals` has the reason."""
 
-    def peers_listed(self, link: Link, message: Peers) -> None:
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
         """A peer has sent its list of peers, and perhaps the revision of its data directory."""
 
-    def pong(self, link: Link, number: int) -> None:
+    def pong(self, connection: Connection, number: int) -> None:
         """The pong with that number has arrived."""
 
     def swept(self) -> None:
         """A second has passed."""
 
 
-class Connections:
+class Mesh:
     """Owns every connection of one node. All of it runs on the node's event loop."""
 
     address_book: AddressBook
@@ -122,10 +122,10 @@ class Connections:
         self, node: Node, seeds: Sequence[Address], cluster: ClusterView, tls: TLS | None, frame_bytes_max: int
     ) -> None:
         self.node = node
-        self.links = Links()
+        self.routes = Routes()
         self.listener: Listener | None = None
-        self.observers: list[ConnectionObserver] = []
-        self.handlers: dict[int, Callable[[Link, Any], None]] = {
+        self.observers: list[MeshObserver] = []
+        self.handlers: dict[int, Callable[[Connection, Any], None]] = {
             p.PEER_LIST: self._on_peers,
             p.PING: self._on_ping,
             p.ERROR: self._on_error,
@@ -136,11 +136,11 @@ class Connections:
         self._tls = tls
         self._handshakes = Handshakes(
             node,
-            self.links,
+            self.routes,
             cluster,
             tls,
             accept=self._accept,
-            refuse=self.link_fault,
+            refuse=self.close_with_error,
             found_own=self._found_own,
         )
         self._certificates: Certificates | None = None
@@ -160,7 +160,7 @@ class Connections:
                 "listening on %s without TLS: anyone who can reach it can join the cluster", address.host
             )
         self.listener = Listener(
-            lambda: Link(self),
+            lambda: Connection(self),
             self._has_room_for_pending,
             tls=self._certificates.for_accepting if self._certificates is not None else None,
             tls_seconds=HELLO_SECONDS,
@@ -186,11 +186,11 @@ class Connections:
         self._sweep_timer.cancel()
         if self.listener is not None:
             await self.listener.close()
-        await self.links.close()
+        await self.routes.close()
 
     def _note_certificates(self, text: str, is_trouble: bool) -> None:
         if not is_trouble:
-            self.node.repeats.settle("certificates")
+            self.node.log_limiter.reset("certificates")
         level = logging.WARNING if is_trouble else logging.INFO
         self.node.note(logger, level, ("certificates", is_trouble), f"this node {text}")
 
@@ -201,7 +201,7 @@ class Connections:
         if self.node.is_ending:
             return
         for dial in self.address_book.due(self.node.loop.time()):
-            self.node.own(self._dial(dial))
+            self.node.create_task(self._dial(dial))
         self._dial_timer.set(self.node.loop, self.address_book.next_due())
 
     async def _dial(self, dial: Dial) -> None:
@@ -209,7 +209,7 @@ class Connections:
         context = self._certificates.for_dialling() if self._certificates is not None else None
         try:
             transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context)
-            hand_over(transport, Link(self, dial))
+            hand_over(transport, Connection(self, dial))
         except (OSError, ValueError) as error:  # ValueError: an invalid host name
             self._on_failed_dial(dial, error)
 
@@ -239,7 +239,7 @@ class Connections:
     def _fail_dial(self, dial: Dial) -> None:
         """Notes a failed attempt. If the node there has dialled this one, that connection may now be used."""
         self.address_book.failed(dial, self.node.loop.time())
-        for node_id in dict.fromkeys(who for who, _ in self.links.accepted):
+        for node_id in dict.fromkeys(who for who, _ in self.routes.accepted):
             if self.address_book.address_of(node_id) == dial.address:
                 self._go_reverse(node_id)
 
@@ -256,70 +256,74 @@ class Connections:
         return len(self.listener.arriving) + self._accepted_pending() < PENDING_MAX
 
     def _accepted_pending(self) -> int:
-        return sum(link.dial is None for link in self.links.pending)
+        return sum(connection.dial is None for connection in self.routes.pending)
 
-    def link_made(self, link: Link) -> None:
+    def connection_started(self, connection: Connection) -> None:
         """A connection is made, but its peer is not known yet. If this node dialled, it says hello."""
         if self.listener is not None:
-            self.listener.arriving.discard(link)
-        if self.node.is_ending or (link.dial is None and self._accepted_pending() >= PENDING_MAX):
-            link.abort()
+            self.listener.arriving.discard(connection)
+        if self.node.is_ending or (connection.dial is None and self._accepted_pending() >= PENDING_MAX):
+            connection.abort()
             return
-        self.links.pending.add(link)
-        self.node.loop.call_later(HELLO_SECONDS, self._give_up_on, link)
-        if link.dial is not None:
-            link.send(self._handshakes.hello(link.dial.lane))
+        self.routes.pending.add(connection)
+        self.node.loop.call_later(HELLO_SECONDS, self._give_up_on, connection)
+        if connection.dial is not None:
+            connection.send(self._handshakes.hello(connection.dial.lane))
 
-    def _give_up_on(self, link: Link) -> None:
-        if link in self.links.pending and link not in self.links.contested:
+    def _give_up_on(self, connection: Connection) -> None:
+        if connection in self.routes.pending and connection not in self.routes.in_id_conflict:
             text = f"no hello within {HELLO_SECONDS:g} s"
-            self.link_fault(link, ProtocolError("HELLO_TIMEOUT", "HELLO-3", text))
+            self.close_with_error(connection, ProtocolError("HELLO_TIMEOUT", "HELLO-3", text))
 
     def _found_own(self, address: Address) -> None:
         text = f"{address} is this node's own address"
         self.node.note(logger, logging.INFO, ("own", address), text)
         self.address_book.found_self(address)
 
-    def _accept(self, link: Link, hello: Hello) -> None:
+    def _accept(self, connection: Connection, hello: Hello) -> None:
         """Opens the connection: the peer's hello is accepted."""
         loop = self.node.loop
-        link.hello, link.node_id, link.cluster_id = hello, hello.node_id, hello.cluster_id
-        link.server = ServerId(hello.node_id, StoreId(hello.store_id))
-        link.accept_frames_up_to(self._frame_bytes_max)
-        link.is_open = True
-        self.links.pending.discard(link)
-        self.address_book.greet(hello.node_id, address_of(link, hello), member=hello.member, now=loop.time())
-        table = self.links.accepted if link.dial is None else self.links.dialled
-        lane = hello.lane if link.dial is None else link.dial.lane
+        connection.hello, connection.node_id, connection.cluster_id = hello, hello.node_id, hello.cluster_id
+        connection.server = ServerId(hello.node_id, StoreId(hello.store_id))
+        connection.accept_frames_up_to(self._frame_bytes_max)
+        connection.is_open = True
+        self.routes.pending.discard(connection)
+        self.address_book.greet(
+            hello.node_id, address_of(connection, hello), member=hello.member, now=loop.time()
+        )
+        table = self.routes.accepted if connection.dial is None else self.routes.dialled
+        lane = hello.lane if connection.dial is None else connection.dial.lane
         older = table.get((hello.node_id, lane))
-        table[hello.node_id, lane] = link
+        table[hello.node_id, lane] = connection
         if older is not None:
             older.close()  # spec PEER-7
-        if link.dial is None:
-            link.send(self._handshakes.hello(hello.lane))
+        if connection.dial is None:
+            connection.send(self._handshakes.hello(hello.lane))
         else:
-            self.address_book.opened(hello.node_id, link.dial, loop.time())
-        link.send(self._peers_known())
+            self.address_book.opened(hello.node_id, connection.dial, loop.time())
+        connection.send(self._peers_known())
         if older is not None:
             self._leave_reverse(older)
         if hello.member:
-            self.address_book.arrived(link.server)
+            self.address_book.arrived(connection.server)
         for observer in self.observers:
-            observer.peer_up(link)
-        self.refusals.forget_stale(link.node_id, str(link.dial.address) if link.dial is not None else "")
-        if link.dial is None:
-            self.await_dial(link.node_id)
+            observer.peer_up(connection)
+        self.refusals.forget_stale(
+            connection.node_id, str(connection.dial.address) if connection.dial is not None else ""
+        )
+        if connection.dial is None:
+            self.await_dial(connection.node_id)
         else:
-            self.refusals.forget(link.dial.address)
-            self.node.repeats.settle("dial", link.dial.address)
-            self._announce_route(link, lane)
-        text = f"{'accepted' if link.dial is None else 'reached'} node {link.node_id} ({lane} lane)"
+            self.refusals.forget(connection.dial.address)
+            self.node.log_limiter.reset("dial", connection.dial.address)
+            self._announce_route(connection, lane)
+        text = f"{'accepted' if connection.dial is None else 'reached'} node {connection.node_id} ({lane} lane)"
         self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
         self._dial_due()
 
     def _peers_known(self) -> bytes:
         """A PEER_LIST with the nodes that can be reached, or with as many as fit into a frame (spec PEER-1)."""
-        connected = {link.node_id for link in self.links.all() if link.is_open}
+        connected = {connection.node_id for connection in self.routes.all() if connection.is_open}
         recommended = self.address_book.recommended(connected)
         known = tuple(Peer(who, str(address)) for who, address in recommended)
         me, cluster = self.node.identity.node_id, self._cluster
@@ -334,97 +338,103 @@ class Connections:
 
     def _go_reverse(self, node_id: NodeId) -> None:
         """PEER-13: uses connections that the other node dialled if this node cannot dial it."""
-        self.links.dial_limits.pop(node_id, None)
+        self.routes.dial_limits.pop(node_id, None)
         for lane in LANES:
-            link = self.links.reverse_to(node_id, lane)
-            if link is None or self.links.to(node_id, lane) is not None or self.node.is_ending:
+            connection = self.routes.reverse_to(node_id, lane)
+            if connection is None or self.routes.to(node_id, lane) is not None or self.node.is_ending:
                 continue
-            if lane == "raft" and not (self.node.identity.member and link.hello and link.hello.member):
+            if lane == "raft" and not (
+                self.node.identity.member and connection.hello and connection.hello.member
+            ):
                 continue
-            self.links.reverse[node_id, lane] = link
-            level = logging.INFO if link.hello is not None and link.hello.member else logging.DEBUG
+            self.routes.reverse[node_id, lane] = connection
+            level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
             text = f"node {node_id} cannot be dialled: frames for it go on a connection that it dialled"
             self.node.note(logger, level, ("reverse", node_id), text)
-            self._announce_route(link, lane)
+            self._announce_route(connection, lane)
 
     def await_dial(self, node_id: NodeId) -> None:
         """Gives this node ONE_WAY_SECONDS to dial that one, from its last accepted or lost connection on."""
-        if (timer := self.links.dial_limits.get(node_id)) is not None:
+        if (timer := self.routes.dial_limits.get(node_id)) is not None:
             timer.cancel()
         limit = self.node.loop.call_later(ONE_WAY_SECONDS, self._go_reverse, node_id)
-        self.links.dial_limits[node_id] = limit
+        self.routes.dial_limits[node_id] = limit
 
-    def _leave_reverse(self, link: Link) -> None:
+    def _leave_reverse(self, connection: Connection) -> None:
         """Replaces a connection that has ended by another one that the same node dialled."""
         for lane in LANES:
-            if remove_link(self.links.reverse, (link.node_id, lane), link):
-                self._go_reverse(link.node_id)
-        if self.links.of(link.node_id):
-            self.await_dial(link.node_id)
+            if remove_connection(self.routes.reverse, (connection.node_id, lane), connection):
+                self._go_reverse(connection.node_id)
+        if self.routes.of(connection.node_id):
+            self.await_dial(connection.node_id)
         for observer in self.observers:
-            observer.route_lost(link.node_id)
+            observer.route_lost(connection.node_id)
 
-    def _announce_route(self, link: Link, lane: str) -> None:
+    def _announce_route(self, connection: Connection, lane: str) -> None:
         for observer in self.observers:
-            observer.route_opened(link, lane)
+            observer.route_opened(connection, lane)
 
     # ----------------------------------------------------------------------------------------------- frames
 
-    def link_frame(self, link: Link, frame: Frame) -> None:
+    def frame_received(self, connection: Connection, frame: Frame) -> None:
         """Gives a frame to its handler. Raises ProtocolError if the frame ends the connection."""
-        if link.hello is None:
+        if connection.hello is None:
             if frame.type == p.ERROR:
-                self._on_refusal(link, frame)
+                self._on_refusal(connection, frame)
             else:
-                self._handshakes.read(link, frame)
+                self._handshakes.read(connection, frame)
             return
         handler = self.handlers.get(frame.type)
         if handler is None:
-            self._skip(link, frame.type)
+            self._skip(connection, frame.type)
             return
         try:
-            if frame.type in NODE_NAMED and frame.name != link.node_id:
-                text = f"a frame of {frame.name!r:.80} on the connection of {link.node_id}"
+            if frame.type in NODE_NAMED and frame.name != connection.node_id:
+                text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
-            handler(link, self.node.wire.decode(frame))
+            handler(connection, self.node.wire.decode(frame))
         except ProtocolError as fault:
             if fault.code not in KEEPS_CONNECTION:
                 raise
-            self._complain(link, fault, about=fault.rule, silently=frame.type == p.ERROR)
+            self._complain(connection, fault, about=fault.rule, silently=frame.type == p.ERROR)
             if fault.rule == "PAYLOAD-6":
-                self._answer_ask(link, frame, fault)
+                self._answer_ask(connection, frame, fault)
 
-    def _answer_ask(self, link: Link, frame: Frame, fault: ProtocolError) -> None:
+    def _answer_ask(self, connection: Connection, frame: Frame, fault: ProtocolError) -> None:
         """Answers an ask whose message is nested too deep. Otherwise the asker would wait until its timeout
         (spec MSG-3)."""
         number = self.node.wire.ask_id(frame)
         if number is not None:
             response = AskResponse(number, code="BAD_MESSAGE", error_type="SerializationError", text=fault.text)
-            link.send(self.node.wire.encode(response))
+            connection.send(self.node.wire.encode(response))
 
-    def _skip(self, link: Link, kind: int) -> None:
+    def _skip(self, connection: Connection, kind: int) -> None:
         """Skips a frame of an unknown type. The peer gets one ERROR for each type (spec FRAME-6, FRAME-7)."""
         about = f"type {kind}"
-        if kind != p.HEARTBEAT and about not in link.complaints:
-            self._complain(link, ProtocolError("UNKNOWN_FRAME_TYPE", "FRAME-6", f"frame type {kind}"), about)
+        if kind != p.HEARTBEAT and about not in connection.complaints:
+            self._complain(
+                connection, ProtocolError("UNKNOWN_FRAME_TYPE", "FRAME-6", f"frame type {kind}"), about
+            )
 
-    def _complain(self, link: Link, fault: ProtocolError, about: str, *, silently: bool = False) -> None:
+    def _complain(
+        self, connection: Connection, fault: ProtocolError, about: str, *, silently: bool = False
+    ) -> None:
         """Answers a wrong frame with ERROR; a wrong ERROR gets no answer (spec ERROR-1).
 
         The log has one line of each kind, however often the peer repeats the mistake.
         """
-        if about not in link.complaints:
-            link.complaints.add(about)
-            subject = ("mistake", link.node_id, fault.code, about)
-            self.node.note(logger, logging.WARNING, subject, f"node {link.node_id}: {fault}", state="")
+        if about not in connection.complaints:
+            connection.complaints.add(about)
+            subject = ("mistake", connection.node_id, fault.code, about)
+            self.node.note(logger, logging.WARNING, subject, f"node {connection.node_id}: {fault}", state="")
         else:
-            logger.debug("node %s: %s", link.node_id, fault)
+            logger.debug("node %s: %s", connection.node_id, fault)
         if not silently:
-            link.send(self.node.wire.encode_error(fault))
+            connection.send(self.node.wire.encode_error(fault))
 
-    def _on_peers(self, link: Link, message: Peers) -> None:
+    def _on_peers(self, connection: Connection, message: Peers) -> None:
         for observer in self.observers:
-            observer.peers_listed(link, message)
+            observer.peers_listed(connection, message)
         if message.leader is not None:
             self.address_book.is_up(message.leader, self.node.loop.time())
         self.learn(message.peers)
@@ -442,42 +452,42 @@ class Connections:
                 self.address_book.learn(NodeId(node_id), address, now)
         self._dial_due()
 
-    def _on_ping(self, link: Link, message: Ping) -> None:
+    def _on_ping(self, connection: Connection, message: Ping) -> None:
         if not message.pong:
-            link.send(self.node.wire.encode(Ping(message.id, pong=True)))
+            connection.send(self.node.wire.encode(Ping(message.id, pong=True)))
             return
         for observer in self.observers:
-            observer.pong(link, message.id)
+            observer.pong(connection, message.id)
 
     # ------------------------------------------------------------------------------------- faults and losses
 
-    def _on_error(self, link: Link, message: ErrorFrame) -> None:
-        text = f"node {link.node_id} says: {shown_error(message)}"
-        if link.is_news(text):
+    def _on_error(self, connection: Connection, message: ErrorFrame) -> None:
+        text = f"node {connection.node_id} says: {shown_error(message)}"
+        if connection.is_new(text):
             self.node.note(logger, logging.WARNING, ("said", text), text)
         else:
             logger.debug("%s", text)
-        if message.code == "STALE_DATA" and link.hello is not None and link.hello.member:
-            self._on_stale_data(link.node_id, message.text)
+        if message.code == "STALE_DATA" and connection.hello is not None and connection.hello.member:
+            self._on_stale_data(connection.node_id, message.text)
 
-    def _on_refusal(self, link: Link, frame: Frame) -> None:
+    def _on_refusal(self, connection: Connection, frame: Frame) -> None:
         """The peer rejected our hello with ERROR. An ERROR is not answered (spec ERROR-1)."""
         said = self._refusal_in(frame)
-        where = link.place
+        where = connection.place
         text = f"{where} refuses this node: {shown_error(said) if said else 'it gives no reason'}"
-        link.has_failed = True
+        connection.has_failed = True
         self.refusals.trouble(where, text)
         code = said.code if said is not None else ""
         self.node.note(logger, level_of(code), ("dial", where, code), text, state="")
-        if link.dial is not None and code == "SELF_CONNECTION":
-            self._found_own(link.dial.address)  # through a proxy, only the peer's ERROR shows it
-        link.close()
+        if connection.dial is not None and code == "SELF_CONNECTION":
+            self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
+        connection.close()
         if said is None:
             return
-        if code == "STALE_DATA" and link.dial is not None:
-            self._on_stale_data(str(link.dial.address), said.text)
+        if code == "STALE_DATA" and connection.dial is not None:
+            self._on_stale_data(str(connection.dial.address), said.text)
         else:
-            self._note_refusal(link.dial, code, said.text)
+            self._note_refusal(connection.dial, code, said.text)
 
     def _refusal_in(self, frame: Frame) -> ErrorFrame | None:
         """The content of an ERROR frame; None if it is malformed."""
@@ -505,58 +515,61 @@ class Connections:
         for observer in self.observers:
             observer.refused()
 
-    def link_fault(self, link: Link, fault: ProtocolError) -> None:
+    def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
         """Ends a connection whose peer broke a rule. The node continues (spec ERROR-2, ERROR-3)."""
-        where, link.has_failed = link.place, True
+        where, connection.has_failed = connection.place, True
         said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
-        text = f"closing the connection with {link.node_id or where or 'an unknown peer'}: {shown_error(said)}"
-        if link.hello is None:
+        peer = connection.node_id or where or "an unknown peer"
+        text = f"closing the connection with {peer}: {shown_error(said)}"
+        if connection.hello is None:
             self.refusals.trouble(where, f"this node refuses {where}: {shown_error(said)}")
-        about = ("dial", where) if link.dial is not None else ("closing", where)
+        about = ("dial", where) if connection.dial is not None else ("closing", where)
         self.node.note(logger, level_of(fault.code), (*about, fault.code), text, state="")
-        link.send(self.node.wire.encode(said))
-        link.close()
-        if link.hello is None:
-            self._note_refusal(link.dial, fault.code, fault.text)
+        connection.send(self.node.wire.encode(said))
+        connection.close()
+        if connection.hello is None:
+            self._note_refusal(connection.dial, fault.code, fault.text)
 
-    def link_cut(self, link: Link, what: str) -> None:
+    def frame_truncated(self, connection: Connection, what: str) -> None:
         """Logs a connection that ended in the middle of a frame."""
-        self.node.note(logger, logging.INFO, ("cut", link.place), f"{link!r}: {what}", state="")
+        self.node.note(logger, logging.INFO, ("cut", connection.place), f"{connection!r}: {what}", state="")
 
-    def link_unread(self, link: Link) -> None:
+    def peer_stalled(self, connection: Connection) -> None:
         """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
-        text = f"{link!r} does not read: {link.backlog:,} unsent bytes; closing it"
-        self.node.note(logger, logging.WARNING, ("unread", link.node_id), text, state="")
+        text = f"{connection!r} does not read: {connection.backlog:,} unsent bytes; closing it"
+        self.node.note(logger, logging.WARNING, ("unread", connection.node_id), text, state="")
 
-    def link_lost(self, link: Link) -> None:
+    def connection_ended(self, connection: Connection) -> None:
         """Removes a connection that has ended. If this node dialled it, it dials again."""
-        self.links.pending.discard(link)
+        self.routes.pending.discard(connection)
         now = self.node.loop.time()
-        if link.hello is None or link.server is None:
-            if link.dial is not None:
-                self._note_silence(link, link.dial)
-                self._dialler.was_useless(link.dial.address, link.peer_host)
-                self._fail_dial(link.dial)
-        elif link.dial is None:
-            remove_link(self.links.accepted, (link.node_id, link.hello.lane), link)
-        elif remove_link(self.links.dialled, (link.node_id, link.dial.lane), link):
-            self.address_book.closed(link.node_id, link.dial, now)
-        if link.server is not None and not any(other.server == link.server for other in self.links.all()):
-            self.address_book.departed(link.server, now)
-            text = f"lost node {link.node_id}"
+        if connection.hello is None or connection.server is None:
+            if connection.dial is not None:
+                self._note_silence(connection, connection.dial)
+                self._dialler.was_useless(connection.dial.address, connection.peer_host)
+                self._fail_dial(connection.dial)
+        elif connection.dial is None:
+            remove_connection(self.routes.accepted, (connection.node_id, connection.hello.lane), connection)
+        elif remove_connection(self.routes.dialled, (connection.node_id, connection.dial.lane), connection):
+            self.address_book.closed(connection.node_id, connection.dial, now)
+        if connection.server is not None and not any(
+            other.server == connection.server for other in self.routes.all()
+        ):
+            self.address_book.departed(connection.server, now)
+            text = f"lost node {connection.node_id}"
             self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
-        if link.server is not None:
-            self._leave_reverse(link)
+        if connection.server is not None:
+            self._leave_reverse(connection)
         self._dial_soon()
         for observer in self.observers:
-            observer.link_lost(link)
+            observer.connection_ended(connection)
 
-    def _note_silence(self, link: Link, dial: Dial) -> None:
+    def _note_silence(self, connection: Connection, dial: Dial) -> None:
         """Logs a dialled connection that ended without a hello and without an ERROR."""
-        if link.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
+        if connection.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
             return
         if self._certificates is not None:
-            hint = f"check that it trusts this node's certificate. {link.cause or ''}".rstrip()
+            hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:
             hint = "check that a node listens there, and that it does not use TLS"
         text = f"{dial.address} closes the connection without a hello: {hint}"
@@ -567,21 +580,21 @@ class Connections:
         """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
         now = self.node.loop.time()
         ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Readiness` uses the other numbers
-        for link in self.links.all():
-            if not link.is_open:
+        for connection in self.routes.all():
+            if not connection.is_open:
                 continue
-            link.note_progress()
-            self.address_book.still_here(link.node_id, now)
-            silent = now - link.heard_at
-            if link.pinged_at is not None and now - link.pinged_at >= DEAD_SECONDS - SWEEP_SECONDS:
-                text = f"node {link.node_id} has been silent for {silent:.1f} s"
-                about = ("silent", link.node_id)
+            connection.note_progress()
+            self.address_book.still_here(connection.node_id, now)
+            silent = now - connection.heard_at
+            if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - SWEEP_SECONDS:
+                text = f"node {connection.node_id} has been silent for {silent:.1f} s"
+                about = ("silent", connection.node_id)
                 self.node.note(logger, logging.WARNING, about, text, state="", burst=FLAPS_MAX)
-                link.abort()
+                connection.abort()
             elif silent >= SWEEP_SECONDS:
                 # The time counts from the ping, because this node itself may have been blocked until now.
-                link.pinged_at = link.pinged_at or now
-                link.send(ping)
+                connection.pinged_at = connection.pinged_at or now
+                connection.send(ping)
         for observer in self.observers:
             observer.swept()
         self._dial_due()  # the members may be others now

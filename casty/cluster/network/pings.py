@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.wire.messages import Ping
@@ -26,32 +26,32 @@ class Pings:
     def __len__(self) -> int:
         return len(self._open)
 
-    def send(self, link: Link, then: Callable[[], None]) -> int:
+    def send(self, connection: Connection, then: Callable[[], None]) -> int:
         """Pings the peer, and calls `then` when the pong arrives or the connection ends. Returns the number."""
-        number = self._open.open(link, then)
-        link.send(self._node.wire.encode(Ping(number, pong=False)))
+        number = self._open.open(connection, then)
+        connection.send(self._node.wire.encode(Ping(number, pong=False)))
         return number
 
-    async def reach(self, links: Iterable[Link]) -> None:
+    async def reach(self, connections: Iterable[Connection]) -> None:
         """Waits until these peers have read what this node has sent."""
         pongs: list[asyncio.Future[None]] = []
-        for link in links:
-            if link.is_open:
+        for connection in connections:
+            if connection.is_open:
                 pongs.append(pong := self._node.loop.create_future())
-                self.send(link, partial(_settle, pong))
+                self.send(connection, partial(_settle, pong))
         await asyncio.gather(*pongs)
 
-    def drop(self, link: Link, number: int) -> None:
+    def drop(self, connection: Connection, number: int) -> None:
         """Forgets a ping, because nobody waits for the pong."""
-        self._open.close(link, number)
+        self._open.close(connection, number)
 
-    def hear_pong(self, link: Link, number: int) -> None:
-        then = self._open.close(link, number)
+    def hear_pong(self, connection: Connection, number: int) -> None:
+        then = self._open.close(connection, number)
         if then is not None:
             then()
 
-    def link_lost(self, link: Link) -> None:
-        for then in self._open.lost(link):
+    def connection_ended(self, connection: Connection) -> None:
+        for then in self._open.lost(connection):
             then()
 
 

@@ -6,49 +6,55 @@ import asyncio
 from dataclasses import dataclass, field
 
 from casty.base.containers import OrderedSet
-from casty.cluster.network.connection import LINGER_SECONDS, Link
+from casty.cluster.network.connection import LINGER_SECONDS, Connection
 from casty.cluster.node.address import Address, parse_address
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
 
 
 @dataclass(slots=True)
-class Links:
+class Routes:
     """The connections of one node: `dialled` by it, and `accepted` from others."""
 
-    dialled: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
-    accepted: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
-    reverse: dict[tuple[NodeId, str], Link] = field(default_factory=dict["tuple[NodeId, str]", Link])
+    dialled: dict[tuple[NodeId, str], Connection] = field(
+        default_factory=dict["tuple[NodeId, str]", Connection]
+    )
+    accepted: dict[tuple[NodeId, str], Connection] = field(
+        default_factory=dict["tuple[NodeId, str]", Connection]
+    )
+    reverse: dict[tuple[NodeId, str], Connection] = field(
+        default_factory=dict["tuple[NodeId, str]", Connection]
+    )
     """The accepted connections that carry this node's own frames, because it cannot dial the other node
     (PEER-13)."""
-    pending: OrderedSet[Link] = field(default_factory=OrderedSet["Link"])
+    pending: OrderedSet[Connection] = field(default_factory=OrderedSet["Connection"])
     """The connections whose hello is not accepted yet."""
-    contested: set[Link] = field(default_factory=set[Link])
+    in_id_conflict: set[Connection] = field(default_factory=set[Connection])
     """The pending connections that claim a node id which another connection has (spec HELLO-7)."""
     dial_limits: dict[NodeId, asyncio.TimerHandle] = field(default_factory=dict["NodeId", asyncio.TimerHandle])
     """Until when this node may try to dial each connected node before it uses the connections of that one."""
 
-    def all(self) -> list[Link]:
+    def all(self) -> list[Connection]:
         return [*self.pending, *self.dialled.values(), *self.accepted.values()]
 
-    def of(self, node_id: NodeId) -> list[Link]:
+    def of(self, node_id: NodeId) -> list[Connection]:
         """The connections with that node, dialled and accepted."""
         both = [*self.dialled.items(), *self.accepted.items()]
-        return [link for (who, _), link in both if who == node_id]
+        return [connection for (who, _), connection in both if who == node_id]
 
     async def close(self) -> None:
         """Closes all connections. Waits up to LINGER_SECONDS until their queued frames are sent."""
-        links = self.all()
-        for link in links:
-            link.close()
+        connections = self.all()
+        for connection in connections:
+            connection.close()
         try:
             async with asyncio.timeout(LINGER_SECONDS):
-                await asyncio.gather(*(link.closed() for link in links))
+                await asyncio.gather(*(connection.closed() for connection in connections))
         except TimeoutError:
-            for link in links:
-                link.disown()
+            for connection in connections:
+                connection.disown()
 
-    def to(self, node_id: NodeId, lane: str) -> Link | None:
+    def to(self, node_id: NodeId, lane: str) -> Connection | None:
         """The open connection for this node's own frames to that node; None if there is none (spec PEER-6,
         PEER-13).
 
@@ -65,34 +71,44 @@ class Links:
                 return reverse
         return dialled
 
-    def to_all(self, lane: str) -> list[Link]:
+    def to_all(self, lane: str) -> list[Connection]:
         """The connections for this node's own frames to all nodes, one for each node."""
         nodes = {who: None for who, each in [*self.dialled, *self.reverse] if each == lane}
-        links = (self.to(who, lane) for who in nodes)
-        return [link for link in links if link is not None]
+        connections = (self.to(who, lane) for who in nodes)
+        return [connection for connection in connections if connection is not None]
 
-    def reverse_to(self, node_id: NodeId, lane: str) -> Link | None:
+    def reverse_to(self, node_id: NodeId, lane: str) -> Connection | None:
         """An open connection that the other node dialled for this lane or for all lanes; None if there is
         none."""
-        links = (self.accepted.get((node_id, each)) for each in (lane, "all"))
-        return next((link for link in links if link is not None and link.is_open), None)
+        connections = (self.accepted.get((node_id, each)) for each in (lane, "all"))
+        return next(
+            (connection for connection in connections if connection is not None and connection.is_open), None
+        )
 
     def clusters(self) -> dict[ServerId, ClusterId]:
         """The clusters to which connected members have announced to belong."""
-        members = (link for link in self.all() if link.hello is not None and link.hello.member)
-        return {link.server: link.cluster_id for link in members if link.server and link.cluster_id}
+        members = (
+            connection for connection in self.all() if connection.hello is not None and connection.hello.member
+        )
+        return {
+            connection.server: connection.cluster_id
+            for connection in members
+            if connection.server and connection.cluster_id
+        }
 
 
-def address_of(link: Link, hello: Hello) -> Address:
+def address_of(connection: Connection, hello: Hello) -> Address:
     """The address in a hello. A wildcard host is replaced by the host that the node connects from (spec
     PEER-4)."""
-    address = parse_address(hello.address)  # `judge` has checked it
-    return Address(link.peer_host, address.port) if address.is_wildcard else address
+    address = parse_address(hello.address)  # `check_hello` has checked it
+    return Address(connection.peer_host, address.port) if address.is_wildcard else address
 
 
-def remove_link(table: dict[tuple[NodeId, str], Link], key: tuple[NodeId, str], link: Link) -> bool:
-    """Removes the link from the table, unless a newer one has replaced it. Returns whether it did."""
-    if table.get(key) is not link:
+def remove_connection(
+    table: dict[tuple[NodeId, str], Connection], key: tuple[NodeId, str], connection: Connection
+) -> bool:
+    """Removes the connection from the table, unless a newer one has replaced it. Returns whether it did."""
+    if table.get(key) is not connection:
         return False
     del table[key]
     return True

@@ -1,4 +1,4 @@
-"""`Repeats` decides which log lines are written: each new state once, and again after some minutes while it
+"""`LogLimiter` decides which log lines are written: each new state once, and again after some minutes while it
 lasts. Pure.
 
 Without this, a peer, a retry or a timer could fill the log with the same line.
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 REPEAT_SECONDS = 300.0
 """Seconds between two log lines with the same state."""
 
-SUBJECTS_MAX = 1024
+KEYS_MAX = 1024
 """Limit of different subjects within that time, because a peer may invent some. One line reports the others."""
 
-type Subject = tuple[object, ...]
+type Key = tuple[object, ...]
 
 
 @dataclass(slots=True)
-class _Told:
+class _Last:
     """The last line about a subject: its state and time, and how often it was written and left out since."""
 
     state: str
@@ -28,47 +28,47 @@ class _Told:
     more: int = 0
 
 
-class Repeats:
+class LogLimiter:
     """The subjects of a node's log lines, with the last line of each."""
 
     def __init__(self) -> None:
-        self._told: OrderedDict[Subject, _Told] = OrderedDict()
-        self._left_out = _Told("", float("-inf"))
+        self._last: OrderedDict[Key, _Last] = OrderedDict()
+        self._left_out = _Last("", float("-inf"))
 
-    def tell(self, about: Subject, state: str, now: float, *, burst: int = 1) -> str | None:
+    def allow(self, key: Key, state: str, now: float, *, burst: int = 1) -> str | None:
         """The text to add to a log line, which may be empty; None if the line should not be written.
 
         A line is written if the `state` of its subject has changed, or after REPEAT_SECONDS. Of lines with the
         same state, the first `burst` are written.
         """
-        told = self._told.get(about)
-        if told is None or told.state != state:
-            return self._tell_new(about, state, now)
-        seconds = now - told.at
+        last = self._last.get(key)
+        if last is None or last.state != state:
+            return self._allow_new(key, state, now)
+        seconds = now - last.at
         if seconds < REPEAT_SECONDS:
-            if told.lines < burst:
-                told.lines += 1
+            if last.lines < burst:
+                last.lines += 1
                 return ""
-            told.more += 1
+            last.more += 1
             return None
-        more = told.more
-        self._told[about] = _Told(state, now)
-        self._told.move_to_end(about)
+        more = last.more
+        self._last[key] = _Last(state, now)
+        self._last.move_to_end(key)
         return f" (and {more} more times in the last {seconds / 60:.0f} min)" if more else ""
 
-    def settle(self, *beginning: object) -> None:
+    def reset(self, *beginning: object) -> None:
         """Forgets all subjects that begin like this, because their state has ended. Their next line is new."""
-        for about in [about for about in self._told if about[: len(beginning)] == beginning]:
-            del self._told[about]
+        for key in [key for key in self._last if key[: len(beginning)] == beginning]:
+            del self._last[key]
 
-    def _tell_new(self, about: Subject, state: str, now: float) -> str | None:
-        if about not in self._told and len(self._told) >= SUBJECTS_MAX:
-            oldest = next(iter(self._told.values()))
+    def _allow_new(self, key: Key, state: str, now: float) -> str | None:
+        if key not in self._last and len(self._last) >= KEYS_MAX:
+            oldest = next(iter(self._last.values()))
             if now - oldest.at < REPEAT_SECONDS:
                 return self._leave_out(now)
-            self._told.popitem(last=False)
-        self._told[about] = _Told(state, now)
-        self._told.move_to_end(about)
+            self._last.popitem(last=False)
+        self._last[key] = _Last(state, now)
+        self._last.move_to_end(key)
         return ""
 
     def _leave_out(self, now: float) -> str | None:
@@ -77,5 +77,5 @@ class Repeats:
         if now - self._left_out.at < REPEAT_SECONDS:
             self._left_out.more += 1
             return None
-        more, self._left_out = self._left_out.more, _Told("", now)
+        more, self._left_out = self._left_out.more, _Last("", now)
         return f" (there are too many different lines like this; {more} were left out, and others will be)"

@@ -11,7 +11,7 @@ from casty.base.containers import OrderedSet
 from casty.base.exceptions import for_log
 from casty.base.text import text_of
 from casty.cluster.node.address import Address
-from casty.cluster.node.log_limiter import Repeats, Subject
+from casty.cluster.node.log_limiter import Key, LogLimiter
 from casty.errors import StorageError, SystemStoppedError
 from casty.raft.types import Boot, NodeId, ServerId, StoreId
 from casty.runtime.registry import Registry
@@ -104,7 +104,7 @@ class Identity(NamedTuple):
 
 
 class Node:
-    """The shared state of one node. `Connections`, `RemoteMessaging` and `RaftHost` each hold it."""
+    """The shared state of one node. `Mesh`, `RemoteMessaging` and `RaftHost` each hold it."""
 
     loop: asyncio.AbstractEventLoop
     """Set when the node starts, like `identity` and `advertise`."""
@@ -117,9 +117,9 @@ class Node:
         self.known_as = known_as
         """The node id; None before the start, unless the user gave one."""
         self.failure = Failure()
-        self.repeats = Repeats()
+        self.log_limiter = LogLimiter()
         self.is_started = False
-        self.start_over = asyncio.Event()
+        self.start_finished = asyncio.Event()
         """Set when the start has succeeded or failed."""
         self.is_ending = False
         """The node is closing its connections and makes no new ones."""
@@ -154,28 +154,28 @@ class Node:
         self,
         log: logging.Logger,
         level: int,
-        about: Subject,
+        about: Key,
         text: str,
         *,
         state: str | None = None,
         burst: int = 1,
     ) -> None:
-        """Writes a log line that may repeat often: `Repeats` decides how often. The others have level DEBUG.
+        """Writes a log line that may repeat often: `LogLimiter` decides how often. The others have level DEBUG.
 
         `state` is compared instead of the text. It is needed if a peer chooses the text, or if the text always
         differs.
         """
-        added = self.repeats.tell(about, text if state is None else state, self.loop.time(), burst=burst)
+        added = self.log_limiter.allow(about, text if state is None else state, self.loop.time(), burst=burst)
         log.log(logging.DEBUG if added is None else level, "%s%s", text, added or "", stacklevel=2)
 
-    def own(self, work: Coroutine[Any, Any, object], *, at_once: bool = False) -> asyncio.Task[Any]:
-        """Runs a coroutine in a task that ends with this node. With `at_once`, it begins in this call."""
-        task = asyncio.Task(work, loop=self.loop, eager_start=at_once)
+    def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
+        """Runs a coroutine in a task that ends with this node. With `eager`, it begins in this call."""
+        task = asyncio.Task(work, loop=self.loop, eager_start=eager)
         self._tasks.add(task)
-        task.add_done_callback(self._disowned)
+        task.add_done_callback(self._forget_task)
         return task
 
-    def _disowned(self, task: asyncio.Task[Any]) -> None:
+    def _forget_task(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             logger.error("a task of this node failed", exc_info=for_log(error))

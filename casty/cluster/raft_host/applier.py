@@ -1,4 +1,4 @@
-"""`StateMachineRunner` applies what is committed to the state machines, and takes and restores their snapshots.
+"""`Applier` applies what is committed to the state machines, and takes and restores their snapshots.
 
 The functions of the state machines run in one task of their own, so a slow one does not delay Raft or cause an
 election.
@@ -21,13 +21,13 @@ from casty.base.exceptions import (
     for_log,
     is_cancelled,
     is_torn_down,
-    legible,
     line_of,
     raise_from_loop,
+    safe_exception,
     text_of,
 )
 from casty.base.threads import run_in_thread
-from casty.cluster.node.log_limiter import Repeats
+from casty.cluster.node.log_limiter import LogLimiter
 from casty.cluster.raft_host.reentrancy import CallbackCalls
 from casty.cluster.raft_host.skips import Skips, name_of, unreadable
 from casty.cluster.raft_host.snapshotter import SnapshotSchedule
@@ -122,7 +122,7 @@ class Applied:
     """What the state machine returned."""
 
 
-class StateMachineRunner:
+class Applier:
     """Applies committed entries. It keeps those for a state machine that is not there yet (spec COMMIT-3).
 
     `decode` reads the commands; `encode` writes what the state machines return. `read` reads committed entries
@@ -158,14 +158,14 @@ class StateMachineRunner:
         self._fatal = fatal
         self._skips = skips or Skips()
         self._schedule = SnapshotSchedule(snapshot_every, random)
-        self._repeats = Repeats()
+        self._limiter = LogLimiter()
         self._work: deque[Committed | Stored | Restored] = deque()
         self._restoring: Snapshot | None = None
         self._awaited: str | None = None
         """The name of the state machine that the next entry or snapshot needs, if it was not there."""
         self._wanted: asyncio.Future[bool] | None = None
         self._saving: asyncio.Task[bool] | None = None
-        self._wake: asyncio.Future[None] | None = None
+        self._wakeup: asyncio.Future[None] | None = None
         self._ended: CastyError | None = None
         self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
         """The callers that wait until everything up to an index is applied."""
@@ -199,17 +199,17 @@ class StateMachineRunner:
     def set_apply_callback(self, callback: ApplyCallback) -> None:
         """See `StateMachines.set_apply_callback`."""
         self.machines.set_apply_callback(callback)
-        self._rouse()
+        self._wake()
 
     def set_snapshot_callbacks(self, create: CreateSnapshot, restore: RestoreSnapshot) -> None:
         """See `StateMachines.set_snapshot_callbacks`."""
         self.machines.set_snapshot_callbacks(create, restore)
-        self._rouse()
+        self._wake()
 
     def add(self, name: str, machine: StateMachine[Any, Any]) -> None:
         """See `StateMachines.add`."""
         self.machines.add(name, machine)
-        self._rouse()
+        self._wake()
 
     def submit(self, item: Committed | Stored | Restored) -> None:
         """Queues what Raft hands over. Without a state machine of the user, a command for one is done when it
@@ -230,13 +230,13 @@ class StateMachineRunner:
             self._work.pop()
             item = Stored(last.first_index, item.last_index)
         self._work.append(item)
-        self._rouse()
+        self._wake()
 
     def refuse_load(self, ahead: int, seconds: float | None) -> None:
         """Raises OverloadedError if one more command, behind `ahead` others, would wait too long."""
         if not self.machines.is_active:
             return
-        if self._apply_time.is_slow and self._wake is not None:
+        if self._apply_time.is_slow and self._wakeup is not None:
             self._apply_time.age(asyncio.get_running_loop().time() - self._yield_at)
         wait = ahead * self._apply_time.seconds
         if ahead > AHEAD_MAX or self._waiting_bytes > AHEAD_BYTES_MAX:
@@ -271,10 +271,10 @@ class StateMachineRunner:
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None
         if error is None:
-            self._repeats.settle("snapshot")
+            self._limiter.reset("snapshot")
         elif not isinstance(error, SystemStoppedError):
             text = f"the snapshot failed: {text_of(error, repr)}"
-            added = self._repeats.tell(("snapshot",), text, snapshot.get_loop().time())
+            added = self._limiter.allow(("snapshot",), text, snapshot.get_loop().time())
             logger.log(logging.DEBUG if added is None else logging.ERROR, "%s%s", text, added or "")
 
     def create_snapshot(self) -> asyncio.Future[bool]:
@@ -301,7 +301,7 @@ class StateMachineRunner:
         if self._wanted is None:
             self._wanted = asyncio.get_running_loop().create_future()
             self._wanted.add_done_callback(_look_at)
-            self._rouse()
+            self._wake()
         return self._wanted
 
     def end(self, error: CastyError) -> None:
@@ -316,7 +316,7 @@ class StateMachineRunner:
             self._conclude(self._wanted, error)
         if self._saving is not None:  # a callback may keep `run` from ending
             self._saving.cancel()
-        self._rouse()
+        self._wake()
 
     async def run(self) -> None:
         """Applies commands and takes snapshots until ended or cancelled."""
@@ -328,11 +328,11 @@ class StateMachineRunner:
                 elif self._wanted is None or self._is_saving:
                     if self._in_a_row and self._apply_time.is_slow:
                         self._measure()
-                    self._wake = asyncio.get_running_loop().create_future()
+                    self._wakeup = asyncio.get_running_loop().create_future()
                     self.calls.is_idle = True
-                    await self._wake
+                    await self._wakeup
                     self.calls.is_idle = False
-                    self._wake = None
+                    self._wakeup = None
                     self._others_ran()
                 if self._snapshot_is_due():
                     self._want_snapshot().add_done_callback(self._log_failure)
@@ -344,9 +344,9 @@ class StateMachineRunner:
 
     # ------------------------------------------------------------------------------------------- applying
 
-    def _rouse(self) -> None:
-        if self._wake is not None and not self._wake.done():
-            self._wake.set_result(None)
+    def _wake(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
 
     def _is_ready_for(self, item: Committed | Stored | Restored) -> bool:
         """Whether the state machines are there that this item needs next, as far as it was read."""
@@ -475,7 +475,7 @@ class StateMachineRunner:
                 if result is not None and inspect.isawaitable(result):
                     result = await self.calls.run_callback(result)
             except BaseException as raised:
-                error = legible(raised)
+                error = safe_exception(raised)
                 if self._passes(error):
                     raise
                 where = f"state machine {request.machine!r}" if request.machine else "the apply callback"
@@ -531,7 +531,7 @@ class StateMachineRunner:
                 return
             await self.machines.restore(read, contents)
         except BaseException as raised:
-            error = legible(raised)
+            error = safe_exception(raised)
             if self._passes(error):
                 raise
             self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
@@ -579,7 +579,7 @@ class StateMachineRunner:
         try:
             data = await self.machines.snapshot() if index > self._schedule.last_index else None
         except BaseException as raised:
-            error = legible(raised)
+            error = safe_exception(raised)
             if self._passes(error):
                 raise
             self._conclude(wanted, as_failure(error))
@@ -607,7 +607,7 @@ class StateMachineRunner:
             if saving.result():
                 self._schedule.last_index = max(self._schedule.last_index, index)
             _settle(wanted, saving.result())
-        self._rouse()  # another snapshot may be due
+        self._wake()  # another snapshot may be due
 
     def _conclude(self, wanted: asyncio.Future[bool], outcome: bool | BaseException) -> None:
         self._wanted = None

@@ -2,8 +2,8 @@
 
 How it works. Every event (a message, a finished write, a command) goes to `post`. Once in a turn of the event
 loop, `RaftLoop` steps the core through all of them and gives the resulting `Ready` to `_perform`. This sends
-writes to the disk's thread (`LogWriter`), messages to `Connections`, and committed entries to the task of the
-state machine (`StateMachineRunner`). It waits for none of them; their results come back as events.
+writes to the disk's thread (`LogWriter`), messages to `Mesh`, and committed entries to the task of the
+state machine (`Applier`). It waits for none of them; their results come back as events.
 
 What must never happen:
 
@@ -25,20 +25,20 @@ from typing import Any, cast
 
 from casty.base.containers import OrderedSet
 from casty.base.exceptions import is_cancelled
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.cluster.network.handshake import cluster_mismatch
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.network.pings import Pings
 from casty.cluster.node.node import Identity, Node
 from casty.cluster.node.options import random_from
-from casty.cluster.raft_host.applier import StateMachineRunner
+from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.log_lines import log_line
 from casty.cluster.raft_host.log_store import CLOSE_SECONDS, LogReader, LogWriter, close_store, open_store
 from casty.cluster.raft_host.loop import RaftLoop, millis
 from casty.cluster.raft_host.peers import Announcements
 from casty.cluster.raft_host.proposals import Proposals
 from casty.cluster.raft_host.readiness import Readiness
-from casty.cluster.raft_host.rollback import Revisions
+from casty.cluster.raft_host.rollback import RollbackDetector
 from casty.cluster.raft_host.skips import Skips
 from casty.cluster.raft_host.snapshot_files import SnapshotFiles
 from casty.errors import (
@@ -70,7 +70,7 @@ from casty.raft.node import Raft
 from casty.raft.notices import Notice
 from casty.raft.options import Options
 from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, StoreId, Write
-from casty.replication.compatibility import Admission
+from casty.replication.compatibility import Compatibility
 from casty.replication.divergence import Difference
 from casty.storage.api import Store
 from casty.storage.files import FileStore
@@ -94,7 +94,7 @@ _RAFT_FRAMES = (
 )
 
 
-class RaftHost(ConnectionObserver):
+class RaftHost(MeshObserver):
     """Owns the core, the store of the log, the state machine, and the calls that wait for them."""
 
     def __init__(
@@ -124,10 +124,10 @@ class RaftHost(ConnectionObserver):
         self.proposals = Proposals(self, node, commands, frame_bytes_max)
         self.requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
         """The calls of `request` and `read_index` that wait for their outcome."""
-        self.revisions = Revisions()
+        self.rollbacks = RollbackDetector()
         self.log_reader = LogReader(self, node)
         self.snapshots = SnapshotFiles(self)
-        self.state_machine = StateMachineRunner(
+        self.applier = Applier(
             commands.decode,
             results.encode,
             self.log_reader.entries,
@@ -138,10 +138,10 @@ class RaftHost(ConnectionObserver):
             skips=skips,
             random=random_from(random_seed, name, "snapshots"),
         )
-        self.state_machine.machines.on_difference = self._note_difference
+        self.applier.machines.on_difference = self._note_difference
         self.difference = ""
         """The first result here that differed from the leader's; empty if there was none."""
-        self.admission = Admission(types, self.state_machine.machines, commands.encode)
+        self.compatibility = Compatibility(types, self.applier.machines, commands.encode)
         self.pings = Pings(node)
         self.readiness = Readiness(self, node, self.pings)
         self._random_seed = random_seed
@@ -154,15 +154,15 @@ class RaftHost(ConnectionObserver):
         """The leader according to other nodes, for a node that does not get the log."""
         self.leader_observers: list[Callable[[], None]] = []
         """Called when this node knows another leader, or none."""
-        self._routes: dict[NodeId, Link] = {}
+        self._reported: dict[NodeId, Connection] = {}
         """The connection for requests to each node, as last reported to the core."""
 
-    def attach(self, connections: Connections) -> None:
+    def attach(self, mesh: Mesh) -> None:
         """Connects this host to the node's connections, before the start."""
-        self.connections = connections
-        self.readiness.connections = connections
-        connections.observers.append(self)
-        connections.handlers |= dict.fromkeys(_RAFT_FRAMES, self._on_message)
+        self.mesh = mesh
+        self.readiness.mesh = mesh
+        mesh.observers.append(self)
+        mesh.handlers |= dict.fromkeys(_RAFT_FRAMES, self._on_message)
 
     # ------------------------------------------------------------------------------- the start and the end
 
@@ -177,7 +177,7 @@ class RaftHost(ConnectionObserver):
         if member and self.directory is None:
             logger.warning("%s keeps its part of the cluster in memory only", node_id)
         node.known_as = node_id
-        self.revisions = Revisions(recovered.peers)
+        self.rollbacks = RollbackDetector(recovered.peers)
         boots, locked = recovered.boots, recovered.hard_state.lock
         node.identity = Identity(
             node_id,
@@ -204,16 +204,16 @@ class RaftHost(ConnectionObserver):
 
     def start(self) -> None:
         """Starts the core and the state machine, and dials the members that this node knew before."""
-        self.admission.follow(self.configuration)
+        self.compatibility.follow(self.configuration)
         self.announced.commands = self.readable_commands  # each connection begins with them
-        self.connections.learn(self.revisions.addresses)
-        self.node.own(self._run_state_machine())
+        self.mesh.learn(self.rollbacks.addresses)
+        self.node.create_task(self._run_state_machine())
         if self._raft_loop is not None:
             self._raft_loop.run()
 
     async def _run_state_machine(self) -> None:
         try:
-            await self.state_machine.run()
+            await self.applier.run()
         except BaseException as error:  # without this, commands would silently no longer be applied
             if is_cancelled(error) or isinstance(error, GeneratorExit):
                 raise
@@ -229,7 +229,7 @@ class RaftHost(ConnectionObserver):
             if not request.done():
                 request.set_exception(error)
         self.readiness.fail(error)
-        self.state_machine.end(error)
+        self.applier.end(error)
 
     async def close(self) -> None:
         """Closes the store after the queued writes."""
@@ -253,17 +253,17 @@ class RaftHost(ConnectionObserver):
         if ready.messages:
             self._send(ready.messages)
         if ready.write is not None:  # after the requests have left, because it may wait for the disk
-            self.admission.follow(self.configuration)  # which changes only with the log
+            self.compatibility.follow(self.configuration)  # which changes only with the log
             self._persist(ready.write)
         for item in ready.apply:
-            self.state_machine.submit(item)
-        if not ready.is_usual:
-            self._perform_unusual(ready)
+            self.applier.submit(item)
+        if not ready.has_only_common_effects:
+            self._perform_rare(ready)
         if self.followed != leader:
             self.announced.announce()
             self._tell_leader()
 
-    def _perform_unusual(self, ready: Ready) -> None:
+    def _perform_rare(self, ready: Ready) -> None:
         """Carries out the effects that most commands do not have."""
         self.proposals.settle(ready)
         if ready.passed:
@@ -287,7 +287,7 @@ class RaftHost(ConnectionObserver):
             self.snapshots.write_begins(write.token, write.snapshot)
             write = write._replace(kept=(*write.kept, *self.snapshots.in_use))
         if self._writer is not None:
-            peers = self.revisions.to_write()
+            peers = self.rollbacks.to_write()
             self._writer.submit(write if peers is None else write._replace(peers=peers))
         elif self.store is not None:
             self.store.write([write])
@@ -306,33 +306,38 @@ class RaftHost(ConnectionObserver):
     def _send(self, messages: Iterable[Outgoing]) -> None:
         """Sends requests on this node's connection to their target, and replies on the connection of their
         request (PEER-6)."""
-        links, wire = self.connections.links, self.node.wire
-        frames: dict[Link, list[bytes]] = {}
+        routes, wire = self.mesh.routes, self.node.wire
+        frames: dict[Connection, list[bytes]] = {}
         for to, message, via in messages:
-            link = cast("Link", via) if via is not None else links.to(to.node_id, "raft")
-            if link is None or not link.is_open or link.server != to or (link.is_paused and link.is_congested):
+            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft")
+            if (
+                connection is None
+                or not connection.is_open
+                or connection.server != to
+                or (connection.is_paused and connection.is_congested)
+            ):
                 continue  # Raft tolerates lost messages, and sends them again
             try:
                 if isinstance(message, Refusal):
-                    if message.code == "NOT_A_MEMBER" and not link.is_news(message.code):
+                    if message.code == "NOT_A_MEMBER" and not connection.is_new(message.code):
                         continue  # once on each connection (spec ERROR-4)
                     frame = wire.encode(ErrorFrame(message.code, message.rule, message.text))
                 else:
                     frame = wire.encode_raft(self.node.identity.node_id, message)
             except MessageTooLargeError as error:  # the limit was higher when the command was appended
-                text = f"node {link.node_id} cannot be brought up to date: {error}: raise max_frame_size"
-                self.node.note(logger, logging.ERROR, ("unsendable", link.node_id), text, state="")
+                text = f"node {connection.node_id} cannot be brought up to date: {error}: raise max_frame_size"
+                self.node.note(logger, logging.ERROR, ("unsendable", connection.node_id), text, state="")
                 continue
-            frames.setdefault(link, []).append(frame)
-        for link, joined in frames.items():
-            link.send(b"".join(joined), at_once=True)
+            frames.setdefault(connection, []).append(frame)
+        for connection, joined in frames.items():
+            connection.send(b"".join(joined), flush=True)
 
-    def _on_message(self, link: Link, message: Any) -> None:
+    def _on_message(self, connection: Connection, message: Any) -> None:
         if self.readiness.waiters:
-            self.readiness.hear_leader(link, message)
-        if link.server is not None and self._raft_loop is not None:
-            post = self._raft_loop.post_now if link.is_single else self._raft_loop.post
-            post(Received(link.server, message, link))
+            self.readiness.hear_leader(connection, message)
+        if connection.server is not None and self._raft_loop is not None:
+            post = self._raft_loop.post_now if connection.is_single else self._raft_loop.post
+            post(Received(connection.server, message, connection))
 
     # -------------------------------------------------------------------------------------------- the peers
 
@@ -346,7 +351,7 @@ class RaftHost(ConnectionObserver):
         if self.gets_log or self._reported_leader is None:
             return self.followed
         leader = self._reported_leader
-        return leader if self.connections.links.to(leader, "actor") is not None else None
+        return leader if self.mesh.routes.to(leader, "actor") is not None else None
 
     @property
     def followed(self) -> NodeId | None:
@@ -370,17 +375,17 @@ class RaftHost(ConnectionObserver):
         """None until this node has entries or a snapshot."""
         return self.configuration.cluster_id if self.configuration is not None else None
 
-    def is_preferred(self, hello: Hello, rival: Link) -> bool:
+    def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
         """Whether the cluster needs the sender more than a connected process with its node id (spec
         HELLO-12)."""
         raft = self.raft
-        if raft is None or rival.server is None or not hello.member:
+        if raft is None or incumbent.server is None or not hello.member:
             return False
         server = ServerId(hello.node_id, StoreId(hello.store_id))
-        if server == rival.server:
+        if server == incumbent.server:
             return False  # a restart or a copy: a ping decides (spec HELLO-7)
-        announced = self.connections.links.clusters().get(rival.server)
-        return raft.need_for(server, hello.cluster_id) > raft.need_for(rival.server, announced)
+        announced = self.mesh.routes.clusters().get(incumbent.server)
+        return raft.need_for(server, hello.cluster_id) > raft.need_for(incumbent.server, announced)
 
     @property
     def revision(self) -> int | None:
@@ -393,85 +398,90 @@ class RaftHost(ConnectionObserver):
     def readable_commands(self) -> bytes | None:
         """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
         is_member = self.store is not None and self.node.identity.member
-        return self.admission.readable if is_member else None
+        return self.compatibility.readable if is_member else None
 
     def note_commands(self) -> None:
         """Tells the others that this node can read other commands than before."""
-        self.admission.renew()
+        self.compatibility.renew()
         if self.node.is_started:
             self.node.loop.call_soon(self.announced.announce)  # several changes together
 
-    def objection_to_data(self, hello: Hello) -> str | None:
+    def rejection_of_data(self, hello: Hello) -> str | None:
         """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
         if not (hello.member and self.node.identity.member):
             return None
         server = ServerId(hello.node_id, StoreId(hello.store_id))
-        return self.revisions.objection(server, hello.boot_id, hello.revision, hello.boots)
+        return self.rollbacks.rejection(server, hello.boot_id, hello.revision, hello.boots)
 
-    def peer_up(self, link: Link) -> None:
-        if link.hello is not None and link.hello.member:
-            self._note_revision(link, link.hello.revision)
+    def peer_up(self, connection: Connection) -> None:
+        if connection.hello is not None and connection.hello.member:
+            self._note_revision(connection, connection.hello.revision)
             self._discover()
-        self._update_route(link.node_id)
+        self._update_route(connection.node_id)
         self._remember_peers()
 
-    def route_opened(self, link: Link, lane: str) -> None:
+    def route_opened(self, connection: Connection, lane: str) -> None:
         if lane == "raft":
-            self._update_route(link.node_id)
+            self._update_route(connection.node_id)
 
     def route_lost(self, node_id: NodeId) -> None:
         self._update_route(node_id)
 
     def _update_route(self, node_id: NodeId) -> None:
         """Tells the core if the connection for requests to that node has changed (spec LEADER-7)."""
-        link, before = self.connections.links.to(node_id, "raft"), self._routes.get(node_id)
-        if link is before:
+        connection, before = self.mesh.routes.to(node_id, "raft"), self._reported.get(node_id)
+        if connection is before:
             return
-        if link is not None and link.server is not None and link.hello is not None and link.hello.member:
-            self._routes[node_id] = link
-            self.post(Connected(link.server, link.hello.boot_id))
+        if (
+            connection is not None
+            and connection.server is not None
+            and connection.hello is not None
+            and connection.hello.member
+        ):
+            self._reported[node_id] = connection
+            self.post(Connected(connection.server, connection.hello.boot_id))
         elif before is not None and before.server is not None:
-            del self._routes[node_id]
+            del self._reported[node_id]
             self.post(Disconnected(before.server))
 
     def _discover(self) -> None:
         """Tells the core which servers are connected (spec FORM-4)."""
         if self.node.identity.member:
-            others = self.connections.address_book.discovered(self.node.loop.time())
-            self.post(Discovered(others | {self.node.server}, self.connections.links.clusters()))
+            others = self.mesh.address_book.discovered(self.node.loop.time())
+            self.post(Discovered(others | {self.node.server}, self.mesh.routes.clusters()))
 
-    def peers_listed(self, link: Link, message: Peers) -> None:
-        self._note_revision(link, message.revision)
-        if message.cluster_id is not None and link.cluster_id is None:
-            link.cluster_id = message.cluster_id
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        self._note_revision(connection, message.revision)
+        if message.cluster_id is not None and connection.cluster_id is None:
+            connection.cluster_id = message.cluster_id
             self._discover()
-        self._note_commands_of(link, message.commands)
+        self._note_commands_of(connection, message.commands)
         if message.leader is not None and message.leader != self._reported_leader:
             self._reported_leader = message.leader
             if not self.gets_log:
                 self._tell_leader()
 
-    def _note_commands_of(self, link: Link, commands: bytes | None) -> None:
+    def _note_commands_of(self, connection: Connection, commands: bytes | None) -> None:
         """Notes the commands that a member can read. If its first PEER_LIST names none, it is of an older
         version."""
-        if link.server is None or link.hello is None or not link.hello.member:
+        if connection.server is None or connection.hello is None or not connection.hello.member:
             return
-        if commands is not None or not link.has_listed:
-            link.has_listed = True
+        if commands is not None or not connection.has_listed:
+            connection.has_listed = True
             try:
-                self.admission.learn(link.server, commands)
+                self.compatibility.learn(connection.server, commands)
             except ValueError as error:
                 raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
 
-    def _note_revision(self, link: Link, revision: int | None) -> None:
+    def _note_revision(self, connection: Connection, revision: int | None) -> None:
         """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
         PEER-11)."""
-        hello, server = link.hello, link.server
+        hello, server = connection.hello, connection.server
         if hello is None or server is None or revision is None:
             return
         if hello.member and self.node.identity.member:
-            address = self.connections.address_book.address_of(server.node_id)
-            self.revisions.note(server, revision, hello.boot_id, hello.boots, str(address or ""))
+            address = self.mesh.address_book.address_of(server.node_id)
+            self.rollbacks.note(server, revision, hello.boot_id, hello.boots, str(address or ""))
 
     def _remember_peers(self) -> None:
         """Writes the revisions that peers reported, if one has changed (spec HELLO-11).
@@ -479,7 +489,7 @@ class RaftHost(ConnectionObserver):
         This does not happen at each report. A write raises this node's own revision, which it reports to its
         peers; they would write that in turn, and so on without end.
         """
-        if self._writer is not None and (peers := self.revisions.to_write()) is not None:
+        if self._writer is not None and (peers := self.rollbacks.to_write()) is not None:
             self._writer.submit(Write(0, peers=peers))
 
     def _tell_leader(self) -> None:
@@ -488,35 +498,35 @@ class RaftHost(ConnectionObserver):
 
     def _close_other_clusters(self) -> None:
         """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
-        clusters = self.connections.links.clusters()  # an id that came on one connection counts for all
-        for link in self.connections.links.all():
-            theirs = clusters.get(link.server) if link.server is not None else None
-            mismatch = cluster_mismatch(link.node_id, theirs, self.cluster_id, "MEMBERS-15")
-            if mismatch is not None and link.is_open:
-                self.connections.link_fault(link, mismatch)
+        clusters = self.mesh.routes.clusters()  # an id that came on one connection counts for all
+        for connection in self.mesh.routes.all():
+            theirs = clusters.get(connection.server) if connection.server is not None else None
+            mismatch = cluster_mismatch(connection.node_id, theirs, self.cluster_id, "MEMBERS-15")
+            if mismatch is not None and connection.is_open:
+                self.mesh.close_with_error(connection, mismatch)
 
     def _keep_out(self, lost: LostData) -> None:
         """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
-        why = self.revisions.lose(lost)
+        why = self.rollbacks.lose(lost)
         logger.error("%s", why)
-        for link in self.connections.links.of(lost.server.node_id):
-            if link.server == lost.server and link.boot_id == lost.boot_id:
-                self.connections.link_fault(link, ProtocolError("STALE_DATA", "LEADER-10", why))
+        for connection in self.mesh.routes.of(lost.server.node_id):
+            if connection.server == lost.server and connection.boot_id == lost.boot_id:
+                self.mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))
 
-    def link_lost(self, link: Link) -> None:
-        self.pings.link_lost(link)
+    def connection_ended(self, connection: Connection) -> None:
+        self.pings.connection_ended(connection)
 
     def refused(self) -> None:
-        self.readiness.fail(self.readiness.verdict())
+        self.readiness.fail(self.readiness.fatal_error())
 
-    def pong(self, link: Link, number: int) -> None:
-        self.pings.hear_pong(link, number)
+    def pong(self, connection: Connection, number: int) -> None:
+        self.pings.hear_pong(connection, number)
 
     def swept(self) -> None:
         if (configuration := self.configuration) is not None:
-            self.connections.address_book.keep(configuration.servers)
-            self.revisions.keep(configuration.servers)
-        self.admission.keep([link.server for link in self.connections.links.all()])
+            self.mesh.address_book.keep(configuration.servers)
+            self.rollbacks.keep(configuration.servers)
+        self.compatibility.keep([connection.server for connection in self.mesh.routes.all()])
         self.announced.announce()
         self._close_other_clusters()
         self._discover()
@@ -572,20 +582,20 @@ class RaftHost(ConnectionObserver):
             if outcome.result is Result.DONE:
                 async with asyncio.timeout(self.options.election_ms / 1000):
                     await self.readiness.wait(None)
-                    await self.pings.reach(self.connections.links.all())
+                    await self.pings.reach(self.mesh.routes.all())
 
     # -------------------------------------------------------------------------------------------- snapshots
 
     async def create_snapshot(self) -> bool:
         """See `SnapshotMixin.create_snapshot`."""
         await self.node.require_running("create_snapshot()")
-        await self.node.start_over.wait()
+        await self.node.start_finished.wait()
         await self.node.require_running("create_snapshot()")
         if self.raft is None:
             msg = "create_snapshot() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
-        await self.state_machine.calls.refuse_callbacks("create_snapshot()")
-        return await self.state_machine.calls.outcome(asyncio.shield(self.state_machine.create_snapshot()))
+        await self.applier.calls.refuse_callbacks("create_snapshot()")
+        return await self.applier.calls.outcome(asyncio.shield(self.applier.create_snapshot()))
 
 
 def _resolve(key: object, result: object = None) -> None:

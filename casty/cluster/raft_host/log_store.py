@@ -244,7 +244,7 @@ class LogReader:
 
         If that cannot be read, Raft ends here, as after a failed write, and another member can lead.
         """
-        self._node.own(self._load(load))
+        self._node.create_task(self._load(load))
 
     async def _load(self, load: LoadEntries) -> None:
         try:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from casty.cluster.network.mesh import Connections
+from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
-from casty.cluster.raft_host.rollback import Revisions
+from casty.cluster.raft_host.rollback import RollbackDetector
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.messages import Peers
 
@@ -14,8 +14,8 @@ from casty.wire.messages import Peers
 class Host(Protocol):
     """The part of `RaftHost` that is used here."""
 
-    connections: Connections
-    revisions: Revisions
+    mesh: Mesh
+    rollbacks: RollbackDetector
 
     @property
     def revision(self) -> int | None: ...
@@ -45,15 +45,19 @@ class Announcements:
         go on all, because they must arrive before later frames there.
         """
         host, revision = self._host, self._host.revision
-        is_news = revision is not None and host.revisions.is_news(revision)
+        is_new = revision is not None and host.rollbacks.is_new(revision)
         cluster_id, leader, commands = host.cluster_id, host.followed, host.readable_commands
         is_for_all = (cluster_id, commands) != (self.cluster_id, self.commands)
-        if not is_for_all and leader == self.leader and not is_news:
+        if not is_for_all and leader == self.leader and not is_new:
             return
         news = commands if commands != self.commands else None
         self.cluster_id, self.leader, self.commands = cluster_id, leader, commands
         me = self._node.identity.node_id
         frame = self._node.wire.encode(Peers(me, (), revision, cluster_id, leader, news))
-        links = [link for link in host.connections.links.all() if link.is_open]
-        for link in links if is_for_all else {link.node_id: link for link in links}.values():
-            link.send(frame)
+        connections = [connection for connection in host.mesh.routes.all() if connection.is_open]
+        for connection in (
+            connections
+            if is_for_all
+            else {connection.node_id: connection for connection in connections}.values()
+        ):
+            connection.send(frame)

@@ -11,7 +11,7 @@ from casty.base import platform
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
-from casty.cluster.raft_host.applier import Applied, StateMachineRunner
+from casty.cluster.raft_host.applier import Applied, Applier
 from casty.errors import (
     CastyError,
     CommitUncertainError,
@@ -24,7 +24,7 @@ from casty.raft.events import Event, Proposed, Ready, Role
 from casty.raft.node import Raft
 from casty.raft.options import Options
 from casty.raft.types import Millis
-from casty.replication.compatibility import Admission
+from casty.replication.compatibility import Compatibility
 from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
 from casty.replication.sessions import Limits
 from casty.wire.packing import pack
@@ -38,8 +38,8 @@ class Host(Protocol):
     """The part of `RaftHost` that this module uses."""
 
     options: Options
-    state_machine: StateMachineRunner
-    admission: Admission
+    applier: Applier
+    compatibility: Compatibility
 
     @property
     def raft(self) -> Raft | None: ...
@@ -70,13 +70,13 @@ class Proposals:
         if not self.leads:
             await asyncio.sleep(0)  # a loop of retries must let others run
             return None
-        machines = self._host.state_machine.machines
+        machines = self._host.applier.machines
         if machines.is_active and not machines.applies(""):
             msg = "append_command() needs set_apply_callback(); for other state machines use execute(to=...)"
             raise RuntimeError(msg)
-        await self._host.state_machine.calls.outlive_callback("append_command()")
-        request = ClientRequest(self._fitted("", self._commands.encode(command)))
-        if has_header and not self._host.admission.old_members:
+        await self._host.applier.calls.outlive_callback("append_command()")
+        request = ClientRequest(self._downgraded("", self._commands.encode(command)))
+        if has_header and not self._host.compatibility.old_members:
             request = request.at(_now())
         self._refuse_load(seconds)
         deadline = self._node.loop.time() + seconds if seconds is not None else None
@@ -103,23 +103,23 @@ class Proposals:
 
         This is no coroutine function, because each command would pay for one more.
         """
-        if request.machine not in self._host.admission.settled:
+        if request.machine not in self._host.compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
         return self._append(request.at(_now()), deadline, is_awaited=is_remote)
 
     def _admitted(self, request: ClientRequest) -> ClientRequest:
         """The request as all members can read it."""
-        machine, admission = request.machine, self._host.admission
-        if machine != SESSIONS and not self._host.state_machine.machines.applies(machine):
+        machine, compatibility = request.machine, self._host.compatibility
+        if machine != SESSIONS and not self._host.applier.machines.applies(machine):
             what = f"state machine {machine!r}" if machine else "apply callback; see to="
             raise NotExecutedError(f"the leader, {self._node.known_as}, has no {what}")
-        if old := admission.old_members:
+        if old := compatibility.old_members:
             raise NotExecutedError(f"execute() needs a newer version of Casty on {', '.join(old)}")
         if machine == SESSIONS:
             return request._replace(command=pack(Limits()))
-        request = request._replace(command=self._fitted(machine, request.command))
-        admission.settle(machine)
+        request = request._replace(command=self._downgraded(machine, request.command))
+        compatibility.mark_checked(machine)
         return request
 
     def require_leading(self) -> None:
@@ -132,13 +132,13 @@ class Proposals:
 
     def compare_results(self) -> None:
         """If this node leads, lets the members compare their latest results when that is due (REQUEST-7)."""
-        results = self._host.state_machine.machines.results
-        if not self._host.admission.is_uniform:
+        results = self._host.applier.machines.results
+        if not self._host.compatibility.is_uniform:
             results.clear()  # results of different versions may differ
         elif self.leads:
             check = results.check_due(self._node.identity.node_id, self._node.loop.time())
             if check is not None:
-                self._node.own(self._append_check(ClientRequest(check, machine=RESULTS)))
+                self._node.create_task(self._append_check(ClientRequest(check, machine=RESULTS)))
 
     async def _append_check(self, check: ClientRequest) -> None:
         with contextlib.suppress(CastyError):  # another one will follow
@@ -160,7 +160,7 @@ class Proposals:
         self.check_size(data)
         command = self._commands.decode(data)
         self._commands.encode(command)
-        self._host.state_machine.machines.check(machine, command)
+        self._host.applier.machines.check(machine, command)
 
     @property
     def leads(self) -> bool:
@@ -168,17 +168,18 @@ class Proposals:
         raft = self._host.raft
         return raft is not None and raft.role is Role.LEADER
 
-    def _fitted(self, machine: str, command: bytes) -> bytes:
-        """The command as all members can read it. Raises what `Admission` raises, and MessageTooLargeError."""
+    def _downgraded(self, machine: str, command: bytes) -> bytes:
+        """The command as all members can read it. Raises what `Compatibility` raises, and
+        MessageTooLargeError."""
         self.check_size(command)
-        self._host.admission.check_machine(machine)
-        return self._host.admission.fit(command)
+        self._host.compatibility.check_machine(machine)
+        return self._host.compatibility.downgrade(command)
 
     async def _append(
         self, request: ClientRequest, deadline: float | None, *, is_awaited: bool = False
     ) -> Applied:
-        loop, calls = self._node.loop, self._host.state_machine.calls.open
-        proposed = self._host.state_machine.proposed
+        loop, calls = self._node.loop, self._host.applier.calls.open
+        proposed = self._host.applier.proposed
         proposal: asyncio.Future[Applied] = loop.create_future()
         number = self._open.open(None, proposal, deadline)
         calls[proposal], proposed[proposal] = asyncio.current_task(), request
@@ -192,9 +193,9 @@ class Proposals:
             self._open.close(None, number)
 
     def _refuse_load(self, seconds: float | None) -> None:
-        raft, state_machine = self._host.raft, self._host.state_machine
+        raft, applier = self._host.raft, self._host.applier
         last = raft.log.last_index if raft is not None else 0
-        state_machine.refuse_load(max(last - state_machine.last_applied, len(self._open)), seconds)
+        applier.refuse_load(max(last - applier.last_applied, len(self._open)), seconds)
 
     # -------------------------------------------------------------------------------------- how the calls end
 
@@ -223,7 +224,7 @@ class Proposals:
 
     def end_deadlocks(self) -> None:
         """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
-        for call in self._host.state_machine.calls.stuck_calls():
+        for call in self._host.applier.calls.stuck_calls():
             text = (
                 "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
             )

@@ -8,12 +8,12 @@ from functools import partial
 from typing import Protocol, cast
 
 from casty.base.containers import OrderedSet
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh
 from casty.cluster.network.pings import Pings
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import JOIN_ONLY
-from casty.cluster.raft_host.applier import StateMachineRunner
+from casty.cluster.raft_host.applier import Applier
 from casty.errors import CastyError, HandshakeError
 from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
@@ -27,7 +27,7 @@ class Host(Protocol):
     """The part of `RaftHost` that is used here."""
 
     raft: Raft | None
-    state_machine: StateMachineRunner
+    applier: Applier
     options: Options
 
     def post(self, event: Event) -> None: ...
@@ -45,9 +45,9 @@ class ReadyWaiter:
         self._loop = loop
         self.passed: asyncio.Future[Index] = loop.create_future()
         """The index up to which everything must be applied, once the core knows it."""
-        self.pings: dict[Link, int] = {}
+        self.pings: dict[Connection, int] = {}
         """The numbers of the pings, by connection."""
-        self.answered: OrderedSet[Link] = OrderedSet()
+        self.answered: OrderedSet[Connection] = OrderedSet()
         """The connections on which the pong has arrived."""
 
     def begin_again(self) -> None:
@@ -75,7 +75,7 @@ class ReadyWaiter:
 class Readiness:
     """Owns the open calls of `wait_ready`."""
 
-    connections: Connections
+    mesh: Mesh
     """Given when there are some."""
 
     def __init__(self, host: Host, node: Node, pings: Pings) -> None:
@@ -87,67 +87,69 @@ class Readiness:
     async def wait(self, seconds: float | None) -> None:
         """See `wait_ready`."""
         await self._node.require_running("wait_ready()")
-        await self._host.state_machine.calls.refuse_callbacks("wait_ready()")
+        await self._host.applier.calls.refuse_callbacks("wait_ready()")
         waiter = ReadyWaiter(self._node.loop)
         self.waiters.add(waiter)
         try:
             async with asyncio.timeout(seconds):
-                await self._node.start_over.wait()
+                await self._node.start_finished.wait()
                 while not await self._become_ready(waiter):
                     waiter.begin_again()
         except TimeoutError:
             raise TimeoutError(self._why_not_ready(waiter, seconds or 0.0)) from None
         finally:
             self.waiters.discard(waiter)
-            for link, number in waiter.pings.items():
-                self._pings.drop(link, number)
+            for connection, number in waiter.pings.items():
+                self._pings.drop(connection, number)
             self._host.post(BarrierLifted(waiter))
 
     async def _become_ready(self, waiter: ReadyWaiter) -> bool:
         """Waits for the barrier and for the state machine. Returns False if the leader was lost meanwhile."""
         await self._node.require_running("wait_ready()")
-        raft, state_machine = self._host.raft, self._host.state_machine
+        raft, applier = self._host.raft, self._host.applier
         if raft is None:
             msg = "wait_ready() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
-        if (verdict := self.verdict()) is not None:
+        if (fatal_error := self.fatal_error()) is not None:
             await asyncio.sleep(0)  # a loop of retries must let others run
-            raise verdict
+            raise fatal_error
         if raft.would_pass:
             waiter.pass_barrier(raft.commit_index)
         else:
             self._set_barrier(waiter, raft)
-        await state_machine.calls.outcome(state_machine.applied(await waiter.passed))
+        await applier.calls.outcome(applier.applied(await waiter.passed))
         return self._host.raft is not None and self._host.raft.leader is not None
 
     def _set_barrier(self, waiter: ReadyWaiter, raft: Raft) -> None:
         self._host.post(BarrierSet(waiter))
-        for link in waiter.answered:
-            self._host.post(BarrierSet(waiter, link))
-        links = self.connections.links
+        for connection in waiter.answered:
+            self._host.post(BarrierSet(waiter, connection))
+        routes = self.mesh.routes
         for table in (
-            links.accepted,
-            links.dialled,
+            routes.accepted,
+            routes.dialled,
         ):  # a leader that cannot dial this node uses this node's connections
-            for (node_id, lane), link in table.items():
+            for (node_id, lane), connection in table.items():
                 if raft.leader is not None and node_id == raft.leader.node_id and lane != "actor":
-                    self._ping_for(waiter, link)
+                    self._ping_for(waiter, connection)
 
-    def _ping_for(self, waiter: ReadyWaiter, link: Link) -> None:
-        if link.is_open and link not in waiter.pings:
-            waiter.pings[link] = self._pings.send(link, partial(self._hear_pong, waiter, link))
+    def _ping_for(self, waiter: ReadyWaiter, connection: Connection) -> None:
+        if connection.is_open and connection not in waiter.pings:
+            waiter.pings[connection] = self._pings.send(
+                connection, partial(self._hear_pong, waiter, connection)
+            )
 
-    def hear_leader(self, link: Link, message: object) -> None:
+    def hear_leader(self, connection: Connection, message: object) -> None:
         """Pings the sender of a leader's request for the calls that have not done so yet."""
         if self.waiters and isinstance(message, (AppendEntriesRequest, InstallSnapshotRequest)):
             for waiter in self.waiters:
-                self._ping_for(waiter, link)
+                self._ping_for(waiter, connection)
 
-    def _hear_pong(self, waiter: ReadyWaiter, link: Link) -> None:
+    def _hear_pong(self, waiter: ReadyWaiter, connection: Connection) -> None:
         """Notes that all that arrives on this connection from now on was sent after the call."""
-        waiter.answered.add(link)
+        waiter.answered.add(connection)
         if not waiter.passed.done():
-            self._host.post(BarrierSet(waiter, link))
+            self._host.post(BarrierSet(waiter, connection))
 
     def pass_barriers(self, passed: Iterable[Passed]) -> None:
         """Notes the barriers that the core has passed."""
@@ -160,14 +162,14 @@ class Readiness:
             for waiter in self.waiters:
                 waiter.fail(error)
 
-    def verdict(self) -> HandshakeError | None:
+    def fatal_error(self) -> HandshakeError | None:
         """Why this node will not find a leader until somebody changes its options or those of others; else
         None."""
         raft = self._host.raft
         if raft is None or raft.leader is not None:
             return None
         is_alone = raft.configuration is not None and raft.configuration.servers == frozenset({raft.me})
-        return None if is_alone else self.connections.refusals.verdict()
+        return None if is_alone else self.mesh.refusals.fatal_error()
 
     def _why_not_ready(self, waiter: ReadyWaiter, seconds: float) -> str:
         """What is missing, for the text of a TimeoutError."""
@@ -175,38 +177,38 @@ class Readiness:
         if raft is None:
             return f"this node has not started within {seconds:g} s"
         if raft.configuration is None or raft.leader is None:
-            what, why = self.prospects(raft)
+            what, why = self.diagnose(raft)
             return f"{what} within {seconds:g} s: {why}"
         return f"this node is not ready within {seconds:g} s: {self._missing(raft, raft.leader, waiter.index)}"
 
     def _missing(self, raft: Raft, leader: ServerId, index: Index | None) -> str:
         if leader == raft.me and index is None:
-            return f"it leads, but has no answers from a majority; {self.prospects(raft)[1]}"
-        known, state_machine = f"leader {leader.node_id} is known", self._host.state_machine
+            return f"it leads, but has no answers from a majority; {self.diagnose(raft)[1]}"
+        known, applier = f"leader {leader.node_id} is known", self._host.applier
         if index is not None:
-            needs = f"; {state_machine.lack}" if state_machine.lack is not None else ""
-            return f"{known}; {state_machine.last_applied:,} of {index:,} entries are applied here{needs}"
+            needs = f"; {applier.lack}" if applier.lack is not None else ""
+            return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
         if raft.awaits_its_place:
             return f"{known}; the cluster has not replaced the store that this node has lost"
         if raft.commit_index < raft.leader_commit:
             return f"{known}; {raft.commit_index:,} of {raft.leader_commit:,} entries are committed here"
         return f"{known}, but has not reported its commit index since the call"
 
-    def prospects(self, raft: Raft) -> tuple[str, str]:
+    def diagnose(self, raft: Raft) -> tuple[str, str]:
         """What has not happened, and why, as far as this node can tell."""
-        connections = self.connections
-        what, why = outlook(
+        mesh = self.mesh
+        what, why = diagnosis(
             raft.me,
-            connections.address_book.discovered(self._node.loop.time()) | {raft.me},
+            mesh.address_book.discovered(self._node.loop.time()) | {raft.me},
             self._host.options.expected_size,
-            formed=connections.links.clusters(),
+            formed=mesh.routes.clusters(),
             bound_to=raft.origin,
             configuration=raft.configuration,
         )
-        return what, "; ".join([why, *connections.refusals.reasons(), *connections.refusals.troubles()])
+        return what, "; ".join([why, *mesh.refusals.reasons(), *mesh.refusals.troubles()])
 
 
-def outlook(
+def diagnosis(
     me: ServerId,
     here: Collection[ServerId],
     expected_size: int,

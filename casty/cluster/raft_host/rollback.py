@@ -1,4 +1,4 @@
-"""`Revisions` detects peers that started with an older copy of their data directory (HELLO-10, HELLO-11,
+"""`RollbackDetector` detects peers that started with an older copy of their data directory (HELLO-10, HELLO-11,
 PEER-11). Pure.
 
 How it works. A directory's revision rises with each write and with each start of its process. It is reported
@@ -34,7 +34,7 @@ REMEDY: Final = (
 )
 
 
-class Revisions:
+class RollbackDetector:
     """The revisions that peers have reported, and the last one that this node has reported."""
 
     def __init__(self, known: Iterable[PeerRevision] = ()) -> None:
@@ -45,7 +45,7 @@ class Revisions:
         self._is_new = False
         self._said: int | None = None
 
-    def objection(
+    def rejection(
         self, server: ServerId, boot_id: bytes, revision: int | None, boots: Sequence[Boot] = ()
     ) -> str | None:
         """Why this server is refused: its directory is an older copy. None if nothing shows that.
@@ -105,7 +105,7 @@ class Revisions:
         self._is_new = False
         return tuple(self._known.values())
 
-    def is_news(self, revision: int) -> bool:
+    def is_new(self, revision: int) -> bool:
         """Whether this revision of the node's own directory is not reported yet. It then counts as reported."""
         if revision == self._said:
             return False

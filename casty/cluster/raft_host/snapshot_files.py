@@ -12,7 +12,7 @@ from zlib import crc32
 from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.cluster.node.node import Node
-from casty.cluster.raft_host.applier import StateMachineRunner
+from casty.cluster.raft_host.applier import Applier
 from casty.errors import StorageError
 from casty.raft.events import ChunkLoaded, Event, LoadChunk, SnapshotTaken
 from casty.raft.node import Raft
@@ -31,7 +31,7 @@ class Host(Protocol):
     options: Options
     raft: Raft | None
     store: Store | None
-    state_machine: StateMachineRunner
+    applier: Applier
 
     def post(self, event: Event) -> None: ...
 
@@ -54,7 +54,7 @@ class SnapshotFiles:
     def in_use(self) -> tuple[Snapshot, ...]:
         """The snapshots that are read outside of the core."""
         backup = () if self.backup is None else (self.backup,)
-        return (*self._host.state_machine.unrestored, *backup)
+        return (*self._host.applier.unrestored, *backup)
 
     def read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
         """A part of the data. Blocks. Raises OSError."""
@@ -67,7 +67,7 @@ class SnapshotFiles:
     def load(self, load: LoadChunk) -> None:
         """Reads a part that the core wants to send. If the data is damaged, the core begins again with the
         snapshot that replaces it."""
-        self._host.node.own(self._load(load))
+        self._host.node.create_task(self._load(load))
 
     async def _load(self, load: LoadChunk) -> None:
         data = None
@@ -95,7 +95,7 @@ class SnapshotFiles:
     def report(self, damaged: Snapshot, why: str) -> None:
         """Replaces a damaged snapshot. Any thread may call this."""
         node = self._host.node
-        node.loop.call_soon_threadsafe(lambda: node.own(self.replace(damaged, why)))
+        node.loop.call_soon_threadsafe(lambda: node.create_task(self.replace(damaged, why)))
 
     async def replace(self, damaged: Snapshot, why: str) -> None:
         """Takes a new snapshot, because the data of this one is damaged (spec STORE-17).
@@ -110,7 +110,7 @@ class SnapshotFiles:
         text = f"{name} is damaged: {why}; a new one replaces it"
         host.node.note(logger, logging.ERROR, about, text, state="")
         try:
-            if await host.state_machine.replace_snapshot():
+            if await host.applier.replace_snapshot():
                 logger.warning("%s is replaced", name)
                 return
         except Exception as error:

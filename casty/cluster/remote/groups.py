@@ -12,8 +12,8 @@ import logging
 from typing import Any, Final, cast
 
 from casty.base.text import shown
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import ConnectionObserver
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import MeshObserver
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.watches import ACTOR
 from casty.errors import ActorUnavailableError, CastyError, NodeUnreachableError, SystemStoppedError
@@ -31,7 +31,7 @@ RETRY_SECONDS: Final = 0.1
 """After a lost connection, if there is another one."""
 
 
-class RemoteGroups(ConnectionObserver):
+class RemoteGroups(MeshObserver):
     """Keeps the groups of this node up to date."""
 
     def __init__(self, remote: RemoteMessaging) -> None:
@@ -43,30 +43,30 @@ class RemoteGroups(ConnectionObserver):
         self._leaving: set[NodeId] = set()
         """Nodes that are shutting down."""
         self._groups.on_new = self._follow_on_all
-        remote.connections.observers.append(self)
+        remote.mesh.observers.append(self)
 
     def _follow_on_all(self, group: SharedGroup) -> None:
         if self._node.is_started:
-            for link in self._remote.connections.links.to_all("actor"):
-                self._follow(group, link.node_id)
+            for connection in self._remote.mesh.routes.to_all("actor"):
+                self._follow(group, connection.node_id)
 
-    def peers_listed(self, link: Link, message: Peers) -> None:
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
         """Forgets the members on a node that is shutting down, before this node sends them more (PEER-17)."""
         if message.leaving:
-            self._leaving.add(link.node_id)
+            self._leaving.add(connection.node_id)
             for group in self._groups.found.values():
-                group.set_members_of(link.node_id, ())
+                group.set_members_of(connection.node_id, ())
 
-    def route_opened(self, link: Link, lane: str) -> None:
+    def route_opened(self, connection: Connection, lane: str) -> None:
         if lane == "actor":
-            self._leaving.discard(link.node_id)
+            self._leaving.discard(connection.node_id)
             for group in self._groups.found.values():
-                self._follow(group, link.node_id)
+                self._follow(group, connection.node_id)
 
     def _follow(self, group: SharedGroup, node_id: NodeId) -> None:
         if (group.name, node_id) not in self.followed and not self._node.is_ending:
             self.followed.add((group.name, node_id))
-            self._node.own(self._update(group, node_id))
+            self._node.create_task(self._update(group, node_id))
 
     async def _update(self, group: SharedGroup, node_id: NodeId) -> None:
         """Asks for the members on one node, again and again, until the node is lost or gives no valid

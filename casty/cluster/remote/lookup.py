@@ -9,8 +9,8 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from casty.base.containers import OrderedSet
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
@@ -48,19 +48,19 @@ class Search:
         self.name = name
         self._done = done
         self._loop = done.get_loop()
-        self._waiting: dict[Link, int] = {}
+        self._waiting: dict[Connection, int] = {}
         self._found: dict[NodeId, Found] = {}  # by node, because a node may be asked, and answer, twice
         self._grace: asyncio.TimerHandle | None = None
 
-    def asked(self, connection: Link, number: int) -> None:
+    def asked(self, connection: Connection, number: int) -> None:
         """Notes that the request with this number left on this connection."""
         self._waiting[connection] = number
 
-    def waits_for(self, connection: Link) -> bool:
+    def waits_for(self, connection: Connection) -> bool:
         """Whether an answer is still to come on this connection."""
         return connection in self._waiting
 
-    def unanswered(self) -> list[tuple[Link, int]]:
+    def unanswered(self) -> list[tuple[Connection, int]]:
         """The connections and numbers of the requests that have no answer yet."""
         return list(self._waiting.items())
 
@@ -74,7 +74,7 @@ class Search:
         if not self._done.done():
             self._done.set_exception(error)
 
-    def answered(self, connection: Link, found: Found | None) -> None:
+    def answered(self, connection: Connection, found: Found | None) -> None:
         """Takes an answer: None if the node has no such actor, or if the connection was lost."""
         self._waiting.pop(connection, None)
         if found is not None:
@@ -93,18 +93,18 @@ class Search:
         self._done.set_result(self._found[min(self._found, key=str.encode)])
 
 
-class Lookups(ConnectionObserver):
+class Lookups(MeshObserver):
     """Owns the lookups that this node has open on others, and answers theirs."""
 
-    def __init__(self, node: Node, connections: Connections) -> None:
+    def __init__(self, node: Node, mesh: Mesh) -> None:
         self.open: OrderedSet[Search] = OrderedSet()
         self.requests: OpenRequests[Search] = OpenRequests()
         self.replicated_class: Callable[[str], str | None] = lambda name: None
         """The class of the replicated actor with that name; None if this node has none."""
         self.node = node
-        self.connections = connections
-        connections.observers.append(self)
-        connections.handlers |= {p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response}
+        self.mesh = mesh
+        mesh.observers.append(self)
+        mesh.handlers |= {p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response}
 
     async def find(self, name: str, timeout: float | None) -> Found:
         """The actor of that name on another node, or on this one if it is spawned meanwhile.
@@ -128,7 +128,7 @@ class Lookups(ConnectionObserver):
         self.open.add(search)
         try:
             async with asyncio.timeout(timeout):
-                await node.start_over.wait()
+                await node.start_finished.wait()
                 for pause in chain(PAUSES, repeat(PAUSE_MAX)):
                     self._ask_all(search)
                     await asyncio.wait([done], timeout=pause)
@@ -141,19 +141,19 @@ class Lookups(ConnectionObserver):
             search.conclude()  # a node that has the actor need not wait for the others any longer
             if done.done():
                 return done.result()
-            nodes = ", ".join(sorted({link.node_id for link in self.connections.links.to_all("actor")}))
+            nodes = ", ".join(sorted({connection.node_id for connection in self.mesh.routes.to_all("actor")}))
             where = f"here or on {nodes}" if nodes else "here, and no other node is connected"
             why: list[str] = []
-            if not nodes and node.start_over.is_set():
-                refusals = self.connections.refusals
+            if not nodes and node.start_finished.is_set():
+                refusals = self.mesh.refusals
                 why = [*refusals.reasons(), *refusals.troubles()]
             msg = "; ".join([f"there is no actor named {name!r} {where}, after {timeout:g} s", *why])
             raise ActorNotFoundError(msg) from None
         finally:
             self._note_holders(search)
             self.open.discard(search)
-            for link, number in search.unanswered():
-                self.requests.close(link, number)
+            for connection, number in search.unanswered():
+                self.requests.close(connection, number)
 
     def _note_holders(self, search: Search) -> None:
         """Logs if several nodes have the name: by mistake, or because one of them is restarting.
@@ -165,18 +165,18 @@ class Lookups(ConnectionObserver):
             self.node.note(logger, logging.WARNING, ("several", search.name), text)
 
     def _ask_all(self, search: Search) -> None:
-        for link in self.connections.links.to_all("actor"):
-            if not search.waits_for(link):
-                self._ask(link, search)
+        for connection in self.mesh.routes.to_all("actor"):
+            if not search.waits_for(connection):
+                self._ask(connection, search)
 
-    def _ask(self, link: Link, search: Search) -> None:
-        if link.is_congested:
+    def _ask(self, connection: Connection, search: Search) -> None:
+        if connection.is_congested:
             return  # the next round asks it again
-        number = self.requests.open(link, search)
-        search.asked(link, number)
-        link.send(self.node.wire.encode(LookupRequest(search.name, number)))
+        number = self.requests.open(connection, search)
+        search.asked(connection, number)
+        connection.send(self.node.wire.encode(LookupRequest(search.name, number)))
 
-    def _on_request(self, link: Link, message: LookupRequest) -> None:
+    def _on_request(self, connection: Connection, message: LookupRequest) -> None:
         name, number = message.actor, message.id
         if (cell := self.node.registry.find_live(name)) is not None:
             answer = LookupResponse(name, number, True, class_name(cell.kind))
@@ -184,23 +184,25 @@ class Lookups(ConnectionObserver):
             answer = LookupResponse(name, number, True, kind, replicated=True)
         else:
             answer = LookupResponse(name, number, False)
-        link.send(self.node.wire.encode(answer))
+        connection.send(self.node.wire.encode(answer))
 
-    def _on_response(self, link: Link, message: LookupResponse) -> None:
-        search = self.requests.close(link, message.id)
+    def _on_response(self, connection: Connection, message: LookupResponse) -> None:
+        search = self.requests.close(connection, message.id)
         if search is not None:
             kind, is_replicated = message.actor_class or "", bool(message.replicated)
-            search.answered(link, Found(link.node_id, kind, is_replicated) if message.found else None)
+            search.answered(
+                connection, Found(connection.node_id, kind, is_replicated) if message.found else None
+            )
 
-    def route_opened(self, link: Link, lane: str) -> None:
+    def route_opened(self, connection: Connection, lane: str) -> None:
         """Open lookups ask the new node, too."""
         if lane == "actor":
             for search in self.open:
-                self._ask(link, search)
+                self._ask(connection, search)
 
-    def link_lost(self, link: Link) -> None:
-        for search in self.requests.lost(link):
-            search.answered(link, None)
+    def connection_ended(self, connection: Connection) -> None:
+        for search in self.requests.lost(connection):
+            search.answered(connection, None)
 
     def end(self, error: CastyError) -> None:
         """Ends all open lookups with this error."""

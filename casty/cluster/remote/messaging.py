@@ -15,8 +15,8 @@ from typing import Any
 
 from casty.actor import ActorRef, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
@@ -100,18 +100,18 @@ class TracedRemoteRef[M](RemoteRef[M]):
 class OutgoingAsk:
     """An ask from this node to another one."""
 
-    __slots__ = ("address", "answer", "context", "deadline", "link", "message", "number", "sent")
+    __slots__ = ("address", "answer", "connection", "context", "deadline", "message", "number", "sent")
 
     def __init__(
         self,
-        link: Link,
+        connection: Connection,
         address: str,
         message: Any,
         deadline: float | None,
         answer: asyncio.Future[Any],
         context: bytes,
     ) -> None:
-        self.link = link
+        self.connection = connection
         self.context = context
         """The frame that leaves before the ask; may be empty."""
         self.address = address
@@ -120,19 +120,25 @@ class OutgoingAsk:
         self.answer = answer
         self.number = 0
         self.sent = 0
-        """The link's count of queued bytes after this ask was queued."""
+        """The connection's count of queued bytes after this ask was queued."""
 
 
 class RemoteAsker:
     """The asker on another node that waits for the answer to one ask (spec MSG-3)."""
 
-    __slots__ = ("_answered", "_deadline", "_node", "actor", "link", "message_type", "number", "progress")
+    __slots__ = ("_answered", "_deadline", "_node", "actor", "connection", "message_type", "number", "progress")
 
     def __init__(
-        self, node: Node, link: Link, number: int, actor: str, message_type: type, deadline: float | None
+        self,
+        node: Node,
+        connection: Connection,
+        number: int,
+        actor: str,
+        message_type: type,
+        deadline: float | None,
     ) -> None:
         self._node = node
-        self.link = link
+        self.connection = connection
         self.number = number
         self.actor = actor
         self.message_type = message_type
@@ -143,7 +149,7 @@ class RemoteAsker:
     def done(self) -> bool:
         return (
             self._answered
-            or self.link.is_over
+            or self.connection.is_over
             or (self._deadline is not None and self._node.loop.time() >= self._deadline)
         )
 
@@ -156,17 +162,17 @@ class RemoteAsker:
             frame = wire.encode(self._unsendable(value, problem))
             if isinstance(problem, ENDS_PROGRAM):
                 raise_from_loop(problem)
-        self.link.send(frame, at_once=self.link.is_single)
+        self.connection.send(frame, flush=self.connection.is_single)
 
     def fail(self, error: CastyError) -> None:
         self._answered = True
-        self.link.send(self._node.wire.encode(_failure(self.number, *code_of(error))))
+        self.connection.send(self._node.wire.encode(_failure(self.number, *code_of(error))))
 
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
         """The error response for a reply that cannot be sent (spec MSG-8). The log names the actor."""
         is_expected = isinstance(problem, (SerializationError, MessageTooLargeError))
         what = text_of(problem) if is_expected else f"it raised {text_of(problem, repr)}"
-        asked, kind, asker = self.message_type.__qualname__, type(value).__qualname__, self.link.node_id
+        asked, kind, asker = self.message_type.__qualname__, type(value).__qualname__, self.connection.node_id
         who = f"actor {self.actor} on node {self._node.known_as} replied to {asked} of node {asker}"
         about = ("reply", asker, self.actor, type(problem))
         text = f"{who} with a {kind} that cannot be sent: {what}"
@@ -176,31 +182,31 @@ class RemoteAsker:
         return _failure(self.number, code, error_type, f"the reply cannot be sent: {what}")
 
 
-class RemoteMessaging(ConnectionObserver):
+class RemoteMessaging(MeshObserver):
     """Owns the asks that this node has open on other nodes, and handles messages and asks from them."""
 
-    def __init__(self, node: Node, connections: Connections) -> None:
+    def __init__(self, node: Node, mesh: Mesh) -> None:
         self.node = node
-        self.connections = connections
+        self.mesh = mesh
         self.asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
-        self.routes: dict[NodeId, Link] = {}
-        """The connection that `Links.to` chose for each node. While it is open, the choice stays the same."""
-        self.lookups = Lookups(node, connections)
+        self.chosen: dict[NodeId, Connection] = {}
+        """The connection that `Routes.to` chose for each node. While it is open, the choice stays the same."""
+        self.lookups = Lookups(node, mesh)
         self.watches = RemoteWatches(node, self.ask_remote)
         self.reach_waiters: list[asyncio.Future[None]] = []
         """Callers that wait for a first connection. All check again when an attempt to connect has ended."""
         self.reaching: dict[NodeId, int] = {}
         """The number of callers that wait for the first connection to each node."""
         self._ask_timer = Timer(self._give_up_overdue)
-        connections.observers.append(self)
-        connections.handlers |= {
+        mesh.observers.append(self)
+        mesh.handlers |= {
             p.ACTOR_MSG: self._on_actor_message,
             p.ASK_REQ: self._on_ask_request,
             p.ASK_RES: self._on_ask_response,
-            p.CONTEXT: lambda link, message: None,
+            p.CONTEXT: lambda connection, message: None,
         }
         tracing = node.registry.tracing
-        self.context = RemoteContext(node, connections, tracing) if tracing is not None else None
+        self.context = RemoteContext(node, mesh, tracing) if tracing is not None else None
         """Sends and reads the context variables of messages."""
 
     def ref(self, node_id: NodeId, address: str) -> ActorRef[Any]:
@@ -228,22 +234,22 @@ class RemoteMessaging(ConnectionObserver):
             return
         if self.context is not None:
             frame = self.context.frame(node_id) + frame
-        link = self._link_to(node_id)
-        if link is None or self.reaching:
-            link = await self._reached(node_id, REACH_SECONDS)
-        if link is None:
-            self._bury(message, address, node_id, f"node {node_id} is not connected")
-        elif link.is_busy:
+        connection = self._connection_to(node_id)
+        if connection is None or self.reaching:
+            connection = await self._reached(node_id, REACH_SECONDS)
+        if connection is None:
+            self._dead_letter(message, address, node_id, f"node {node_id} is not connected")
+        elif connection.is_busy:
             try:
-                await link.in_turn(lambda: link.send(frame))
+                await connection.wait_writable(lambda: connection.send(frame))
             except NodeUnreachableError as error:
-                self._bury(message, address, node_id, str(error))
+                self._dead_letter(message, address, node_id, str(error))
         else:
-            link.send(frame)
-            if link.has_queued_enough:
+            connection.send(frame)
+            if connection.has_queued_enough:
                 await asyncio.sleep(0)
 
-    def _bury(self, message: Any, address: str, node_id: NodeId, why: str) -> None:
+    def _dead_letter(self, message: Any, address: str, node_id: NodeId, why: str) -> None:
         self.node.registry.dead_letters.add(DeadLetter(message, address, node_id, why))
 
     async def ask_remote(self, node_id: NodeId, address: str, message: Any, timeout: float | None) -> Any:
@@ -255,47 +261,47 @@ class RemoteMessaging(ConnectionObserver):
         if not self.node.is_started:
             raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
         deadline = None if timeout is None else self.node.loop.time() + timeout
-        link = self.routes.get(node_id)
-        if link is None or not link.is_open:
-            link = self._link_to(node_id)
-        if link is None or self.reaching:
-            patience = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
-            link = await self._reached(node_id, patience)
-        if link is None:
+        connection = self.chosen.get(node_id)
+        if connection is None or not connection.is_open:
+            connection = self._connection_to(node_id)
+        if connection is None or self.reaching:
+            seconds = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
+            connection = await self._reached(node_id, seconds)
+        if connection is None:
             await asyncio.sleep(0)  # a loop of retries must let others run
             raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
         context = self.context.frame(node_id) if self.context is not None else b""
-        ask = OutgoingAsk(link, address, message, deadline, self.node.loop.create_future(), context)
-        if link.is_busy:
+        ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
+        if connection.is_busy:
             await self._wait_to_ask(node_id, ask, timeout)
         else:
             self._send_ask(ask, timeout)
         try:
             return await ask.answer
         except AskTimeoutError:
-            kind, progress = type(message).__qualname__, self._progress(link, ask.sent)
+            kind, progress = type(message).__qualname__, self._progress(connection, ask.sent)
             text = f"actor {address} on node {node_id} gave no answer to {kind} in {timeout:g} s: {progress}"
             raise AskTimeoutError(text) from None
         except CastyError as error:
-            self.asks.close(link, ask.number)
+            self.asks.close(connection, ask.number)
             raise named(error, node_id, address, type(message).__qualname__) from error.__cause__
         except BaseException:
-            self.asks.close(link, ask.number)
+            self.asks.close(connection, ask.number)
             raise
 
     def _send_ask(self, ask: OutgoingAsk, seconds: float | None) -> None:
         """Sends an ask that may still take so long. Frees its number if the message cannot be encoded."""
-        link, deadline, asks = ask.link, ask.deadline, self.asks
-        ask.number = number = asks.open(link, ask.answer, deadline)
+        connection, deadline, asks = ask.connection, ask.deadline, self.asks
+        ask.number = number = asks.open(connection, ask.answer, deadline)
         timeout_ms = None if seconds is None else int(seconds * 1000)
         try:
             frame = self.node.wire.encode_ask(ask.address, number, timeout_ms, ask.message)
         except BaseException:
-            asks.close(link, number)
+            asks.close(connection, number)
             raise
         # A single ask leaves at once. Several leave together, with one write.
-        link.send(ask.context + frame if ask.context else frame, at_once=len(asks.waiting) == 1)
-        ask.sent = link.queued_bytes
+        connection.send(ask.context + frame if ask.context else frame, flush=len(asks.waiting) == 1)
+        ask.sent = connection.queued_bytes
         if deadline is not None and deadline < self._ask_timer.when:
             self._ask_timer.set(self.node.loop, deadline)
 
@@ -303,7 +309,7 @@ class RemoteMessaging(ConnectionObserver):
         """Sends an ask after the senders before it. The time that it waits counts towards its own timeout."""
         try:
             async with asyncio.timeout_at(ask.deadline):
-                await ask.link.in_turn(lambda: self._send_ask(ask, self._seconds_left(ask)))
+                await ask.connection.wait_writable(lambda: self._send_ask(ask, self._seconds_left(ask)))
         except TimeoutError:
             if not ask.number:
                 what = f"actor {ask.address} was not asked within {timeout:g} s"
@@ -312,7 +318,7 @@ class RemoteMessaging(ConnectionObserver):
         except NodeUnreachableError as error:
             raise self._not_asked(node_id, ask.address, ask.message, str(error)) from None
         except asyncio.CancelledError:
-            self.asks.close(ask.link, ask.number)
+            self.asks.close(ask.connection, ask.number)
             raise
 
     def _seconds_left(self, ask: OutgoingAsk) -> float | None:
@@ -324,16 +330,15 @@ class RemoteMessaging(ConnectionObserver):
             return SystemStoppedError(f"this node has shut down; node {node_id}: {what}")
         return NodeUnreachableError(f"{why}; {what}")
 
-    def _progress(self, link: Link, sent: int) -> str:
-        """How far an ask has come, as far as this node knows. `sent` is the link's count of queued bytes after
-        the ask."""
-        if link.is_over:
+    def _progress(self, connection: Connection, sent: int) -> str:
+        """How far an ask has come, as far as this node knows. `sent` is the connection's count of queued bytes
+        after the ask."""
+        if connection.is_over:
             return "the connection is being closed"
-        if not link.has_left(sent):
-            return f"not sent: {link.backlog:,} bytes wait until node {link.node_id} reads"
-        return (
-            f"sent; node {link.node_id} was last heard from {self.node.loop.time() - link.heard_at:.1f} s ago"
-        )
+        if not connection.has_left(sent):
+            return f"not sent: {connection.backlog:,} bytes wait until node {connection.node_id} reads"
+        silent = self.node.loop.time() - connection.heard_at
+        return f"sent; node {connection.node_id} was last heard from {silent:.1f} s ago"
 
     def _give_up_overdue(self) -> None:
         """Ends the asks whose deadline has passed. One timer serves all asks."""
@@ -351,23 +356,23 @@ class RemoteMessaging(ConnectionObserver):
 
     def reaches(self, node_id: NodeId) -> bool:
         """Whether that node can be asked now."""
-        return self._link_to(node_id) is not None
+        return self._connection_to(node_id) is not None
 
-    def _link_to(self, node_id: NodeId) -> Link | None:
+    def _connection_to(self, node_id: NodeId) -> Connection | None:
         """The open connection for messages to that node; None if there is none."""
-        link = self.routes.get(node_id)
-        if link is None or not link.is_open:
-            link = self.connections.links.to(node_id, "actor")
-            if link is not None:
-                self.routes[node_id] = link
-        return link
+        connection = self.chosen.get(node_id)
+        if connection is None or not connection.is_open:
+            connection = self.mesh.routes.to(node_id, "actor")
+            if connection is not None:
+                self.chosen[node_id] = connection
+        return connection
 
     def _is_being_reached(self, node_id: NodeId) -> bool:
-        if self._link_to(node_id) is not None or self.node.is_ending or not self.connections.links.all():
+        if self._connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
             return False
-        return self.connections.address_book.is_being_reached(node_id)
+        return self.mesh.address_book.is_being_reached(node_id)
 
-    async def _reached(self, node_id: NodeId, seconds: float) -> Link | None:
+    async def _reached(self, node_id: NodeId, seconds: float) -> Connection | None:
         """The connection to that node; None if there is none. If the first attempt to dial the node is under
         way, waits for it.
 
@@ -375,7 +380,7 @@ class RemoteMessaging(ConnectionObserver):
         A caller that comes while others wait continues after them, to keep the order of messages.
         """
         if node_id not in self.reaching and not self._is_being_reached(node_id):
-            return self._link_to(node_id)
+            return self._connection_to(node_id)
         self.reaching[node_id] = self.reaching.get(node_id, 0) + 1
         try:
             if not self._is_being_reached(node_id):
@@ -390,7 +395,7 @@ class RemoteMessaging(ConnectionObserver):
             self.reaching[node_id] -= 1
             if not self.reaching[node_id]:
                 del self.reaching[node_id]
-        return self._link_to(node_id)
+        return self._connection_to(node_id)
 
     def _look_again(self) -> None:
         """Wakes the callers that wait for a connection, because an attempt has ended."""
@@ -399,18 +404,18 @@ class RemoteMessaging(ConnectionObserver):
             if not waiter.done():
                 waiter.set_result(None)
 
-    def _on_ask_response(self, link: Link, message: AskResponse) -> None:
+    def _on_ask_response(self, connection: Connection, message: AskResponse) -> None:
         number, value, code, _, _ = message
-        ask = self.asks.close(link, number)
+        ask = self.asks.close(connection, number)
         if ask is None or ask.done():
             return
         if isinstance(value, Undecodable):
             error = value.error
-            fail(ask, type(error)(f"the reply of node {link.node_id}: {error}"))
+            fail(ask, type(error)(f"the reply of node {connection.node_id}: {error}"))
         elif code is None:
             ask.set_result(value)
         else:
-            fail(ask, error_of(message, link.node_id))
+            fail(ask, error_of(message, connection.node_id))
 
     def end(self, error: CastyError) -> None:
         """Ends all open asks and lookups with this error."""
@@ -423,29 +428,31 @@ class RemoteMessaging(ConnectionObserver):
 
     # ------------------------------------------------------------------------------- peers that come and go
 
-    def route_opened(self, link: Link, lane: str) -> None:
+    def route_opened(self, connection: Connection, lane: str) -> None:
         self._look_again()
 
     def dial_failed(self) -> None:
         self._look_again()
 
-    def link_lost(self, link: Link) -> None:
+    def connection_ended(self, connection: Connection) -> None:
         """Fails the asks whose answers would have come on this connection (spec MSG-9)."""
-        if self.routes.get(link.node_id) is link:
-            del self.routes[link.node_id]
-        for ask in self.asks.lost(link):
-            text = f"the connection with node {link.node_id} was lost; the message may have been handled"
+        if self.chosen.get(connection.node_id) is connection:
+            del self.chosen[connection.node_id]
+        for ask in self.asks.lost(connection):
+            text = f"the connection with node {connection.node_id} was lost; the message may have been handled"
             fail(ask, NodeUnreachableError(text))
         self._look_again()
 
     # ------------------------------------------------------------------------------------------- coming in
 
-    def _on_actor_message(self, link: Link, message: ActorMessage) -> None:
+    def _on_actor_message(self, connection: Connection, message: ActorMessage) -> None:
         if isinstance(message.message, Undecodable):
             error = message.message.error
-            text = f"a message of node {link.node_id} for actor {message.actor} was dropped: {error}"
-            if link.is_news(f"message: {error}"):
-                self.node.note(logger, logging.ERROR, ("dropped", link.node_id, str(error)), text, state="")
+            text = f"a message of node {connection.node_id} for actor {message.actor} was dropped: {error}"
+            if connection.is_new(f"message: {error}"):
+                self.node.note(
+                    logger, logging.ERROR, ("dropped", connection.node_id, str(error)), text, state=""
+                )
             else:
                 logger.debug("%s", text)
             letter = DeadLetter(None, message.actor, self.node.known_as, str(error))
@@ -453,15 +460,15 @@ class RemoteMessaging(ConnectionObserver):
             return
         self.node.registry.deliver(message.actor, (message.message, None))
 
-    def _on_ask_request(self, link: Link, message: AskRequest) -> None:
+    def _on_ask_request(self, connection: Connection, message: AskRequest) -> None:
         actor, number, timeout_ms, content = message
-        deadline = None if timeout_ms is None else link.heard_at + timeout_ms / 1000
-        asker = RemoteAsker(self.node, link, number, actor, type(content), deadline)
+        deadline = None if timeout_ms is None else connection.heard_at + timeout_ms / 1000
+        asker = RemoteAsker(self.node, connection, number, actor, type(content), deadline)
         if isinstance(content, Undecodable):
             asker.fail(content.error)
         else:
             # Asks that arrived together are handled together: the actor runs after the last one is delivered.
-            self.node.registry.deliver(actor, (content, asker), at_once=link.ends_batch)
+            self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch)
 
 
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:

@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 
 from casty.actor import Actor, Context
 from casty.base.text import shown
-from casty.cluster.remote.spawning import Placement
+from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR
 from casty.errors import OverloadedError
 from casty.runtime.context import MessageContext
@@ -30,9 +30,9 @@ type Place = tuple[str, str, str]
 class ActorService(Actor[dict[str, Any]]):
     """Answers each ask when there is something to say. Many are open at the same time."""
 
-    def __init__(self, registry: Registry, placement: Placement) -> None:
+    def __init__(self, registry: Registry, spawning: Spawning) -> None:
         self._registry = registry
-        self._placement = placement
+        self._spawning = spawning
         self.open: dict[Place, tuple[MessageContext, asyncio.Task[None]]] = {}
         self._sweep_size = SWEEP_SIZE_MIN
         self._spawned = 0
@@ -50,7 +50,7 @@ class ActorService(Actor[dict[str, Any]]):
             case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
                 self._spawned += 1
                 place = "", "spawn", str(self._spawned)
-                self._answer(place, self._placement.spawn(kind, name, msg["arguments"]), ctx)
+                self._answer(place, self._spawning.spawn(kind, name, msg["arguments"]), ctx)
             case _:
                 error = f"{ACTOR} takes the ops watch, group and spawn with their fields, not {shown(msg)}"
                 raise ValueError(error)

@@ -1,4 +1,4 @@
-"""`Placement`: spawns actors on other nodes, and actors here for other nodes (spec SPAWN-1)."""
+"""`Spawning`: spawns actors on other nodes, and actors here for other nodes (spec SPAWN-1)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ ERRORS: Final[dict[str, type[CastyError]]] = {
 """What the caller gets for each answer but `spawned`."""
 
 
-class Placement:
+class Spawning:
     """Owns the classes of which other nodes may spawn actors here. No message can construct any other class."""
 
     def __init__(self, node: Node, remote: RemoteMessaging) -> None:
@@ -78,7 +78,7 @@ class Placement:
     ) -> ActorRef[Any]:
         """See `MessagingMixin.spawn_on`."""
         await self._node.require_running("spawn_on()")
-        await self._node.start_over.wait()
+        await self._node.start_finished.wait()
         kind = get_origin(actor) or actor
         what = self._names.get(kind) or wire_name(kind)
         request = {"op": "spawn", "class": what, "name": name, "arguments": arguments}

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.errors import SerializationError
 from casty.runtime.tracing import Tracing
@@ -22,20 +22,20 @@ from casty.wire.messages import SenderContext
 logger = logging.getLogger(__name__)
 
 
-class RemoteContext(ConnectionObserver):
+class RemoteContext(MeshObserver):
     """Creates and reads the frames."""
 
-    def __init__(self, node: Node, connections: Connections, tracing: Tracing) -> None:
+    def __init__(self, node: Node, mesh: Mesh, tracing: Tracing) -> None:
         """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
         self._node = node
         self._tracing = tracing
-        self._values: dict[Link, dict[object, object]] = {}
+        self._values: dict[Connection, dict[object, object]] = {}
         """For the next message of each connection."""
-        handlers = connections.handlers
+        handlers = mesh.handlers
         handlers[p.CONTEXT] = self._on_context
         for kind in (p.ACTOR_MSG, p.ASK_REQ):
             handlers[kind] = partial(self._handle, handlers[kind])
-        connections.observers.append(self)
+        mesh.observers.append(self)
 
     def frame(self, node_id: str) -> bytes:
         """The frame for a message of the caller to that node. Empty if there is nothing to send."""
@@ -60,22 +60,22 @@ class RemoteContext(ConnectionObserver):
             )
         return self._node.wire.encode(SenderContext(values))
 
-    def _on_context(self, link: Link, message: SenderContext) -> None:
+    def _on_context(self, connection: Connection, message: SenderContext) -> None:
         try:
             values = self._node.wire.values.decode(message.values)
         except SerializationError as error:
-            self._left_out(f"from node {link.node_id}", str(error))
+            self._left_out(f"from node {connection.node_id}", str(error))
         else:
             if isinstance(values, dict):
-                self._values[link] = values
+                self._values[connection] = values
 
     def _left_out(self, whose: str, why: str, what: str = "the context") -> bytes:
         text = f"{what} of a message {whose} was left out: {why}"
         self._node.note(logger, logging.ERROR, ("context", what, whose), text, state="")
         return b""
 
-    def _handle(self, handler: Callable[[Link, Any], None], link: Link, message: Any) -> None:
-        self._tracing.run_with(self._values.pop(link, {}), partial(handler, link, message))
+    def _handle(self, handler: Callable[[Connection, Any], None], connection: Connection, message: Any) -> None:
+        self._tracing.run_with(self._values.pop(connection, {}), partial(handler, connection, message))
 
-    def link_lost(self, link: Link) -> None:
-        self._values.pop(link, None)
+    def connection_ended(self, connection: Connection) -> None:
+        self._values.pop(connection, None)

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.actor import Actor, Context
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
-from casty.cluster.network.mesh import Connections
+from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
@@ -54,13 +54,13 @@ class Member(NamedTuple):
     """The seconds since its last answer to the leader. None if this node does not lead, and for itself."""
 
 
-def members_of(raft: Raft, node: Node, connections: Connections) -> tuple[Member, ...]:
+def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
     """The members that the configuration in force names, sorted by role and node id."""
     configuration = raft.configuration
     if configuration is None:
         return ()
-    addresses = dict(connections.address_book.known()) | {raft.me.node_id: node.advertise}
-    here = {link.server for link in connections.links.all() if link.is_open} | {raft.me}
+    addresses = dict(mesh.address_book.known()) | {raft.me.node_id: node.advertise}
+    here = {connection.server for connection in mesh.routes.all() if connection.is_open} | {raft.me}
     progress = {follower.server: follower for follower in raft.followers()}
 
     def member(server: ServerId, role: MemberRole) -> Member:
@@ -95,15 +95,15 @@ ATTEMPT_SECONDS = 1.0
 class LeaderCalls:
     """Finds the leader and repeats a request until the leader has carried it out."""
 
-    def __init__(self, node: Node, connections: Connections, remote: RemoteMessaging, host: RaftHost) -> None:
+    def __init__(self, node: Node, mesh: Mesh, remote: RemoteMessaging, host: RaftHost) -> None:
         self._node = node
-        self._connections = connections
+        self._mesh = mesh
         self._remote = remote
         self._host = host
 
     async def transfer(self, to: NodeId | None, seconds: float) -> None:
         """Lets another voter lead, and waits until this node follows it."""
-        await self._host.state_machine.calls.refuse_callbacks("transfer_leadership()")
+        await self._host.applier.calls.refuse_callbacks("transfer_leadership()")
         deadline = self._node.loop.time() + seconds
         await self.call({"op": "transfer", "to": to}, seconds)
         if self._host.raft is not None:
@@ -143,8 +143,8 @@ class LeaderCalls:
 
     def _candidate(self, turn: int) -> NodeId | None:
         """The node to ask: the leader if it is known, then the connected nodes in turn, then all again."""
-        links, leader = self._connections.links, self._host.leader_id
-        nodes = sorted({node_id for node_id, _ in [*links.dialled, *links.accepted]} - {leader})
+        routes, leader = self._mesh.routes, self._host.leader_id
+        nodes = sorted({node_id for node_id, _ in [*routes.dialled, *routes.accepted]} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[turn % len(candidates)] if candidates else None
 
@@ -183,8 +183,8 @@ def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | T
     match request:
         case {"op": "change", "add": [*add], "learn": [*learn], "remove": [*remove], "seconds": float(seconds)}:
             lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
-            patience = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
-            return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], patience)
+            timeout = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
+            return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], timeout)
         case {"op": "transfer", "to": None | str() as to}:
             return lambda key: TransferRequested(key, NodeId(to) if to is not None else None)
         case _:
@@ -259,7 +259,7 @@ async def _reply(ctx: Context[dict[str, Any]], answer: Awaitable[dict[str, Any]]
 
 def status(host: RaftHost) -> dict[str, Any]:
     """The state of one node, for `casty status`."""
-    raft, node, connections = host.raft, host.node, host.connections
+    raft, node, mesh = host.raft, host.node, host.mesh
     identity = node.identity
     answer: dict[str, Any] = {
         "node": identity.node_id,
@@ -269,22 +269,22 @@ def status(host: RaftHost) -> dict[str, Any]:
         "disk": host.directory is not None,
         "failure": str(node.failure.error) if node.failure.error is not None else None,
         "difference": host.difference,
-        "stale": connections.refusals.stale,
+        "stale": mesh.refusals.stale,
         "leader": host.leader_id,
         "role": "none",
         "store": identity.store_id,
-        "servers": sorted(server.node_id for server in connections.address_book.discovered(node.loop.time())),
+        "servers": sorted(server.node_id for server in mesh.address_book.discovered(node.loop.time())),
         "members": [],
         "outlook": None,
     }
     if raft is not None:
         answer["members"] = [
             [each.node_id, each.role, each.store_id, each.address, each.is_connected]
-            for each in members_of(raft, node, connections)
+            for each in members_of(raft, node, mesh)
         ]
-        now, machine = raft.status(), host.state_machine
+        now, machine = raft.status(), host.applier
         if raft.leader is None:
-            answer["outlook"] = ": ".join(host.readiness.prospects(raft))
+            answer["outlook"] = ": ".join(host.readiness.diagnose(raft))
         answer |= {
             "state": str(now.membership_state),
             "role": str(now.role),

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from casty.cluster.network.connection import Link
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.raft_host.host import RaftHost
 from casty.errors import CastyError
 from casty.wire.messages import Peers
@@ -89,15 +89,15 @@ def changes(before: View, now: View) -> Iterator[ClusterEvent]:
         yield ReadinessChanged(now.is_ready)
 
 
-class Events(ConnectionObserver):
+class Events(MeshObserver):
     """Wakes all who wait for events when something may have changed.
 
     Each compares the present view with the one that it knows. So nothing is queued for those who are slow: they
     get fewer events, and the last ones always tell the present state.
     """
 
-    def __init__(self, connections: Connections, host: RaftHost) -> None:
-        self._connections = connections
+    def __init__(self, mesh: Mesh, host: RaftHost) -> None:
+        self._mesh = mesh
         self._host = host
         self._changed: asyncio.Event | None = None
         self._ended = False
@@ -108,7 +108,7 @@ class Events(ConnectionObserver):
         self._ready_with: str | None = None
         """The leader with which this node has become ready."""
         self._awaits_readiness = False
-        connections.observers.append(self)
+        mesh.observers.append(self)
         host.leader_observers.append(self.changed)
 
     async def iterate(self) -> AsyncIterator[ClusterEvent]:
@@ -125,15 +125,17 @@ class Events(ConnectionObserver):
                 await self._changed.wait()
 
     def _view(self) -> View:
-        links, configuration = self._connections.links, self._host.configuration
+        routes, configuration = self._mesh.routes, self._host.configuration
         members = MembersChanged(())
         if configuration is not None:
             lists = configuration.voters, configuration.learners
             members = MembersChanged(*(tuple(server.node_id for server in servers) for servers in lists))
-        here = [link for link in links.all() if link.is_open and link.hello is not None]
+        here = [
+            connection for connection in routes.all() if connection.is_open and connection.hello is not None
+        ]
         return View(
-            frozenset(str(link.node_id) for link in here),
-            frozenset(str(link.node_id) for link in here if link.boot_id in self._leaving),
+            frozenset(str(connection.node_id) for connection in here),
+            frozenset(str(connection.node_id) for connection in here if connection.boot_id in self._leaving),
             self._host.leader_id,
             members,
             self._ready_with is not None,
@@ -153,7 +155,7 @@ class Events(ConnectionObserver):
     def _await_readiness(self) -> None:
         if not self._awaits_readiness:
             self._awaits_readiness = True
-            self._host.node.own(self._become_ready())
+            self._host.node.create_task(self._become_ready())
 
     async def _become_ready(self) -> None:
         try:
@@ -168,27 +170,27 @@ class Events(ConnectionObserver):
 
     def leave(self) -> None:
         """Tells the other nodes that this one is shutting down (spec PEER-17)."""
-        node = self._connections.node
-        for link in self._connections.links.all():  # on each, so that it comes after all that was sent there
-            if link.is_open:
-                link.send(node.wire.encode(Peers(node.identity.node_id, (), leaving=True)))
+        node = self._mesh.node
+        for connection in self._mesh.routes.all():  # on each, so that it comes after all that was sent there
+            if connection.is_open:
+                connection.send(node.wire.encode(Peers(node.identity.node_id, (), leaving=True)))
 
     def end(self) -> None:
         """Ends all iterators."""
         self._ended = True
         self.changed()
 
-    def peer_up(self, link: Link) -> None:
+    def peer_up(self, connection: Connection) -> None:
         self.changed()
 
-    def peers_listed(self, link: Link, message: Peers) -> None:
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
         if message.leaving:
-            self._leaving.add(link.boot_id)
+            self._leaving.add(connection.boot_id)
             self.changed()
 
-    def link_lost(self, link: Link) -> None:
+    def connection_ended(self, connection: Connection) -> None:
         if self._leaving:
-            self._leaving &= {other.boot_id for other in self._connections.links.all()}
+            self._leaving &= {other.boot_id for other in self._mesh.routes.all()}
         self.changed()
 
     def swept(self) -> None:

@@ -1,4 +1,5 @@
-"""`Tenure`: until when the holder of a lease may act, and from when on another node may take the lease. Pure.
+"""`LeaseDeadlines`: until when the holder of a lease may act, and from when on another node may take the lease.
+Pure.
 
 What must never happen: two nodes hold one lease at the same moment. No clock is shared, and the time of the log
 comes from clocks that may jump. So each node only measures durations, with its own clock:
@@ -31,7 +32,7 @@ RENEW, STOP, TAKE = 0.25, 0.75, 1.25
 In parts of the duration."""
 
 
-class Tenure:
+class LeaseDeadlines:
     """The time of one holder. All times are in seconds on its own clock."""
 
     __slots__ = ("_since", "duration")

@@ -18,10 +18,10 @@ from typing import Final
 from casty.base import platform
 from casty.base.arguments import SECONDS_MAX
 from casty.base.containers import OrderedSet
-from casty.cluster.network.mesh import ConnectionObserver, Connections
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.services.lease_times import Tenure, free_at
+from casty.cluster.services.lease_times import LeaseDeadlines, free_at
 from casty.cluster.services.log_client import LogClient
 from casty.errors import CastyError, LeaseLostError
 from casty.raft.events import Role
@@ -45,67 +45,69 @@ DRAIN_SECONDS: Final = 1.0
 class Lease:
     """A lease that this node holds: `async with system.lease("reports") as lease:`."""
 
-    __slots__ = ("_now", "_tenure", "name", "token")
+    __slots__ = ("_deadlines", "_now", "name", "token")
 
-    def __init__(self, name: str, token: int, tenure: Tenure, now: Callable[[], float]) -> None:
+    def __init__(self, name: str, token: int, deadlines: LeaseDeadlines, now: Callable[[], float]) -> None:
         self.name = name
         self.token = token
         """Higher than the token of every holder before. So a store that refuses lower tokens than the highest
         that it has seen is safe from a holder that was stopped for a while and has not noticed yet."""
-        self._tenure = tenure
+        self._deadlines = deadlines
         self._now = now
 
     @property
     def is_held(self) -> bool:
         """Whether it is certain that no other node has this lease now. Any thread may read it."""
-        return self._now() < self._tenure.ends_at
+        return self._now() < self._deadlines.ends_at
 
     @property
     def seconds_left(self) -> float:
         """How long it stays certain if the lease is not renewed; 0 if it has ended."""
-        return max(0.0, self._tenure.ends_at - self._now())
+        return max(0.0, self._deadlines.ends_at - self._now())
 
     def __repr__(self) -> str:
         return f"<Lease {self.name!r}, token {self.token}>"
 
 
-class _Keeper:
+class _Renewer:
     """Renews one lease. If that fails for too long, cancels the block that uses it before the lease ends."""
 
-    def __init__(self, client: LeaseClient, lease: Lease, tenure: Tenure, scope: asyncio.Timeout) -> None:
+    def __init__(
+        self, client: LeaseClient, lease: Lease, deadlines: LeaseDeadlines, scope: asyncio.Timeout
+    ) -> None:
         self._client = client
         self._lease = lease
-        self.tenure = tenure
+        self.deadlines = deadlines
         self._scope = scope
         self.reason = "there is no answer yet"
         """Why the lease could not be renewed, or was lost."""
         self._timer: asyncio.TimerHandle | None = None
-        self._task = client.node.own(self._renew())
+        self._task = client.node.create_task(self._renew())
         self._check()
 
     def _check(self) -> None:
-        left = self.tenure.stops_at - self._client.now()
+        left = self.deadlines.stops_at - self._client.now()
         if left <= 0:
             self.lose(f"it was not renewed in time: {self.reason}")
         else:
             self._timer = self._client.node.loop.call_later(min(left, CHECK_SECONDS), self._check)
 
     async def _renew(self) -> None:
-        name, token, tenure = self._lease.name, self._lease.token, self.tenure
+        name, token, deadlines = self._lease.name, self._lease.token, self.deadlines
         while True:
-            await asyncio.sleep(tenure.renews_at - self._client.now())
+            await asyncio.sleep(deadlines.renews_at - self._client.now())
             asked_at = self._client.now()
             try:
-                is_renewed = await self._client.execute("renew", name, token, seconds=tenure.duration)
+                is_renewed = await self._client.execute("renew", name, token, seconds=deadlines.duration)
             except CastyError as error:
                 self.reason = str(error)
-                await asyncio.sleep(RETRY * tenure.duration)
+                await asyncio.sleep(RETRY * deadlines.duration)
                 continue
             if not is_renewed:
-                tenure.end()
+                deadlines.end()
                 self.lose("another node has taken it")
                 return
-            tenure.renewed(asked_at)
+            deadlines.renewed(asked_at)
 
     def lose(self, reason: str) -> None:
         """Cancels the block, unless that has been done."""
@@ -121,29 +123,29 @@ class _Keeper:
             self._timer.cancel()
 
 
-class LeaseClient(ConnectionObserver):
+class LeaseClient(MeshObserver):
     """The leases that this node holds and waits for."""
 
-    def __init__(self, node: Node, connections: Connections, host: RaftHost, log: LogClient) -> None:
+    def __init__(self, node: Node, mesh: Mesh, host: RaftHost, log: LogClient) -> None:
         self.node = node
         self.now = platform.current().uptime
         self._host = host
         self._log = log
-        self.table = host.state_machine.machines.leases
+        self.table = host.applier.machines.leases
         self.table.on_change = self._note_change
         self._applied_at: dict[str, float] = {}
         """When this node has applied the last renewal of each lease, or restored a snapshot with it. The oldest
         is first."""
         self._changes: dict[str, asyncio.Future[None]] = {}
         """The next change of each lease that calls wait for."""
-        self._keepers: OrderedSet[_Keeper] = OrderedSet()
+        self._renewers: OrderedSet[_Renewer] = OrderedSet()
         self._in_use = 0
         """The leases that were granted and not given back yet."""
         self._unused = asyncio.Event()
         self._unused.set()
         self._forgetting: asyncio.Task[None] | None = None
         self._ended: CastyError | None = None
-        connections.observers.append(self)
+        mesh.observers.append(self)
 
     def _note_change(self, name: str) -> None:
         self._applied_at.pop(name, None)
@@ -183,32 +185,32 @@ class LeaseClient(ConnectionObserver):
         await self.require_log("lease()")
         try:
             async with asyncio.timeout(timeout):
-                token, tenure = await self._acquire(name, duration)
+                token, deadlines = await self._acquire(name, duration)
         except CastyError:
             raise  # some of them are also a TimeoutError
         except TimeoutError:
             grant = self.table.grants.get(name)
             why = f"node {grant.holder} has it" if grant is not None else "no leader has granted it"
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
-        lease = Lease(name, token, tenure, self.now)
-        scope, keeper = asyncio.timeout(None), None
+        lease = Lease(name, token, deadlines, self.now)
+        scope, renewer = asyncio.timeout(None), None
         try:
             async with scope:
-                keeper = _Keeper(self, lease, tenure, scope)
-                self._keepers.add(keeper)
+                renewer = _Renewer(self, lease, deadlines, scope)
+                self._renewers.add(renewer)
                 yield lease
         except TimeoutError as error:
-            if keeper is None or not (scope.expired() and isinstance(error.__cause__, asyncio.CancelledError)):
+            if renewer is None or not (scope.expired() and isinstance(error.__cause__, asyncio.CancelledError)):
                 raise
-            raise LeaseLostError(f"the lease {name!r} was lost: {keeper.reason}") from None
+            raise LeaseLostError(f"the lease {name!r} was lost: {renewer.reason}") from None
         finally:
-            if keeper is not None:
-                keeper.end()
-                self._keepers.discard(keeper)
-            tenure.end()
+            if renewer is not None:
+                renewer.end()
+                self._renewers.discard(renewer)
+            deadlines.end()
             self._give_back(name, token, duration)
 
-    async def _acquire(self, name: str, duration: float) -> tuple[int, Tenure]:
+    async def _acquire(self, name: str, duration: float) -> tuple[int, LeaseDeadlines]:
         """Waits until the lease is free, or was not renewed for too long, and takes it."""
         while self._ended is None:
             change, grant = self.next_change(name), self.table.grants.get(name)
@@ -220,9 +222,9 @@ class LeaseClient(ConnectionObserver):
             asked_at = self.now()
             token = await self._take(name, grant.revision if grant is not None else 0, duration)
             if token:
-                tenure = Tenure(duration, asked_at)
-                if self.now() < tenure.stops_at:
-                    return token, tenure
+                deadlines = LeaseDeadlines(duration, asked_at)
+                if self.now() < deadlines.stops_at:
+                    return token, deadlines
                 self._give_back(name, token, duration)
             await asyncio.wait([change])  # this table is older than the answer
         raise self._ended
@@ -236,7 +238,7 @@ class LeaseClient(ConnectionObserver):
     async def _take(self, name: str, revision: int, duration: float) -> int:
         """Returns the token, or 0. If the caller is cancelled, the lease is given back when it is granted."""
         granted: asyncio.Future[int] = self.node.loop.create_future()
-        self.node.own(self._ask_for(granted, name, revision, duration))
+        self.node.create_task(self._ask_for(granted, name, revision, duration))
         try:
             return await granted
         except asyncio.CancelledError:
@@ -263,7 +265,7 @@ class LeaseClient(ConnectionObserver):
     def _give_back(self, name: str, token: int, duration: float) -> None:
         """Lets another node take the lease at once."""
         if token and not self.node.loop.is_closed():
-            self.node.own(self._release(name, token, duration), at_once=True)
+            self.node.create_task(self._release(name, token, duration), eager=True)
 
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
@@ -285,7 +287,7 @@ class LeaseClient(ConnectionObserver):
             return
         name, applied_at = next(iter(self._applied_at.items()))
         if self.now() > free_at(self.table.grants[name].millis / 1000, applied_at) + FORGET_SECONDS:
-            self._forgetting = self.node.own(self._forget(name))
+            self._forgetting = self.node.create_task(self._forget(name))
 
     async def _forget(self, name: str) -> None:
         with contextlib.suppress(CastyError, TimeoutError):
@@ -297,8 +299,8 @@ class LeaseClient(ConnectionObserver):
     def end(self, error: CastyError) -> None:
         """Ends all leases of this node, and the calls that wait for one."""
         self._ended = self._ended or error
-        for keeper in list(self._keepers):
-            keeper.lose(str(error))
+        for renewer in list(self._renewers):
+            renewer.lose(str(error))
         changes, self._changes = self._changes, {}
         for change in changes.values():
             change.set_result(None)
@@ -308,5 +310,5 @@ class LeaseClient(ConnectionObserver):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self._unused.wait()
-        for keeper in self._keepers:
-            keeper.tenure.end()  # this node may start again, and take the lease at once
+        for renewer in self._renewers:
+            renewer.deadlines.end()  # this node may start again, and take the lease at once

@@ -82,7 +82,7 @@ SENT_MAX = 1000
 """So many commands of a session may be sent, counted from the first one without a response; others wait. A
 session must not forget a response before its client has it (`Limits.responses`)."""
 
-BEGUN_MAX = 128
+START_BATCH_SIZE = 128
 """So many commands of one call begin in a turn of the event loop. With thousands, this node could lose its
 office."""
 
@@ -173,7 +173,7 @@ class LogClient:
         self._commands = commands
         self._results = results
         self._session: _Session | None = None
-        self._line: deque[tuple[asyncio.Future[tuple[_Session, ClientRequest]], bytes, str]] = deque()
+        self._queue: deque[tuple[asyncio.Future[tuple[_Session, ClientRequest]], bytes, str]] = deque()
         """The commands that wait for their numbers, in the order of the calls, each with its state machine."""
         self._read: asyncio.Future[Index] | None = None
         """The reads that share the next question to the leader."""
@@ -195,14 +195,14 @@ class LogClient:
         """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
         self._ended = self._ended or error
         self._window.is_limited = False
-        self._go_on()
+        self._resume()
 
     # ------------------------------------------------------------------------------------------- commands
 
     async def execute(self, command: object, machine: str, seconds: float) -> Any:
         """See `LogReplicationMixin.execute`."""
         data = self.encode(command)
-        self._host.state_machine.machines.check(machine, command)
+        self._host.applier.machines.check(machine, command)
         response = await self.response_to(data, machine, seconds)
         if response is NOTHING:  # frequent on the leader
             return None
@@ -217,7 +217,7 @@ class LogClient:
         try:
             for command in commands:
                 calls.append(loop.create_task(self.execute(command, machine, seconds)))
-                if len(calls) % BEGUN_MAX == 0:
+                if len(calls) % START_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
                     seconds = round(max(0.0, deadline - loop.time()), 2)
             results = await asyncio.gather(*calls, return_exceptions=True)
@@ -233,7 +233,9 @@ class LogClient:
     def encode(self, command: object) -> bytes:
         """The bytes of a command. Raises SerializationError if some member could not read it, and
         MessageTooLargeError."""
-        data = self._host.admission.fit(self._commands.encode(command))  # an older leader cannot do it
+        data = self._host.compatibility.downgrade(
+            self._commands.encode(command)
+        )  # an older leader cannot do it
         self._host.proposals.check_size(data)
         return data
 
@@ -244,34 +246,34 @@ class LogClient:
         wait has a timeout of its own. One around all of them would cost much, and the most frequent wait, for a
         command that this node appends, needs none.
         """
-        state_machine = self._host.state_machine
+        applier = self._host.applier
         await self._node.require_running("execute()")
-        await state_machine.calls.outlive_callback("execute()")
+        await applier.calls.outlive_callback("execute()")
         now = self._node.loop.time()
         attempts = _Attempts(deadline := now + seconds)
         try:
             while True:
                 session, request = self._session, None
-                if session is not None and not self._line and not session.is_idle(now):
+                if session is not None and not self._queue and not session.is_idle(now):
                     request = session.begin(command, machine, now)
                 if session is None or request is None:
                     session, request = await self._wait_for_number(command, machine, deadline)
                 is_executed = False
                 try:
                     if self._paused:
-                        await self._wait_for_turn(request, attempts, seconds)  # the others go first
+                        await self._wait_for_retry(request, attempts, seconds)  # the others go first
                         request = session.again(request)
                     while (applied := await self._attempt(request, attempts)) is None:
-                        await self._wait_for_turn(request, attempts, seconds)
+                        await self._wait_for_retry(request, attempts, seconds)
                         request = session.again(request)
-                    if state_machine.last_applied < applied.index and self._host.gets_log:
+                    if applier.last_applied < applied.index and self._host.gets_log:
                         async with asyncio.timeout_at(deadline):
-                            await state_machine.applied(applied.index)
+                            await applier.applied(applied.index)
                     is_executed = True
                 finally:
                     session.end(request, is_executed=is_executed)
-                    if self._line:
-                        self._move_line()
+                    if self._queue:
+                        self._number_waiting()
                 response = applied.response
                 if response.status in _DONE:
                     return response
@@ -298,7 +300,7 @@ class LogClient:
             return OverloadedError(f"the leader has too much to do for a timeout of {seconds:g} s: {why}")
         return NotExecutedError(f"no leader took the command {reason}") if late else error
 
-    async def _wait_for_turn(self, request: ClientRequest, attempts: _Attempts, seconds: float) -> None:
+    async def _wait_for_retry(self, request: ClientRequest, attempts: _Attempts, seconds: float) -> None:
         """Waits until the next attempt. Raises TimeoutError if the command must be given up."""
         end, attempts.is_held = attempts.deadline, self._window.is_limited
         if end is not None and attempts.is_held and not attempts.may_have_effect:
@@ -312,38 +314,38 @@ class LogClient:
         self, command: bytes, machine: str, deadline: float | None
     ) -> tuple[_Session, ClientRequest]:
         """Numbers a command as soon as this node has a session with room for one more request."""
-        turn: asyncio.Future[tuple[_Session, ClientRequest]] = self._node.loop.create_future()
-        self._line.append((turn, command, machine))
-        self._move_line()
+        waiter: asyncio.Future[tuple[_Session, ClientRequest]] = self._node.loop.create_future()
+        self._queue.append((waiter, command, machine))
+        self._number_waiting()
         try:
             async with asyncio.timeout_at(deadline):
-                return await turn
+                return await waiter
         except (asyncio.CancelledError, TimeoutError):
-            if turn.done() and not turn.cancelled() and turn.exception() is None:
-                session, request = turn.result()
+            if waiter.done() and not waiter.cancelled() and waiter.exception() is None:
+                session, request = waiter.result()
                 session.end(request, is_executed=False)
-                self._move_line()
+                self._number_waiting()
             raise
 
-    def _move_line(self) -> None:
+    def _number_waiting(self) -> None:
         """Numbers as many waiting commands as fit into the session. Opens a session if necessary."""
         session = self._session
         if session is not None and not session.is_idle(self._node.loop.time()):
             self._number(session)
         elif not self._is_opening:
             self._is_opening = True
-            self._node.own(self._open_session())
+            self._node.create_task(self._open_session())
 
     def _number(self, session: _Session) -> None:
         now = self._node.loop.time()
-        while self._line:
-            turn, command, machine = self._line[0]
-            if not turn.done():
+        while self._queue:
+            waiter, command, machine = self._queue[0]
+            if not waiter.done():
                 request = session.begin(command, machine, now)
                 if request is None:
                     return
-                turn.set_result((session, request))
-            self._line.popleft()
+                waiter.set_result((session, request))
+            self._queue.popleft()
 
     async def _attempt(self, request: ClientRequest, attempts: _Attempts) -> Applied | None:
         """Sends a request to the leader once. Returns None if it must be repeated.
@@ -379,7 +381,7 @@ class LogClient:
         finally:
             window.unanswered -= 1
             if window.is_limited and window.executed and not window.unanswered:
-                self._node.loop.call_soon(self._go_on)  # the next round needs no pause
+                self._node.loop.call_soon(self._resume)  # the next round needs no pause
         return None
 
     async def _forward(self, message: object, deadline: float | None) -> Applied:
@@ -423,10 +425,10 @@ class LogClient:
             while (applied := await self._attempt(_OPEN, self._opening)) is None:
                 await self._pause(_OPEN)
         except CastyError as error:
-            line, self._line = self._line, deque()
-            for turn, _, _ in line:
-                if not turn.done():
-                    turn.set_exception(error)
+            waiting, self._queue = self._queue, deque()
+            for waiter, _, _ in waiting:
+                if not waiter.done():
+                    waiter.set_exception(error)
         else:
             self._opening.reason = ""
             self._session = _Session(applied.index, self._node.loop.time())
@@ -439,7 +441,7 @@ class LogClient:
     async def read_barrier(self, seconds: float) -> None:
         """See `LogReplicationMixin.read_barrier`."""
         await self._node.require_running("read_barrier()")
-        await self._host.state_machine.calls.refuse_callbacks("read_barrier()")
+        await self._host.applier.calls.refuse_callbacks("read_barrier()")
         if self._host.raft is None:
             msg = "read_barrier() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
@@ -448,9 +450,9 @@ class LogClient:
                 if self._read is None:
                     self._read = self._node.loop.create_future()
                     if not self._is_reading:
-                        self._node.own(self._read_for_all())
+                        self._node.create_task(self._read_for_all())
                 index = await asyncio.shield(self._read)
-                await self._host.state_machine.calls.outcome(self._host.state_machine.applied(index))
+                await self._host.applier.calls.outcome(self._host.applier.applied(index))
         except TimeoutError:
             raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
 
@@ -500,17 +502,17 @@ class LogClient:
         if self._ended is not None:
             raise self._ended
         place = request.session, request.serial
-        turn = self._paused.get(place)
-        if turn is None:
-            turn = self._paused[place] = self._node.loop.create_future()
+        waiter = self._paused.get(place)
+        if waiter is None:
+            waiter = self._paused[place] = self._node.loop.create_future()
         if self._timer is None:
-            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._go_on)
+            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._resume)
         async with asyncio.timeout_at(deadline):
-            await asyncio.shield(turn)
+            await asyncio.shield(waiter)
         if self._ended is not None:
             raise self._ended
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Continues with paused requests, in the order of their serials: tasks run as they are woken."""
         if self._timer is not None:
             self._timer.cancel()
@@ -521,7 +523,7 @@ class LogClient:
         for place in sorted(paused)[: self._window.release(len(paused))]:
             paused.pop(place).set_result(None)
         if paused:
-            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._go_on)
+            self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._resume)
 
     def _follow_leader(self) -> None:
         """Gives up what a former leader was asked, because it may never answer, and asks the new one."""
@@ -532,7 +534,7 @@ class LogClient:
             if asked != leader and not scope.expired():
                 scope.reschedule(self._node.loop.time())
         self._window.is_limited = False
-        self._go_on()
+        self._resume()
 
 
 def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoReturn:

@@ -31,7 +31,7 @@ from casty.errors import (
     OverloadedError,
     StorageError,
 )
-from casty.replication.actors import ActorFamily, Query, ReplicatedActor, address_of, is_query
+from casty.replication.actors import EntityType, Query, ReplicatedActor, address_of, is_query
 from casty.replication.sessions import Response, Status
 from casty.runtime.message_types import class_name
 from casty.wire.value_codec import ValueCodec
@@ -91,7 +91,7 @@ class Replicas:
         self._client = client
         self._states = states
         self._values = values
-        self._families: dict[str, ActorFamily] = {}
+        self._entity_types: dict[str, EntityType] = {}
         self._room = asyncio.Semaphore(SENDS_MAX)
         self._sent: dict[asyncio.Event, str] = {}
         """The messages on their way, in order: an event that is set at the end, and the address."""
@@ -100,15 +100,15 @@ class Replicas:
         remote.lookups.replicated_class = self.class_at
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: dict[str, Any]) -> None:
-        """Declares the actors with that name on this node. Raises what `ActorFamily` raises, and ValueError."""
+        """Declares the actors with that name on this node. Raises what `EntityType` raises, and ValueError."""
         if "/" in name:
             msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
             raise ValueError(msg)
-        family = ActorFamily(
+        entity_type = EntityType(
             name, kind, arguments, states=self._states, replies=self._values, make_ref=self.ref
         )
-        self._host.state_machine.add(name, family)
-        self._families[name] = family
+        self._host.applier.add(name, entity_type)
+        self._entity_types[name] = entity_type
 
     def ref(self, address: str) -> ActorRef[Any]:
         """The ref of a replicated actor, whether this node knows it or not."""
@@ -117,8 +117,8 @@ class Replicas:
 
     def class_at(self, address: str) -> str | None:
         """The class of the replicated actor with that address; None if this node has none."""
-        family = self._families.get(address.partition("/")[0])
-        return None if family is None else class_name(family.kind)
+        entity_type = self._entity_types.get(address.partition("/")[0])
+        return None if entity_type is None else class_name(entity_type.kind)
 
     # --------------------------------------------------------------------------------------------- messages
 
@@ -135,7 +135,7 @@ class Replicas:
             else:
                 if self._sent:
                     seconds = await self._follow_sent(address, seconds)
-                if name not in self._families or self._host.raft is None:
+                if name not in self._entity_types or self._host.raft is None:
                     return await self._client.ask_leader(address, message, seconds)
                 response = await self._read(name, key, message, seconds)
         except CastyError as error:
@@ -164,9 +164,9 @@ class Replicas:
         """The answer of this node's own replica."""
         await self._client.read_barrier(seconds)
         copy: Any = self._values.decode(self._values.encode(query))
-        state_machine = self._host.state_machine
-        time = state_machine.machines.time / 1000
-        return self._families[name].answer(key, copy, state_machine.last_applied, time)
+        applier = self._host.applier
+        time = applier.machines.time / 1000
+        return self._entity_types[name].answer(key, copy, applier.last_applied, time)
 
     async def send(self, address: str, message: object) -> None:
         """Sends a message in the order of the calls. Waits only while many others are on their way.
@@ -176,10 +176,10 @@ class Replicas:
         self._node.registry.check_loop()
         command = self._client.encode([address.partition("/")[2], message])
         if not self._node.is_started:
-            self._bury(address, message, "this node has not started")
+            self._dead_letter(address, message, "this node has not started")
             return
         await self._room.acquire()
-        self._node.own(self._deliver(address, message, command), at_once=True)
+        self._node.create_task(self._deliver(address, message, command), eager=True)
 
     async def drain(self) -> None:
         """Waits until the messages that were sent are handled, but not for long."""
@@ -194,16 +194,16 @@ class Replicas:
         try:
             await self._client.response_to(command, address.partition("/")[0], SEND_SECONDS)
         except CastyError as error:
-            self._bury(address, message, str(error))
+            self._dead_letter(address, message, str(error))
         except asyncio.CancelledError:
-            self._bury(address, message, "this node has shut down")
+            self._dead_letter(address, message, "this node has shut down")
             raise
         finally:
             self._room.release()
             del self._sent[is_over]
             is_over.set()
 
-    def _bury(self, address: str, message: object, why: str) -> None:
+    def _dead_letter(self, address: str, message: object, why: str) -> None:
         self._node.registry.dead_letters.add(DeadLetter(message, address, None, why))
 
     # ----------------------------------------------------------------------------- for nodes without replicas
@@ -212,7 +212,7 @@ class Replicas:
         """Takes a message from another node, if this node has a replicated actor with that address."""
         if self.class_at(address) is None:
             return False
-        self._node.own(self._pass_on(address, *envelope), at_once=True)
+        self._node.create_task(self._pass_on(address, *envelope), eager=True)
         return True
 
     async def _pass_on(self, address: str, message: object, asker: Asker | None) -> None:

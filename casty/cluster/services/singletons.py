@@ -102,7 +102,7 @@ class Singletons:
         if self._node.registry.find(name) is not None:  # it would get messages for the singleton
             raise NameTakenError(f"singleton({name!r}, ...) needs the name of an actor that lives on this node")
         self._names.add(name)
-        self._node.own(self._run(name, make, duration, supervision))
+        self._node.create_task(self._run(name, make, duration, supervision))
         return SingletonRef(self, name)
 
     # ------------------------------------------------------------------------------------------ the actor

@@ -8,8 +8,8 @@ import time
 import pytest
 
 from casty import AskTimeoutError, DeadLetter, NodeUnreachableError
-from casty.cluster.network import connection as link_module
-from casty.cluster.network import mesh as connections_module
+from casty.cluster.network import connection as connection_module
+from casty.cluster.network import mesh as mesh_module
 from casty.wire import _protocol as p
 from tests.cluster.actors import Echo, Keeper, Mute, Odd, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.event_loops
 async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
     """MSG-6: a loop of sends that never waits must not block other tasks."""
     async with pair() as (a, b):
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         turns = 0
 
@@ -36,24 +36,24 @@ async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
             await ref.send(number)
         assert turns > 3
         ticking.cancel()
-        assert await keeper.until(20_000) == list(range(20_000))
+        assert await renewer.until(20_000) == list(range(20_000))
 
 
 async def test_all_senders_wait_for_a_slow_reader() -> None:
     """MSG-2, MSG-10: of twelve messages of 3 MiB none is lost, and they keep their order."""
     letters: list[DeadLetter] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         await asyncio.gather(*(ref.send(bytes([number]) + bytes(3 << 20)) for number in range(12)))
-        assert [message[0] for message in await keeper.until(12)] == list(range(12))
+        assert [message[0] for message in await renewer.until(12)] == list(range(12))
         assert letters == []
 
 
 async def test_messages_and_asks_wait_in_one_queue() -> None:
     """MSG-2: large or small, they arrive in the order of the calls."""
     async with pair() as (a, b):
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         messages = [number.to_bytes(2) + bytes(3 << 20 if number % 20 == 0 else 100) for number in range(200)]
         calls = [
@@ -61,7 +61,7 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
             for number, message in enumerate(messages)
         ]
         await asyncio.gather(*calls)
-        kept = await keeper.until(200)
+        kept = await renewer.until(200)
         assert [int.from_bytes(message[:2]) for message in kept] == list(range(200))
 
 
@@ -74,12 +74,12 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
     ):
         peer = await listener.greeted()
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a.connections.links.dialled)
-        link = dialled(a, "peer")
+        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        connection = dialled(a, "peer")
         ref = a.ref("peer", "x")
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
-        await until(lambda: link.is_busy)
-        assert link.backlog < 3 << 20
+        await until(lambda: connection.is_busy)
+        assert connection.backlog < 3 << 20
         with pytest.raises(AskTimeoutError, match=r"reads too slowly; actor x was not asked within 0\.05 s"):
             await ref.ask(1, timeout=0.05)
         asking = asyncio.create_task(ref.ask(1))
@@ -98,16 +98,16 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MSG-10: after STALL_SECONDS messages become dead letters, until the node reads again."""
-    monkeypatch.setattr(link_module, "STALL_SECONDS", 0.3)
-    monkeypatch.setattr(connections_module, "SWEEP_SECONDS", 0.05)
-    monkeypatch.setattr(connections_module, "DEAD_SECONDS", 60.0)
+    monkeypatch.setattr(connection_module, "STALL_SECONDS", 0.3)
+    monkeypatch.setattr(mesh_module, "SWEEP_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
     async with (
         Listener() as listener,
         client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
     ):
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a.connections.links.dialled)
+        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
         peer.stop_reading()
         ref = a.ref("peer", "x")
         await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
@@ -118,9 +118,9 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         with pytest.raises(NodeUnreachableError, match=r"has read nothing for 0\.3 s; actor x was not asked"):
             await within(ref.ask(1))
         peer.read_again()
-        link = dialled(a, "peer")
+        connection = dialled(a, "peer")
         first = asyncio.create_task(peer.next())
-        await until(lambda: not link.is_busy)
+        await until(lambda: not connection.is_busy)
         await ref.send("it reads again")
         assert len((await first).payload) == 15 << 20
         assert (await peer.next()).payload == "it reads again"
@@ -129,19 +129,19 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
 
 async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: it could not write meanwhile, so nothing says that the peer does not read."""
-    monkeypatch.setattr(link_module, "STALL_SECONDS", 0.2)
-    monkeypatch.setattr(link_module, "BLOCKED_SECONDS", 0.2)
+    monkeypatch.setattr(connection_module, "STALL_SECONDS", 0.2)
+    monkeypatch.setattr(connection_module, "BLOCKED_SECONDS", 0.2)
     letters: list[DeadLetter] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         sending = asyncio.create_task(ref.send(bytes(15 << 20)))
-        link = dialled(b, str(a.node_id))
-        await until(lambda: link.is_busy)
+        connection = dialled(b, str(a.node_id))
+        await until(lambda: connection.is_busy)
         time.sleep(0.3)  # noqa: ASYNC251 (a callback that blocks the event loop)
-        link.note_progress()  # as the sweep does, which may come before the loop writes again
+        connection.note_progress()  # as the sweep does, which may come before the loop writes again
         await within(asyncio.gather(sending, ref.send("next")))
-        assert len(await keeper.until(2)) == 2
+        assert len(await renewer.until(2)) == 2
         assert letters == []
 
 
@@ -169,7 +169,7 @@ async def test_many_small_messages_wait_and_none_is_lost() -> None:
         ref = clog.node.ref("peer", "x")
         sending = [asyncio.create_task(ref.send(number)) for number in range(5000)]
         await asyncio.sleep(0)
-        assert clog.link.backlog < 16 << 20
+        assert clog.connection.backlog < 16 << 20
         clog.peer.read_again()
         assert len((await clog.peer.next()).payload) == 15 << 20
         assert [(await clog.peer.next()).payload for _ in range(5000)] == list(range(5000))
@@ -202,7 +202,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
 
 async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: answers cannot wait, so their limit is higher if the peer reads."""
-    monkeypatch.setattr(link_module, "HOPELESS_AT", 4 << 20)
+    monkeypatch.setattr(connection_module, "DISCONNECT_AT", 4 << 20)
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         ref = await b.lookup("mute")
@@ -216,17 +216,17 @@ async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pyt
 
 async def test_replies_to_a_peer_that_does_not_read_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: the node reads no more asks from it, and continues to serve others."""
-    monkeypatch.setattr(connections_module, "DEAD_SECONDS", 60.0)  # it may take its time to read again
+    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)  # it may take its time to read again
     async with client(node_id="a") as a:
         await a.spawn(Odd, name="odd")
         async with peer_of(a, "idle") as idle, peer_of(a, "busy") as busy:
             idle.stop_reading()
             for number in range(2000):
                 idle.say(p.ASK_REQ, "odd", {"id": number, "message": 1 << 20})
-            link = accepted(a, "idle")
-            await until(lambda: link.is_paused)
+            connection = accepted(a, "idle")
+            await until(lambda: connection.is_paused)
             assert (await busy.ask("odd", 3))["value"] == bytes(3)
-            assert link.backlog < 8 << 20
+            assert connection.backlog < 8 << 20
             # It reads after all, and gets every answer.
             idle.read_again()
             for number in (0, 50):
@@ -237,10 +237,10 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """MSG-10: answers cannot be dropped, so too many of them end the connection."""
-    monkeypatch.setattr(link_module, "HOPELESS_AT", 4 << 20)
-    monkeypatch.setattr(link_module, "HOPELESS_SECONDS", 0.1)
-    monkeypatch.setattr(connections_module, "SWEEP_SECONDS", 0.05)
-    monkeypatch.setattr(connections_module, "DEAD_SECONDS", 60.0)
+    monkeypatch.setattr(connection_module, "DISCONNECT_AT", 4 << 20)
+    monkeypatch.setattr(connection_module, "DISCONNECT_SECONDS", 0.1)
+    monkeypatch.setattr(mesh_module, "SWEEP_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     async with client(node_id="a") as a:
         mute = await spawned(a, Mute(), "mute")
         async with peer_of(a, "idle") as idle:
@@ -250,7 +250,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
             await until(lambda: len(mute.asked) == 40)
             for ctx in mute.asked:
                 ctx.reply(bytes(1 << 20))
-            await until(lambda: not a.connections.links.accepted)
+            await until(lambda: not a.mesh.routes.accepted)
     assert "does not read" in caplog.text
 
 
@@ -258,10 +258,10 @@ async def test_closing_does_not_wait_for_ever_for_a_peer_that_does_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """ERROR-2: queued frames have a short time to leave."""
-    monkeypatch.setattr(link_module, "LINGER_SECONDS", 0.05)
+    monkeypatch.setattr(connection_module, "LINGER_SECONDS", 0.05)
     async with clogged() as clog:
-        clog.link.close()
-        await within(clog.link.closed())
+        clog.connection.close()
+        await within(clog.connection.closed())
         await within(clog.sending)
 
 

@@ -1,4 +1,4 @@
-"""`Link`, with a transport that records its calls."""
+"""`Connection`, with a transport that records its calls."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 
 from casty.cluster.network.address_book import Dial
 from casty.cluster.network.connection import (
+    BACKLOG_MAX,
     CONGESTED_AT,
-    FULL_AT,
-    HOPELESS_AT,
-    HOPELESS_SECONDS,
-    PAUSE_AT,
+    DISCONNECT_AT,
+    DISCONNECT_SECONDS,
+    HIGH_WATER,
+    ITERATION_BYTES_MAX,
     STALL_SECONDS,
-    TURN_AT,
-    Link,
+    Connection,
 )
 from casty.cluster.node.address import Address
 from casty.errors import NodeUnreachableError, ProtocolError
@@ -31,31 +31,31 @@ OUT = Dial(Address("host", 1), "actor")
 class Transport(asyncio.Transport):
     """A transport that keeps all bytes until `takes` is called."""
 
-    def __init__(self, link: Link, **extra: object) -> None:
+    def __init__(self, connection: Connection, **extra: object) -> None:
         super().__init__(extra)
-        self.link = link
+        self.connection = connection
         self.writes: list[bytes] = []
         self.unsent = 0
         self.reads = True
         self.keeps = True
         self.ended = ""
-        link.connection_made(self)
+        connection.connection_made(self)
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        assert high == PAUSE_AT
+        assert high == HIGH_WATER
 
     def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
         if self.keeps:
             self.writes.append(bytes(data))
         self.unsent += len(data)
-        if self.unsent > PAUSE_AT:
-            self.link.pause_writing()
+        if self.unsent > HIGH_WATER:
+            self.connection.pause_writing()
 
     def takes(self, count: int) -> None:
         """The kernel has room for so much more."""
         self.unsent -= count
-        if self.unsent < PAUSE_AT // 4:
-            self.link.resume_writing()
+        if self.unsent < HIGH_WATER // 4:
+            self.connection.resume_writing()
 
     def get_write_buffer_size(self) -> int:
         return self.unsent
@@ -77,54 +77,54 @@ class Transport(asyncio.Transport):
 
 
 class Owner:
-    """Records the events of links."""
+    """Records the events of connections."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
         self.events: list[str] = []
-        self.on_frame: Callable[[Link, Frame], None] = lambda link, frame: None
+        self.on_frame: Callable[[Connection, Frame], None] = lambda connection, frame: None
 
-    def link_made(self, link: Link) -> None:
+    def connection_started(self, connection: Connection) -> None:
         self.events.append("made")
 
-    def link_frame(self, link: Link, frame: Frame) -> None:
+    def frame_received(self, connection: Connection, frame: Frame) -> None:
         self.frames.append(frame)
-        self.on_frame(link, frame)
+        self.on_frame(connection, frame)
 
-    def link_fault(self, link: Link, fault: ProtocolError) -> None:
+    def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
         self.events.append(fault.code)
-        link.close()
+        connection.close()
 
-    def link_cut(self, link: Link, what: str) -> None:
+    def frame_truncated(self, connection: Connection, what: str) -> None:
         self.events.append(what)
 
-    def link_unread(self, link: Link) -> None:
+    def peer_stalled(self, connection: Connection) -> None:
         self.events.append("unread")
 
-    def link_lost(self, link: Link) -> None:
+    def connection_ended(self, connection: Connection) -> None:
         self.events.append("lost")
 
 
-def arrive(link: Link, data: bytes) -> None:
-    """As a loop brings it: piece by piece, each in the link's buffer."""
+def arrive(connection: Connection, data: bytes) -> None:
+    """As a loop brings it: piece by piece, each in the connection's buffer."""
     while data:
-        room = link.get_buffer(-1)
+        room = connection.get_buffer(-1)
         size = min(len(room), len(data))
         room[:size] = data[:size]
-        link.buffer_updated(size)
+        connection.buffer_updated(size)
         data = data[size:]
 
 
 def case(
-    body: Callable[[Link, Transport, Owner], Coroutine[Any, Any, None]],
+    body: Callable[[Connection, Transport, Owner], Coroutine[Any, Any, None]],
     dial: Dial | None = None,
 ) -> None:
-    """Runs the body with a fresh link."""
+    """Runs the body with a fresh connection."""
 
     async def main() -> None:
         owner = Owner()
-        link = Link(owner, dial)
-        await body(link, Transport(link), owner)
+        connection = Connection(owner, dial)
+        await body(connection, Transport(connection), owner)
 
     run(main())
 
@@ -132,16 +132,16 @@ def case(
 def test_frames_of_one_turn_leave_in_one_write() -> None:
     """Architecture §8: in order; `flush` does not wait for the end of the turn."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         for number in range(5):
-            link.send(b"%d" % number)
+            connection.send(b"%d" % number)
         assert transport.writes == []
-        assert link.backlog == 5
+        assert connection.backlog == 5
         await asyncio.sleep(0)
         assert transport.writes == [b"01234"]
-        link.send(b"a")
-        link.flush()
-        link.send(b"b")
+        connection.send(b"a")
+        connection.flush()
+        connection.send(b"b")
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         assert transport.writes == [b"01234", b"a", b"b"]
@@ -149,19 +149,19 @@ def test_frames_of_one_turn_leave_in_one_write() -> None:
     case(body)
 
 
-def test_many_bytes_are_written_before_the_end_of_the_turn() -> None:
+def test_many_bytes_are_written_before_the_end_of_the_iteration() -> None:
     """MSG-10: otherwise a sender that never waits would fill the memory."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        enough = [link.has_queued_enough]
-        link.send(bytes(TURN_AT))
-        assert [*enough, link.has_queued_enough] == [False, True]
-        link.send(bytes(PAUSE_AT))
-        assert [len(data) for data in transport.writes] == [PAUSE_AT + TURN_AT]
-        seen = [(link.is_paused, link.is_congested)]
-        while link.backlog < CONGESTED_AT:
-            link.send(bytes(PAUSE_AT))
-        assert [*seen, (link.is_paused, link.is_congested)] == [(True, False), (True, True)]
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        enough = [connection.has_queued_enough]
+        connection.send(bytes(ITERATION_BYTES_MAX))
+        assert [*enough, connection.has_queued_enough] == [False, True]
+        connection.send(bytes(HIGH_WATER))
+        assert [len(data) for data in transport.writes] == [HIGH_WATER + ITERATION_BYTES_MAX]
+        seen = [(connection.is_paused, connection.is_congested)]
+        while connection.backlog < CONGESTED_AT:
+            connection.send(bytes(HIGH_WATER))
+        assert [*seen, (connection.is_paused, connection.is_congested)] == [(True, False), (True, True)]
 
     case(body, OUT)
 
@@ -169,31 +169,31 @@ def test_many_bytes_are_written_before_the_end_of_the_turn() -> None:
 def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
     """MSG-2, MSG-10: a sender that stops waiting has sent nothing."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         def waiting(data: bytes) -> asyncio.Task[None]:
-            return asyncio.create_task(link.in_turn(lambda: link.send(data)))
+            return asyncio.create_task(connection.wait_writable(lambda: connection.send(data)))
 
-        link.send(bytes(2 * PAUSE_AT))
-        ending = asyncio.create_task(link.closed())
+        connection.send(bytes(2 * HIGH_WATER))
+        ending = asyncio.create_task(connection.closed())
         first, second, third = (waiting(data) for data in (b"1", b"2", b"3"))
         await asyncio.sleep(0)
         second.cancel()
         await asyncio.sleep(0)
-        assert (link.is_busy, first.done(), len(transport.writes)) == (True, False, 1)
-        transport.takes(2 * PAUSE_AT)
-        seen = [link.is_busy]  # or a newcomer would overtake those who wait
+        assert (connection.is_busy, first.done(), len(transport.writes)) == (True, False, 1)
+        transport.takes(2 * HIGH_WATER)
+        seen = [connection.is_busy]  # or a newcomer would overtake those who wait
         await within(asyncio.gather(first, third))
         assert transport.writes[1:] == [b"13"]
-        assert [*seen, link.is_busy] == [True, False]
-        link.send(bytes(2 * PAUSE_AT))
+        assert [*seen, connection.is_busy] == [True, False]
+        connection.send(bytes(2 * HIGH_WATER))
         late = waiting(b"late")
         await asyncio.sleep(0)
         assert not ending.done()
-        link.connection_lost(OSError("gone"))
+        connection.connection_lost(OSError("gone"))
         with pytest.raises(NodeUnreachableError, match="ended before this left"):
             await within(late)
         await within(ending)
-        assert link.backlog == 2 * PAUSE_AT + len(b"13")  # the transport's own
+        assert connection.backlog == 2 * HIGH_WATER + len(b"13")  # the transport's own
 
     case(body)
 
@@ -201,17 +201,23 @@ def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
 def test_waiting_senders_let_other_tasks_run() -> None:
     """MSG-6, MSG-10: each turn of the loop sends a little, and not more than the peer has room for."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.send(bytes(2 * PAUSE_AT))
-        large = [asyncio.create_task(link.in_turn(lambda: link.send(bytes(PAUSE_AT + 1)))) for _ in range(2)]
-        small = [asyncio.create_task(link.in_turn(lambda: link.send(bytes(TURN_AT)))) for _ in range(3)]
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.send(bytes(2 * HIGH_WATER))
+        large = [
+            asyncio.create_task(connection.wait_writable(lambda: connection.send(bytes(HIGH_WATER + 1))))
+            for _ in range(2)
+        ]
+        small = [
+            asyncio.create_task(connection.wait_writable(lambda: connection.send(bytes(ITERATION_BYTES_MAX))))
+            for _ in range(3)
+        ]
         await asyncio.sleep(0)
-        transport.takes(2 * PAUSE_AT)
+        transport.takes(2 * HIGH_WATER)
         for each in large:
             await within(each)
             await asyncio.sleep(0)
-            assert link.backlog == PAUSE_AT + 1
-            transport.takes(PAUSE_AT + 1)
+            assert connection.backlog == HIGH_WATER + 1
+            transport.takes(HIGH_WATER + 1)
         await within(small[0])
         assert not small[1].done()
         await within(asyncio.gather(*small))
@@ -222,15 +228,15 @@ def test_waiting_senders_let_other_tasks_run() -> None:
 def test_a_waiting_sender_gets_its_own_error() -> None:
     """MSG-10: the next sender continues."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         def fail() -> None:
             raise ValueError("mine")
 
-        link.send(bytes(2 * PAUSE_AT))
-        wrong = asyncio.create_task(link.in_turn(fail))
-        right = asyncio.create_task(link.in_turn(lambda: link.send(b"x")))
+        connection.send(bytes(2 * HIGH_WATER))
+        wrong = asyncio.create_task(connection.wait_writable(fail))
+        right = asyncio.create_task(connection.wait_writable(lambda: connection.send(b"x")))
         await asyncio.sleep(0)
-        transport.takes(2 * PAUSE_AT)
+        transport.takes(2 * HIGH_WATER)
         with pytest.raises(ValueError, match="mine"):
             await within(wrong)
         await within(right)
@@ -242,27 +248,27 @@ def test_a_waiting_sender_gets_its_own_error() -> None:
 def test_senders_wait_for_stall_seconds() -> None:
     """MSG-10: if the peer reads nothing for so long, they and all later senders get an error."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         clock, loop = [100.0], asyncio.get_running_loop()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop, "time", lambda: clock[0])
-            link.send(bytes(4 * PAUSE_AT))
-            waiting = asyncio.create_task(link.in_turn(lambda: link.send(b"x")))
+            connection.send(bytes(4 * HIGH_WATER))
+            waiting = asyncio.create_task(connection.wait_writable(lambda: connection.send(b"x")))
             await asyncio.sleep(0)
-            link.note_progress()
+            connection.note_progress()
             for _ in range(3):
                 clock[0] += STALL_SECONDS - 1
-                transport.takes(PAUSE_AT)
-                link.note_progress()
+                transport.takes(HIGH_WATER)
+                connection.note_progress()
                 await asyncio.sleep(0)
                 assert not waiting.done()
             for _ in range(int(STALL_SECONDS)):
                 clock[0] += 1
-                link.note_progress()
-            for each in (waiting, link.in_turn(lambda: link.send(b"x"))):
+                connection.note_progress()
+            for each in (waiting, connection.wait_writable(lambda: connection.send(b"x"))):
                 with pytest.raises(NodeUnreachableError, match="has read nothing for 10 s"):
                     await each
-            assert not link.is_over
+            assert not connection.is_over
 
     case(body)
 
@@ -270,18 +276,18 @@ def test_senders_wait_for_stall_seconds() -> None:
 def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
     """MSG-10: frames that have already arrived wait, too, and are handled in order later."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        owner.on_frame = lambda link, frame: link.send(bytes(PAUSE_AT + 1))
-        link.accept_frames_up_to(1 << 20)
-        arrive(link, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        owner.on_frame = lambda connection, frame: connection.send(bytes(HIGH_WATER + 1))
+        connection.accept_frames_up_to(1 << 20)
+        arrive(connection, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
         assert [frame.name for frame in owner.frames] == ["0"]
         assert not transport.reads
-        transport.takes(PAUSE_AT + 1)
+        transport.takes(HIGH_WATER + 1)
         await asyncio.sleep(0)
         assert transport.reads is False  # the second answer has filled it again
-        transport.takes(PAUSE_AT + 1)
+        transport.takes(HIGH_WATER + 1)
         await asyncio.sleep(0)
-        transport.takes(PAUSE_AT + 1)
+        transport.takes(HIGH_WATER + 1)
         assert [frame.name for frame in owner.frames] == ["0", "1", "2"]
         assert transport.reads
 
@@ -291,12 +297,12 @@ def test_a_peer_that_does_not_read_its_answers_is_not_read_from() -> None:
 def test_a_node_always_reads_from_a_connection_that_it_dialled() -> None:
     """MSG-10: otherwise two busy nodes could wait for each other for ever."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.send(bytes(2 * PAUSE_AT))
-        link.flush()
-        assert link.is_paused
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.send(bytes(2 * HIGH_WATER))
+        connection.flush()
+        assert connection.is_paused
         assert transport.reads
-        arrive(link, encode_frame(1, "x", b"\xc0"))
+        arrive(connection, encode_frame(1, "x", b"\xc0"))
         assert len(owner.frames) == 1
 
     case(body, OUT)
@@ -305,22 +311,22 @@ def test_a_node_always_reads_from_a_connection_that_it_dialled() -> None:
 def test_too_many_unread_bytes_end_the_connection_unless_the_peer_reads() -> None:
     """MSG-10: answers cannot be dropped. The peer has a short time to read."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         clock, loop = [100.0], asyncio.get_running_loop()
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop, "time", lambda: clock[0])
-            for _ in range(HOPELESS_AT // PAUSE_AT + 1):
-                link.send(bytes(PAUSE_AT))
+            for _ in range(DISCONNECT_AT // HIGH_WATER + 1):
+                connection.send(bytes(HIGH_WATER))
             for _ in range(3):
-                clock[0] += HOPELESS_SECONDS - 0.1
+                clock[0] += DISCONNECT_SECONDS - 0.1
                 transport.takes(1)
-                link.send(b"the peer reads")
+                connection.send(b"the peer reads")
             assert (transport.ended, owner.events.count("unread")) == ("", 0)
-            clock[0] += HOPELESS_SECONDS
-            link.send(b"one more")
+            clock[0] += DISCONNECT_SECONDS
+            connection.send(b"one more")
             assert (transport.ended, owner.events.count("unread")) == ("aborted", 1)
-            link.send(b"nothing more")
-            assert link.is_over
+            connection.send(b"nothing more")
+            assert connection.is_over
 
     case(body)
 
@@ -328,29 +334,29 @@ def test_too_many_unread_bytes_end_the_connection_unless_the_peer_reads() -> Non
 def test_the_backlog_has_a_limit_even_if_the_peer_reads() -> None:
     """MSG-10: the memory for one peer's answers is bounded."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         transport.keeps = False
-        for _ in range(FULL_AT // (4 * PAUSE_AT)):
-            link.send(bytes(4 * PAUSE_AT))
+        for _ in range(BACKLOG_MAX // (4 * HIGH_WATER)):
+            connection.send(bytes(4 * HIGH_WATER))
         assert transport.ended == ""
-        link.send(b"one more")
+        connection.send(b"one more")
         assert transport.ended == "aborted"
 
     case(body)
 
 
-def test_bytes_that_arrive_while_the_link_is_held_wait_and_are_bounded() -> None:
+def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bounded() -> None:
     """HELLO-7."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.hold()
-        arrive(link, encode_frame(1, "a", b"\xc0"))
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.hold()
+        arrive(connection, encode_frame(1, "a", b"\xc0"))
         reads = [transport.reads]
-        arrive(link, bytes(4096))
+        arrive(connection, bytes(4096))
         assert [*reads, transport.reads] == [True, False]  # at first its end is to be noticed
         assert owner.frames == []
-        link.accept_frames_up_to(1 << 20)
-        link.release()
+        connection.accept_frames_up_to(1 << 20)
+        connection.release()
         await asyncio.sleep(0)
         assert transport.reads
         assert owner.frames[0].name == "a"
@@ -358,15 +364,15 @@ def test_bytes_that_arrive_while_the_link_is_held_wait_and_are_bounded() -> None
     case(body)
 
 
-def test_a_wrong_frame_ends_the_link_after_the_good_frames_before_it() -> None:
+def test_a_wrong_frame_ends_the_connection_after_the_good_frames_before_it() -> None:
     """FRAME-3, ERROR-2."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        arrive(link, encode_frame(1, "a", b"\xc0") + b"\x01\x00\x01\xff\x00\x00\x00\x00" + b"more")
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        arrive(connection, encode_frame(1, "a", b"\xc0") + b"\x01\x00\x01\xff\x00\x00\x00\x00" + b"more")
         assert [frame.name for frame in owner.frames] == ["a"]
         assert owner.events == ["made", "BAD_NAME"]
         assert transport.ended == "closed"
-        arrive(link, encode_frame(1, "b", b"\xc0"))
+        arrive(connection, encode_frame(1, "b", b"\xc0"))
         assert len(owner.frames) == 1
 
     case(body)
@@ -376,14 +382,14 @@ def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch: pyte
     """ERROR-2: a peer that does not read does not keep the connection open."""
     monkeypatch.setattr("casty.cluster.network.connection.LINGER_SECONDS", 0.01)
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.is_open = True
-        link.send(b"last")
-        link.close()
-        link.close()
-        link.send(b"too late")
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.is_open = True
+        connection.send(b"last")
+        connection.close()
+        connection.close()
+        connection.send(b"too late")
         assert transport.writes == [b"last"]
-        assert (transport.ended, link.is_open) == ("closed", False)
+        assert (transport.ended, connection.is_open) == ("closed", False)
         async with asyncio.timeout(10):
             while transport.ended != "aborted":
                 await asyncio.sleep(0.001)
@@ -394,12 +400,12 @@ def test_close_sends_queued_frames_and_then_waits_a_short_time(monkeypatch: pyte
 def test_the_owner_hears_of_the_end_once() -> None:
     """`disown` reports the end at once; the later event of the transport changes nothing."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.disown()
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.disown()
         assert owner.events == ["made", "lost"]
-        assert (transport.ended, link.lost) == ("aborted", True)
-        link.connection_lost(None)
-        link.resume_writing()
+        assert (transport.ended, connection.lost) == ("aborted", True)
+        connection.connection_lost(None)
+        connection.resume_writing()
         assert owner.events == ["made", "lost"]
 
     case(body)
@@ -408,9 +414,9 @@ def test_the_owner_hears_of_the_end_once() -> None:
 def test_the_end_of_the_stream_inside_a_frame_is_reported() -> None:
     """FRAME-8."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        arrive(link, b"\x01\x00")
-        assert not link.eof_received()
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        arrive(connection, b"\x01\x00")
+        assert not connection.eof_received()
         assert "ended after 2 of at least 7 bytes" in owner.events[-1]
 
     case(body)
@@ -419,44 +425,44 @@ def test_the_end_of_the_stream_inside_a_frame_is_reported() -> None:
 def test_progress_in_sending_is_a_sign_of_life() -> None:
     """PEER-9: only if bytes were waiting. Bytes that leave at once prove nothing."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.heard_at = -100.0
-        link.send(b"ping")
-        link.flush()
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.heard_at = -100.0
+        connection.send(b"ping")
+        connection.flush()
         transport.takes(4)
-        link.note_progress()
-        assert link.heard_at == -100.0
-        link.send(bytes(1000))
-        link.flush()
-        link.note_progress()
-        link.note_progress()
-        assert link.heard_at == -100.0
+        connection.note_progress()
+        assert connection.heard_at == -100.0
+        connection.send(bytes(1000))
+        connection.flush()
+        connection.note_progress()
+        connection.note_progress()
+        assert connection.heard_at == -100.0
         transport.takes(10)
-        link.note_progress()
-        assert link.heard_at > 0
+        connection.note_progress()
+        assert connection.heard_at > 0
 
     case(body)
 
 
-async def test_a_link_without_a_connection_has_no_addresses() -> None:
+async def test_a_connection_without_a_socket_has_no_addresses() -> None:
     """It may be asked before the connection is made, and the system may not know the addresses."""
     owner = Owner()
-    link, other = Link(owner), Link(owner, OUT)
-    assert (link.peer_host, link.certificate, link.backlog) == ("", None, 0)
-    assert repr(link) == "<Link from ? not open>"
-    assert not link.is_other_end_of(other)
-    link.close()
-    link.abort()
-    link.hold()
-    link.release()
+    connection, other = Connection(owner), Connection(owner, OUT)
+    assert (connection.peer_host, connection.certificate, connection.backlog) == ("", None, 0)
+    assert repr(connection) == "<Connection from ? not open>"
+    assert not connection.is_other_end_of(other)
+    connection.close()
+    connection.abort()
+    connection.hold()
+    connection.release()
     Transport(other, peername=("host", 1), sockname=("here", 2), peercert={"a": 1})
     assert (other.peer_host, other.certificate) == ("host", {"a": 1})
-    assert repr(other) == "<Link to host not open>"
-    mirror = Link(owner)
+    assert repr(other) == "<Connection to host not open>"
+    mirror = Connection(owner)
     Transport(mirror, peername=("here", 2), sockname=("host", 1))
     assert mirror.is_other_end_of(other)
     assert not other.is_other_end_of(other)
-    nameless = Link(owner)
+    nameless = Connection(owner)
     Transport(nameless)
     assert nameless.peer_host == ""
     assert not nameless.is_other_end_of(nameless)

@@ -1,10 +1,10 @@
-"""`Link`, when several frames arrive together: one buffer, and one write for all answers."""
+"""`Connection`, when several frames arrive together: one buffer, and one write for all answers."""
 
 from __future__ import annotations
 
 import asyncio
 
-from casty.cluster.network.connection import BATCH_MAX, FLUSH_AT, HELLO_BYTES_MAX, READ_BYTES, Link
+from casty.cluster.network.connection import BATCH_MAX, FLUSH_FRAMES, HELLO_BYTES_MAX, READ_BYTES, Connection
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.network.test_connection import OUT, Owner, Transport, arrive, case
 
@@ -12,13 +12,13 @@ from tests.cluster.network.test_connection import OUT, Owner, Transport, arrive,
 def test_frames_of_any_size_are_copied_out_of_the_buffer() -> None:
     """FRAME-2: the next bytes in the buffer do not change an earlier frame."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        assert len(link.get_buffer(-1)) == HELLO_BYTES_MAX
-        arrive(link, encode_frame(1, "first", bytes(1000)))
-        link.accept_frames_up_to(1 << 20)
-        assert len(link.get_buffer(-1)) == READ_BYTES
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        assert len(connection.get_buffer(-1)) == HELLO_BYTES_MAX
+        arrive(connection, encode_frame(1, "first", bytes(1000)))
+        connection.accept_frames_up_to(1 << 20)
+        assert len(connection.get_buffer(-1)) == READ_BYTES
         expected = [Frame(1, str(n), bytes([n]) * size) for n, size in enumerate((0, 1, 70_000, 5, 200_000))]
-        arrive(link, b"".join(encode_frame(*frame) for frame in expected))
+        arrive(connection, b"".join(encode_frame(*frame) for frame in expected))
         assert owner.frames[1:] == expected
 
     case(body)
@@ -27,11 +27,11 @@ def test_frames_of_any_size_are_copied_out_of_the_buffer() -> None:
 def test_answers_to_frames_of_one_read_leave_in_one_write() -> None:
     """Architecture §8: without another turn of the loop."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        owner.on_frame = lambda link, frame: link.send(frame.name.encode())
-        arrive(link, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        owner.on_frame = lambda connection, frame: connection.send(frame.name.encode())
+        arrive(connection, b"".join(encode_frame(1, str(n), b"\xc0") for n in range(3)))
         assert transport.writes == [b"012"]
-        link.send(b"later")
+        connection.send(b"later")
         assert transport.writes == [b"012"]
         await asyncio.sleep(0)
         assert transport.writes == [b"012", b"later"]
@@ -42,17 +42,17 @@ def test_answers_to_frames_of_one_read_leave_in_one_write() -> None:
 def test_many_answers_leave_before_the_read_is_handled() -> None:
     """Architecture §8: so that the peer does not wait for the last one."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         seen: list[int] = []
 
-        def answer(link: Link, frame: Frame) -> None:
-            link.send(b"x")
+        def answer(connection: Connection, frame: Frame) -> None:
+            connection.send(b"x")
             seen.append(len(transport.writes))
 
         owner.on_frame = answer
-        arrive(link, encode_frame(1, "a", b"\xc0") * (2 * FLUSH_AT + 1))
-        assert seen == [*(0,) * (FLUSH_AT - 1), *(1,) * FLUSH_AT, 2, 2]
-        assert [len(data) for data in transport.writes] == [FLUSH_AT, FLUSH_AT, 1]
+        arrive(connection, encode_frame(1, "a", b"\xc0") * (2 * FLUSH_FRAMES + 1))
+        assert seen == [*(0,) * (FLUSH_FRAMES - 1), *(1,) * FLUSH_FRAMES, 2, 2]
+        assert [len(data) for data in transport.writes] == [FLUSH_FRAMES, FLUSH_FRAMES, 1]
 
     case(body)
 
@@ -60,13 +60,13 @@ def test_many_answers_leave_before_the_read_is_handled() -> None:
 def test_a_frame_knows_whether_it_arrived_alone() -> None:
     """Architecture §8: the answer to a single ask leaves at once."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         alone: list[bool] = []
-        owner.on_frame = lambda link, frame: alone.append(link.is_single)
+        owner.on_frame = lambda connection, frame: alone.append(connection.is_single)
         frame = encode_frame(1, "a", b"\xc0")
         for data in (frame, frame * 2, frame + frame[:3], frame[3:]):
-            arrive(link, data)
-            alone.append(link.is_single)
+            arrive(connection, data)
+            alone.append(connection.is_single)
         assert alone == [True, False, False, False, False, False, False, True, False]
 
     case(body)
@@ -75,9 +75,9 @@ def test_a_frame_knows_whether_it_arrived_alone() -> None:
 def test_a_frame_sent_at_once_takes_earlier_frames_along() -> None:
     """MSG-2: no frame overtakes another."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
-        link.send(b"a")
-        link.send(b"b", at_once=True)
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.send(b"a")
+        connection.send(b"b", flush=True)
         assert transport.writes == [b"ab"]
         await asyncio.sleep(0)
         assert transport.writes == [b"ab"]
@@ -88,12 +88,12 @@ def test_a_frame_sent_at_once_takes_earlier_frames_along() -> None:
 def test_a_batch_has_a_few_frames_only() -> None:
     """MSG-10: so few that their answers show whether the peer reads."""
 
-    async def body(link: Link, transport: Transport, owner: Owner) -> None:
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         ends: list[bool] = []
-        owner.on_frame = lambda link, frame: ends.append(link.ends_batch)
-        arrive(link, encode_frame(1, "a", b"\xc0") * (BATCH_MAX + 2))
+        owner.on_frame = lambda connection, frame: ends.append(connection.ends_batch)
+        arrive(connection, encode_frame(1, "a", b"\xc0") * (BATCH_MAX + 2))
         assert ends == [*(False,) * (BATCH_MAX - 1), True, False, True]
-        arrive(link, encode_frame(1, "a", b"\xc0"))
+        arrive(connection, encode_frame(1, "a", b"\xc0"))
         assert ends[-1] is True
 
     case(body)

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.network import mesh as connections_module
+from casty.cluster.network import mesh as mesh_module
 from casty.cluster.network.dialler import PLACES_MAX, Dialler, first_of, hand_over, interleaved
 from casty.cluster.node.address import Address
 from tests.cluster.harness import client, meshed, until, within
@@ -70,7 +70,7 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
     async with client(node_id="a") as a:
         with dropping("127.0.0.2", a.listen.port):
             async with client(f"two.test:{a.listen.port}", node_id="b") as b:
-                await within(meshed(a, b), connections_module.CONNECT_SECONDS - 1)
+                await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
 
 
 @on_linux
@@ -83,7 +83,7 @@ async def test_an_address_where_tls_hangs_does_not_delay_the_next(
     async with client(node_id="a", tls=ca.issue("a")) as a:
         with listening("127.0.0.2", a.listen.port) as hanging:
             async with client(f"two.test:{a.listen.port}", node_id="b", tls=ca.issue("b")) as b:
-                await within(meshed(a, b), connections_module.CONNECT_SECONDS - 1)
+                await within(meshed(a, b), mesh_module.CONNECT_SECONDS - 1)
                 begun, _ = hanging.accept()
                 with begun:
                     begun.settimeout(5.0)
@@ -96,7 +96,7 @@ async def test_an_address_without_a_hello_is_tried_last_the_next_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """PEER-12: it is not the node that is looked for."""
-    monkeypatch.setattr(connections_module, "HELLO_SECONDS", 0.1)
+    monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
     resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with client(node_id="a") as a:
         with listening("127.0.0.2", a.listen.port):
@@ -134,13 +134,11 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
         return found(host, *args, **kwargs)
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
-    monkeypatch.setattr(connections_module, "CONNECT_SECONDS", 0.05)
-    monkeypatch.setattr(connections_module, "REDIAL_SECONDS", 0.01)
+    monkeypatch.setattr(mesh_module, "CONNECT_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     try:
         async with client(node_id="a") as a, client(f"slow.test:{a.listen.port}", node_id="b") as b:
-            await until(
-                lambda: any(tried.failures > 2 for tried in b.connections.address_book._attempts.values())
-            )
+            await until(lambda: any(tried.failures > 2 for tried in b.mesh.address_book._attempts.values()))
             assert len(asked) == 1
             answer.set()
             await meshed(a, b)

@@ -1,10 +1,10 @@
-"""`judge`: which hellos a node refuses, and why."""
+"""`check_hello`: which hellos a node refuses, and why."""
 
 from __future__ import annotations
 
 import pytest
 
-from casty.cluster.network.handshake import judge
+from casty.cluster.network.handshake import check_hello
 from casty.cluster.node.node import Identity
 from casty.cluster.node.options import JOIN_ONLY
 from casty.raft.types import ClusterId, NodeId, StoreId
@@ -29,15 +29,15 @@ ONE, TWO = ClusterId(b"1" * 16), ClusterId(b"2" * 16)
 )
 def test_a_matching_hello_is_accepted(hello: Hello, cluster_id: ClusterId | None) -> None:
     """HELLO-4: cluster ids are compared if both have one, sizes if both are members without one."""
-    assert judge(hello, ME, cluster_id) is None
+    assert check_hello(hello, ME, cluster_id) is None
 
 
 def test_members_of_a_forming_cluster_need_the_same_size() -> None:
     """HELLO-4."""
-    objection = judge(THEM._replace(expected_size=4), ME, None)
-    assert objection is not None
-    assert (objection.code, objection.rule) == ("SIZE_MISMATCH", "HELLO-4")
-    assert "same expected_cluster_size" in objection.text
+    rejection = check_hello(THEM._replace(expected_size=4), ME, None)
+    assert rejection is not None
+    assert (rejection.code, rejection.rule) == ("SIZE_MISMATCH", "HELLO-4")
+    assert "same expected_cluster_size" in rejection.text
 
 
 def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None:
@@ -46,10 +46,12 @@ def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None
         (JOIN_ONLY, 3, "node them only joins a cluster, and node me is in none yet"),
         (3, JOIN_ONLY, "node me only joins a cluster, and node them is in none yet"),
     ):
-        objection = judge(THEM._replace(expected_size=size), ME._replace(expected_size=mine), None)
-        assert objection is not None
-        assert (objection.code, objection.text) == ("SIZE_MISMATCH", words)
-    assert judge(THEM._replace(expected_size=JOIN_ONLY), ME._replace(expected_size=JOIN_ONLY), None) is None
+        rejection = check_hello(THEM._replace(expected_size=size), ME._replace(expected_size=mine), None)
+        assert rejection is not None
+        assert (rejection.code, rejection.text) == ("SIZE_MISMATCH", words)
+    assert (
+        check_hello(THEM._replace(expected_size=JOIN_ONLY), ME._replace(expected_size=JOIN_ONLY), None) is None
+    )
 
 
 @pytest.mark.parametrize(
@@ -72,7 +74,7 @@ def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None
 )
 def test_a_wrong_hello_is_refused(hello: Hello, code: str, rule: str, words: str) -> None:
     """HELLO-4 to HELLO-6: with code, rule, both values, and the remedy."""
-    objection = judge(hello, ME, ONE)
-    assert objection is not None
-    assert (objection.code, objection.rule) == (code, rule)
-    assert words in objection.text
+    rejection = check_hello(hello, ME, ONE)
+    assert rejection is not None
+    assert (rejection.code, rejection.rule) == (code, rule)
+    assert words in rejection.text

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.cluster.network import address_book as book_module
-from casty.cluster.network import mesh as connections_module
+from casty.cluster.network import mesh as mesh_module
 from casty.wire import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
@@ -46,7 +46,7 @@ async def test_a_wrong_hello_is_refused_with_its_reason(code: str, hello: dict[s
             assert await peer.refused() == code
         assert (await good.ask("nobody", 1))["code"] == "ACTOR_NOT_FOUND"
         assert set(a.peers) == {"good"}
-        await until(lambda: not a.connections.links.pending)
+        await until(lambda: not a.mesh.routes.pending)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ async def test_a_seed_that_refuses_is_dialled_again(monkeypatch: pytest.MonkeyPa
 
 async def test_a_hello_has_limits_of_size_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-3: 4,096 bytes are accepted, one more is not, and a connection without a hello is closed."""
-    monkeypatch.setattr(connections_module, "HELLO_SECONDS", 0.4)
+    monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.4)
     async with client(node_id="a") as a:
         async with peer_of(a, greet=False) as peer:
             short = len(peer.hello(padding=""))
@@ -191,7 +191,7 @@ async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
         for number in range(64):
             reader, writer = await asyncio.open_connection(*a.listen)
             strangers.append(Peer(reader, writer, f"s{number}"))
-        await until(lambda: len(a.connections.links.pending) == 64)
+        await until(lambda: len(a.mesh.routes.pending) == 64)
         async with peer_of(a, greet=False) as one_more:
             assert await one_more.refused() is None
         for stranger in strangers:
@@ -200,14 +200,14 @@ async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
             assert await peer.ask("nobody", 1)
         for stranger in strangers:
             stranger.close()
-        await until(lambda: not a.connections.links.all())
+        await until(lambda: not a.mesh.routes.all())
 
 
 async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
-    monkeypatch.setattr("casty.cluster.network.handshake.CONTEST_SECONDS", 0.25)
+    monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.25)
     async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
         clock = a.node.loop.time
         monkeypatch.setattr(a.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)

@@ -19,7 +19,7 @@ async def test_a_newer_connection_of_the_same_boot_and_lane_replaces_the_older()
         async with peer_of(a, boot_id=older.boot_id, lane="raft") as other_lane:
             assert await other_lane.ask("nobody", 1)
             assert await newer.ask("nobody", 1, 2)
-            assert {lane for _, lane in a.connections.links.accepted} == {"actor", "raft"}
+            assert {lane for _, lane in a.mesh.routes.accepted} == {"actor", "raft"}
 
 
 async def test_a_living_process_keeps_its_node_id() -> None:
@@ -37,7 +37,7 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """HELLO-7: a restart does not wait until the old connection times out. Its frames wait meanwhile."""
-    monkeypatch.setattr("casty.cluster.network.handshake.CONTEST_SECONDS", 0.05)
+    monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.05)
     async with client(node_id="a") as a, peer_of(a) as silent, peer_of(a, greet=False) as newcomer:
         newcomer.send(newcomer.hello(), frame(p.LOOKUP_REQ, "x", {"id": 3}))
         assert (await newcomer.next()).name == "a"
@@ -45,15 +45,15 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
         assert (await newcomer.next()).payload == {"id": 3, "found": False}
         assert await silent.refused() is None
         assert accepted(a, "peer").hello is not None
-        assert not a.connections.links.contested
+        assert not a.mesh.routes.in_id_conflict
 
 
 async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-7: the second one is compared with the first one, which now has the id."""
-    monkeypatch.setattr("casty.cluster.network.handshake.CONTEST_SECONDS", 0.5)
+    monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
         one.send(one.hello())
-        await until(lambda: len(a.connections.links.contested) == 1)
+        await until(lambda: len(a.mesh.routes.in_id_conflict) == 1)
         async with peer_of(a, greet=False) as two:
             two.send(two.hello())
             await one.next()
@@ -61,7 +61,9 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             answering = asyncio.create_task(one.error())  # answers pings while it waits for what never comes
             assert await two.refused() == "NODE_ID_IN_USE"
             boots = {
-                link.hello.boot_id for link in a.connections.links.accepted.values() if link.hello is not None
+                connection.hello.boot_id
+                for connection in a.mesh.routes.accepted.values()
+                if connection.hello is not None
             }
             assert boots == {one.boot_id}
             answering.cancel()
@@ -69,12 +71,12 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
 
 async def test_a_new_process_that_disconnects_replaces_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-7: no connection is closed for it."""
-    monkeypatch.setattr("casty.cluster.network.handshake.CONTEST_SECONDS", 0.5)
+    monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a) as holder:
         async with peer_of(a, greet=False) as newcomer:
             newcomer.send(newcomer.hello())
             assert (await holder._frame()) is not None  # a ping: the contest has begun
-        await until(lambda: not a.connections.links.contested)
+        await until(lambda: not a.mesh.routes.in_id_conflict)
         assert await holder.ask("nobody", 1)
 
 

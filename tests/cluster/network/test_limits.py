@@ -12,8 +12,8 @@ import pytest
 
 from casty import ActorNotFoundError, MessageTooLargeError
 from casty.cluster.network import address_book as book
-from casty.cluster.network import connection as link
-from casty.cluster.network import mesh as connections
+from casty.cluster.network import connection as connection
+from casty.cluster.network import mesh as mesh
 from casty.raft.options import Options
 from casty.raft.types import NodeId
 from casty.wire import _protocol as p
@@ -25,11 +25,11 @@ from tests.support.peers import frame, peer_of
 
 def test_the_limits_of_the_code_are_those_of_the_specification() -> None:
     """protocol.toml: the constants of the code have other names."""
-    assert p.HELLO_BYTES_MAX == link.HELLO_BYTES_MAX
-    assert p.HELLO_SECONDS_MAX == connections.HELLO_SECONDS
-    assert p.PENDING_HELLOS_MAX == connections.PENDING_MAX
-    assert p.PING_IDLE_SECONDS == connections.SWEEP_SECONDS
-    assert p.PING_DEAD_SECONDS == connections.DEAD_SECONDS
+    assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
+    assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
+    assert p.PENDING_HELLOS_MAX == mesh.PENDING_MAX
+    assert p.PING_IDLE_SECONDS == mesh.SWEEP_SECONDS
+    assert p.PING_DEAD_SECONDS == mesh.DEAD_SECONDS
     assert p.PEERS_MAX == book.PEERS_MAX
     assert Options(expected_size=1).stalled_ms_max == p.STALLED_DISK_SECONDS * 1000
 

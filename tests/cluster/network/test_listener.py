@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from casty.cluster.network import listener as listener_module
-from casty.cluster.network.connection import Link
+from casty.cluster.network.connection import Connection
 from casty.cluster.network.listener import Listener
 from casty.cluster.network.mesh import PENDING_MAX
 from casty.cluster.node.address import Address
@@ -49,8 +49,8 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
                 _, writer = await asyncio.open_connection(place, a.listen.port)
                 writer.close()
                 reached += 1
-        assert a.connections.listener is not None
-        assert reached == len(a.connections.listener._sockets) > 0
+        assert a.mesh.listener is not None
+        assert reached == len(a.mesh.listener._sockets) > 0
 
 
 @pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
@@ -87,18 +87,18 @@ async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() ->
         await each.close()
 
 
-def _no_link() -> Link:
+def _no_link() -> Connection:
     raise AssertionError("nobody connects")
 
 
 async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
     """PEER-10: an answer does not wait for the acknowledgement of the one before it."""
     async with client(node_id="a") as a, client(a, node_id="b") as b:
-        await until(lambda: a.connections.links.all() and b.connections.links.all())
-        for link in (*a.connections.links.all(), *b.connections.links.all()):
-            assert link._transport is not None
-            end = link._transport.get_extra_info("socket")
-            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), link
+        await until(lambda: a.mesh.routes.all() and b.mesh.routes.all())
+        for connection in (*a.mesh.routes.all(), *b.mesh.routes.all()):
+            assert connection._transport is not None
+            end = connection._transport.get_extra_info("socket")
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), connection
 
 
 async def test_an_invalid_host_name_is_refused() -> None:
@@ -110,15 +110,15 @@ async def test_an_invalid_host_name_is_refused() -> None:
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
     """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
-        assert a.connections.listener is not None
+        assert a.mesh.listener is not None
         async with dialled_by(a.listen, PENDING_MAX):
-            await until(lambda: a.connections.listener and len(a.connections.listener.arriving) == PENDING_MAX)
+            await until(lambda: a.mesh.listener and len(a.mesh.listener.arriving) == PENDING_MAX)
             async with dialled_by(a.listen, 3) as too_many:
                 for reader in too_many:
                     assert await within(reader.read()) == b""
-            assert len(a.connections.listener.arriving) == PENDING_MAX
-        await until(lambda: a.connections.listener and not a.connections.listener.arriving)
-        assert not a.connections.links.all()
+            assert len(a.mesh.listener.arriving) == PENDING_MAX
+        await until(lambda: a.mesh.listener and not a.mesh.listener.arriving)
+        assert not a.mesh.routes.all()
 
 
 async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> None:
@@ -126,18 +126,14 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
     for tls in (None, authority(tmp_path).issue("a")):
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
-            assert a.connections.listener is not None
-            await until(
-                lambda: (
-                    a.connections.listener and (a.connections.listener.arriving or a.connections.links.pending)
-                )
-            )
+            assert a.mesh.listener is not None
+            await until(lambda: a.mesh.listener and (a.mesh.listener.arriving or a.mesh.routes.pending))
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):
                     assert await within(reader.read()) == b""
                 writer.close()
-            assert not a.connections.listener.arriving
+            assert not a.mesh.listener.arriving
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
@@ -186,7 +182,7 @@ async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -
     async with client(node_id="a") as a:
         monkeypatch.setattr(socket.socket, "accept", accept)
         async with dialled_by(a.listen, 1):
-            assert a.connections.listener is not None
-            await until(lambda: a.connections.listener and a.connections.listener._retries)
+            assert a.mesh.listener is not None
+            await until(lambda: a.mesh.listener and a.mesh.listener._retries)
             await a.shutdown()
             await asyncio.sleep(0.03)

@@ -40,7 +40,7 @@ def nowhere() -> str:
 async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
     """Node b has dialled a, which cannot dial b."""
     async with client(node_id="a") as a, client(a, node_id="b", advertise=nowhere()) as b:
-        await until(lambda: (NodeId("b"), "actor") in a.connections.links.reverse)
+        await until(lambda: (NodeId("b"), "actor") in a.mesh.routes.reverse)
         yield a, b
 
 
@@ -90,8 +90,8 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
     """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
-        await until(lambda: (NodeId("b"), "actor") in a.connections.links.reverse)
-        keeper = await spawned(b, Keeper(), "keeper")
+        await until(lambda: (NodeId("b"), "actor") in a.mesh.routes.reverse)
+        renewer = await spawned(b, Keeper(), "keeper")
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             there, back = await asyncio.open_connection(*b.listen)
@@ -99,15 +99,15 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
             ref, sent = a.ref("b", "keeper"), 0
-            while ("b", "actor") not in a.connections.links.dialled or sent < 100:
+            while ("b", "actor") not in a.mesh.routes.dialled or sent < 100:
                 await ref.send(sent)
                 sent += 1
                 await asyncio.sleep(0)
             for _ in range(100):
                 await ref.send(sent)
                 sent += 1
-            assert await keeper.until(sent) == list(range(sent))
-            assert a.connections.links.to(NodeId("b"), "actor") is accepted(a, "b")
+            assert await renewer.until(sent) == list(range(sent))
+            assert a.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
             await b.shutdown()
 
 
@@ -138,56 +138,56 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
     port = free_port()
     async with client(node_id="a") as a:
         with dropping("127.0.0.1", port):
-            links = a.connections.links
+            routes = a.mesh.routes
             async with peer_of(a, address=f"127.0.0.1:{port}"):
-                await until(lambda: links.accepted)
-                older = links.dial_limits[NodeId("peer")]
-            await until(lambda: not links.accepted)
+                await until(lambda: routes.accepted)
+                older = routes.dial_limits[NodeId("peer")]
+            await until(lambda: not routes.accepted)
             async with peer_of(a, address=f"127.0.0.1:{port}"):
-                await until(lambda: links.accepted)
+                await until(lambda: routes.accepted)
                 assert older.cancelled()
-                assert not links.reverse
-                await until(lambda: links.reverse)
+                assert not routes.reverse
+                await until(lambda: routes.reverse)
 
 
 async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
     """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
     async with node(size=2, node_id="a") as a, Listener() as listener:
         hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
-        links, peer = a.connections.links, NodeId("peer")
+        routes, peer = a.mesh.routes, NodeId("peer")
         async with peer_of(a, boot_id=listener.boot_id, lane="all", address=nowhere(), **hello):
-            await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(links.reverse))
+            await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.reverse))
             more = {"lane": "raft", "address": listener.address, **hello}
             async with peer_of(a, boot_id=listener.boot_id, **more):
                 for _ in range(2):  # one for each lane
                     await listener.greeted(**hello)
-                await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(links.dialled))
-                assert links.to(peer, "raft") is links.dialled[peer, "raft"]
-                assert links.to(peer, "actor") is links.reverse[peer, "actor"]
+                await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.dialled))
+                assert routes.to(peer, "raft") is routes.dialled[peer, "raft"]
+                assert routes.to(peer, "actor") is routes.reverse[peer, "actor"]
 
 
 async def test_a_newer_connection_replaces_the_one_in_use() -> None:
     """PEER-13, PEER-7."""
     async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
-        await until(lambda: (NodeId("peer"), "actor") in a.connections.links.reverse)
+        await until(lambda: (NodeId("peer"), "actor") in a.mesh.routes.reverse)
         async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
             await a.ref("peer", "x").send(7)
             said = await newer.next()
             assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
-        await until(lambda: not a.connections.links.reverse)
+        await until(lambda: not a.mesh.routes.reverse)
 
 
 async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
     """PEER-13, MSG-10: only the accepting node may wait, so they never wait for each other."""
     async with client(node_id="a") as a, Listener() as listener:
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         async with peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address):
             peer = await listener.greeted()
             peer.stop_reading()
             sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
             await until(lambda: dialled(a, "peer").is_paused)
             peer.say(p.ACTOR_MSG, "keeper", 7)
-            assert await keeper.until(1) == [7]
+            assert await renewer.until(1) == [7]
             peer.read_again()
             await within(sending)
 

@@ -23,16 +23,16 @@ A, B, C = Address("a", 1), Address("b", 2), Address("c", 3)
 def test_the_error_needs_a_refusal_of_every_seed() -> None:
     """A seed that has not answered yet may accept the node."""
     refusals = Refusals([A, B])
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
     refusals.note(A, "SIZE_MISMATCH", "three, not five")
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
     assert refusals.reasons() == ["a:1 and this node refuse each other: three, not five"]
     refusals.note(B, "CLUSTER_MISMATCH", "another")
-    assert str(refusals.verdict()) == (
+    assert str(refusals.fatal_error()) == (
         "a:1 and this node refuse each other: three, not five; b:2 and this node refuse each other: another"
     )
     refusals.forget(A)
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
     assert refusals.reasons() == ["b:2 and this node refuse each other: another"]
 
 
@@ -41,7 +41,7 @@ def test_a_node_without_seeds_has_no_refusal_error() -> None:
     refusals = Refusals([])
     refusals.note(C, "SIZE_MISMATCH", "no seed")
     refusals.forget(C)
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
     assert refusals.reasons() == []
 
 
@@ -49,9 +49,9 @@ def test_a_node_that_only_joins_waits_for_seeds_that_form_a_cluster() -> None:
     """HELLO-4: they refuse it with SIZE_MISMATCH meanwhile."""
     refusals = Refusals([A], join_only=True)
     refusals.note(A, "SIZE_MISMATCH", "in none yet")
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
     refusals.note(A, "CLUSTER_MISMATCH", "another")
-    assert refusals.verdict() is not None
+    assert refusals.fatal_error() is not None
 
 
 def test_the_own_address_does_not_count_as_a_seed() -> None:
@@ -59,7 +59,7 @@ def test_the_own_address_does_not_count_as_a_seed() -> None:
     refusals = Refusals([A, B])
     refusals.note(B, "NODE_ID_IN_USE", "taken")
     refusals.note(A, "SELF_CONNECTION", "it is me")
-    assert isinstance(refusals.verdict(), HandshakeError)
+    assert isinstance(refusals.fatal_error(), HandshakeError)
 
 
 @pytest.mark.parametrize("code", ["HELLO_TIMEOUT", "BAD_PAYLOAD", "HELLO_EXPECTED", "something else"])
@@ -67,16 +67,16 @@ def test_temporary_problems_are_not_refusals(code: str) -> None:
     """For example a seed that hangs."""
     refusals = Refusals([A])
     refusals.note(A, code, "nothing decided")
-    assert refusals.verdict() is None
+    assert refusals.fatal_error() is None
 
 
 def test_the_text_of_a_seed_is_shortened_and_escaped() -> None:
     """It may be printed on a terminal."""
     refusals = Refusals([A])
     refusals.note(A, "SIZE_MISMATCH", "\x1b[2J" + "x" * 10_000)
-    verdict = str(refusals.verdict())
-    assert "\\x1b[2Jxxx" in verdict
-    assert len(verdict) < TEXT_MAX + 100
+    fatal_error = str(refusals.fatal_error())
+    assert "\\x1b[2Jxxx" in fatal_error
+    assert len(fatal_error) < TEXT_MAX + 100
 
 
 # What a node learns.
@@ -124,7 +124,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
     async with Listener() as absent, node(node_id="seed", size=5) as wrong:
         await absent.deafen()
         async with node(wrong, absent.address, node_id="n") as refused:
-            await until(refused.connections.refusals.reasons)
+            await until(refused.mesh.refusals.reasons)
             with pytest.raises(TimeoutError) as raised:
                 await refused.wait_ready(0.01)
     assert str(raised.value).startswith(
@@ -160,7 +160,7 @@ async def test_a_corrected_seed_is_accepted() -> None:
         with pytest.raises(HandshakeError, match="five"):
             await within(waiting)
         await answer(await listener.next(), listener)
-        await until(lambda: not patient.connections.refusals.reasons())
+        await until(lambda: not patient.mesh.refusals.reasons())
         with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\)$"):
             await patient.wait_ready(0.01)
         waiting = asyncio.create_task(patient.wait_ready())
@@ -179,6 +179,6 @@ async def _shut_down(system: DistributedActorSystem) -> None:
 async def test_a_refused_client_cannot_wait_for_readiness() -> None:
     """It takes no part in Raft."""
     async with node(node_id="seed") as seed, client(seed, node_id="c", cluster="other") as refused:
-        await until(refused.connections.refusals.reasons)
+        await until(refused.mesh.refusals.reasons)
         with pytest.raises(RuntimeError, match="member=True"):
             await refused.wait_ready()

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from casty import TLS, DistributedActorSystem, HandshakeError
-from casty.cluster.network import mesh as connections_module
+from casty.cluster.network import mesh as mesh_module
 from casty.cluster.network.tls import Certificates, certificate_names
 from casty.raft.types import NodeId
 from tests.cluster.actors import Echo
@@ -111,7 +111,7 @@ async def test_nodes_with_certificates_of_one_authority_talk(tmp_path: Path) -> 
 async def test_who_cannot_prove_who_they_are_is_not_let_in(case: str, tmp_path: Path) -> None:
     """Conformance T-05: neither as a dialler nor as whom one dials; the node serves others on."""
     ca = authority(tmp_path)
-    own = ca.issue("a")
+    create_task = ca.issue("a")
     match case:
         case "no certificate":
             context = ssl.create_default_context(cafile=ca.file)
@@ -125,15 +125,13 @@ async def test_who_cannot_prove_who_they_are_is_not_let_in(case: str, tmp_path: 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(theirs.cert, theirs.key)
-    async with client(node_id="a", tls=own) as a:
+    async with client(node_id="a", tls=create_task) as a:
         with pytest.raises((ssl.SSLError, ConnectionError, AssertionError)):
             async with peer_of(a, tls=context):
                 raise RuntimeError("it was let in")
         if theirs is not None:
             async with client(a, node_id="x", tls=theirs) as x:
-                await until(
-                    lambda: any(tried.failures for tried in x.connections.address_book._attempts.values())
-                )
+                await until(lambda: any(tried.failures for tried in x.mesh.address_book._attempts.values()))
                 assert not x.peers
         assert not a.peers
         async with client(a, node_id="b", tls=ca.issue("b")) as b:
@@ -151,7 +149,7 @@ async def test_plaintext_on_a_tls_port_is_not_read(tmp_path: Path, monkeypatch: 
         async with peer_of(a, greet=False) as silent:
             assert await silent.refused() is None
         async with client(a, node_id="b") as b:
-            await until(lambda: any(tried.failures for tried in b.connections.address_book._attempts.values()))
+            await until(lambda: any(tried.failures for tried in b.mesh.address_book._attempts.values()))
             assert not a.peers
             assert not b.peers
 
@@ -187,9 +185,7 @@ async def test_a_seed_that_is_not_believed_is_named_once(
     ):
         with pytest.raises(HandshakeError, match=r"its certificate is not trusted: .*certificate"):
             await within(here.wait_ready())
-        await until(
-            lambda: any(tried.failures > 1 for tried in here.connections.address_book._attempts.values())
-        )
+        await until(lambda: any(tried.failures > 1 for tried in here.mesh.address_book._attempts.values()))
     said = [record.message for record in caplog.records if "is not trusted" in record.message]
     assert len(said) == 1
     assert said[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
@@ -202,8 +198,8 @@ async def test_the_name_of_the_host_can_be_checked(tmp_path: Path) -> None:
         mine = ca.issue("b")
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
-            await until(lambda: any(tried.failures for tried in b.connections.address_book._attempts.values()))
-            assert not b.connections.links.dialled
+            await until(lambda: any(tried.failures for tried in b.mesh.address_book._attempts.values()))
+            assert not b.mesh.routes.dialled
 
 
 async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
@@ -239,7 +235,7 @@ async def test_certificates_that_become_unusable_are_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PEER-2: files are looked at for each attempt, so that they can be replaced while the node runs."""
-    monkeypatch.setattr(connections_module, "REDIAL_SECONDS", 0.01)
+    monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     ca = authority(tmp_path)
     mine = ca.issue("b")
     async with client(node_id="a", tls=ca.issue("a")) as a:
@@ -247,12 +243,12 @@ async def test_certificates_that_become_unusable_are_tried_again(
         async with b:
             await meshed(a, b)
             good = damage(mine)
-            for link in b.connections.links.all():
-                link.abort()
+            for connection in b.mesh.routes.all():
+                connection.abort()
             await meshed(a, b)  # by the last good one
             restore(mine, good)
-            for link in b.connections.links.all():
-                link.abort()
+            for connection in b.mesh.routes.all():
+                connection.abort()
             await meshed(a, b)
 
 
@@ -266,11 +262,11 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) 
             renewed = ca.issue("a")
             renew(mine, renewed)
             assert await shown(a, other) == der(renewed)
-            for link in b.connections.links.all():
-                link.abort()
+            for connection in b.mesh.routes.all():
+                connection.abort()
             await until(lambda: not b.peers)
             await meshed(a, b)
-            accepted_by_b = b.connections.links.accepted[NodeId("a"), "actor"]
+            accepted_by_b = b.mesh.routes.accepted[NodeId("a"), "actor"]
             assert accepted_by_b._transport is not None
             seen = accepted_by_b._transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
             assert seen == der(renewed)
@@ -323,13 +319,13 @@ def test_certificates_are_read_again_only_where_they_have_changed(tmp_path: Path
     with pytest.MonkeyPatch.context() as patch:
         now = time.time()
         patch.setattr(time, "time", lambda: now + 10)
-        settled = Certificates(mine, lambda text, is_trouble: said.append(text))
-        assert settled.for_accepting() is settled.for_accepting()
-        assert settled.for_dialling() is settled.for_dialling()
+        checked = Certificates(mine, lambda text, is_trouble: said.append(text))
+        assert checked.for_accepting() is checked.for_accepting()
+        assert checked.for_dialling() is checked.for_dialling()
         assert said == []
-        context = settled.for_accepting()
+        context = checked.for_accepting()
         rewrite(mine, authority(tmp_path).issue("a"))
-        assert settled.for_accepting() is not context
+        assert checked.for_accepting() is not context
         assert len(said) == 1
 
 

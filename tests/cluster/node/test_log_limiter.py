@@ -1,4 +1,4 @@
-"""`Repeats`: repeated log lines are left out."""
+"""`LogLimiter`: repeated log lines are left out."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import msgpack
 import pytest
 
 from casty import DistributedActorSystem
-from casty.cluster.network import mesh as connections_module
-from casty.cluster.node.log_limiter import REPEAT_SECONDS, SUBJECTS_MAX, Repeats
+from casty.cluster.network import mesh as mesh_module
+from casty.cluster.node.log_limiter import KEYS_MAX, REPEAT_SECONDS, LogLimiter
 from casty.wire import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Odd
@@ -24,39 +24,39 @@ from tests.support.peers import Listener, peer_of
 
 def test_a_state_is_logged_once_and_again_after_some_minutes() -> None:
     """With the number of lines that were left out."""
-    repeats, about = Repeats(), ("dial", "a:1")
-    assert repeats.tell(about, "refused", 0.0) == ""
-    assert [repeats.tell(about, "refused", now) for now in (1.0, 2.0, REPEAT_SECONDS - 1)] == [None] * 3
-    assert repeats.tell(about, "refused", REPEAT_SECONDS) == " (and 3 more times in the last 5 min)"
-    assert repeats.tell(about, "refused", REPEAT_SECONDS + 1) is None
+    log_limiter, key = LogLimiter(), ("dial", "a:1")
+    assert log_limiter.allow(key, "refused", 0.0) == ""
+    assert [log_limiter.allow(key, "refused", now) for now in (1.0, 2.0, REPEAT_SECONDS - 1)] == [None] * 3
+    assert log_limiter.allow(key, "refused", REPEAT_SECONDS) == " (and 3 more times in the last 5 min)"
+    assert log_limiter.allow(key, "refused", REPEAT_SECONDS + 1) is None
 
 
 def test_a_new_state_and_one_that_had_ended_are_logged() -> None:
     """So are those of other subjects."""
-    repeats = Repeats()
-    assert repeats.tell(("dial", "a:1"), "refused", 0.0) == ""
-    assert repeats.tell(("dial", "a:1"), "silence", 1.0) == ""
-    assert repeats.tell(("dial", "b:1"), "silence", 1.0) == ""
-    repeats.settle("dial", "a:1")
-    assert repeats.tell(("dial", "a:1"), "silence", 2.0) == ""
-    assert repeats.tell(("dial", "b:1"), "silence", 2.0) is None
+    log_limiter = LogLimiter()
+    assert log_limiter.allow(("dial", "a:1"), "refused", 0.0) == ""
+    assert log_limiter.allow(("dial", "a:1"), "silence", 1.0) == ""
+    assert log_limiter.allow(("dial", "b:1"), "silence", 1.0) == ""
+    log_limiter.reset("dial", "a:1")
+    assert log_limiter.allow(("dial", "a:1"), "silence", 2.0) == ""
+    assert log_limiter.allow(("dial", "b:1"), "silence", 2.0) is None
 
 
 def test_alternating_states_are_logged_a_few_times() -> None:
     """Otherwise the log would say that a node was lost, and never that it is back."""
-    repeats = Repeats()
-    said = [repeats.tell(("open", "n1"), "", float(now), burst=3) for now in range(5)]
+    log_limiter = LogLimiter()
+    said = [log_limiter.allow(("open", "n1"), "", float(now), burst=3) for now in range(5)]
     assert said == ["", "", "", None, None]
 
 
 def test_a_peer_that_invents_subjects_fills_neither_the_log_nor_the_memory() -> None:
     """One line says that others are left out."""
-    repeats = Repeats()
-    said = [repeats.tell(("said", number), "", 1.0) for number in range(SUBJECTS_MAX + 100)]
-    assert said[:SUBJECTS_MAX] == [""] * SUBJECTS_MAX
-    assert "too many different lines" in str(said[SUBJECTS_MAX])
-    assert said[SUBJECTS_MAX + 1 :] == [None] * 99
-    assert repeats.tell(("said", "later"), "", REPEAT_SECONDS + 2) == ""
+    log_limiter = LogLimiter()
+    said = [log_limiter.allow(("said", number), "", 1.0) for number in range(KEYS_MAX + 100)]
+    assert said[:KEYS_MAX] == [""] * KEYS_MAX
+    assert "too many different lines" in str(said[KEYS_MAX])
+    assert said[KEYS_MAX + 1 :] == [None] * 99
+    assert log_limiter.allow(("said", "later"), "", REPEAT_SECONDS + 2) == ""
 
 
 # What a peer, a retry or a timer repeats.
@@ -68,9 +68,7 @@ def lines(caplog: pytest.LogCaptureFixture, *words: str) -> list[str]:
 
 
 async def failures(system: DistributedActorSystem, count: int) -> None:
-    await until(
-        lambda: any(tried.failures >= count for tried in system.connections.address_book._attempts.values())
-    )
+    await until(lambda: any(tried.failures >= count for tried in system.mesh.address_book._attempts.values()))
 
 
 async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -83,7 +81,7 @@ async def test_a_seed_that_is_down_is_logged_once(caplog: pytest.LogCaptureFixtu
             assert len(lines(caplog, f"{listener.address} cannot be reached: ")) == 1
             await listener.listen()
             peer = await listener.greeted()
-            await until(lambda: a.connections.links.dialled)
+            await until(lambda: a.mesh.routes.dialled)
             await listener.deafen()
             peer.close()
             await until(lambda: len(lines(caplog, f"{listener.address} cannot be reached: ")) == 2)
@@ -154,7 +152,7 @@ async def test_a_peer_that_reconnects_for_ever_does_not_fill_the_log(
 ) -> None:
     """A few times within some minutes, and not for ever."""
     caplog.set_level(logging.INFO)
-    monkeypatch.setattr(connections_module, "FLAPS_MAX", 2)
+    monkeypatch.setattr(mesh_module, "FLAPS_MAX", 2)
     async with client(node_id="a") as a:
         for _ in range(5):
             async with peer_of(a, boot_id=b"x" * 16):
@@ -169,7 +167,7 @@ async def test_actors_with_the_same_name_are_logged_once(caplog: pytest.LogCaptu
     async with client(node_id="a") as a, client(a, node_id="b") as b, client(a, node_id="c") as c:
         for each in (a, b):
             await each.spawn(Echo, name="echo")
-        await until(lambda: len(c.connections.links.dialled) == 2)
+        await until(lambda: len(c.mesh.routes.dialled) == 2)
         for _ in range(3):
             await c.lookup("echo")
     assert len(lines(caplog, "several nodes have an actor named 'echo': a, b")) == 1

@@ -56,12 +56,12 @@ class Tamed:
     """Notes when a node that has just started means to campaign, and ends it."""
 
     def __init__(self) -> None:
-        self.patience = 0.0
+        self.timeout_ = 0.0
 
     async def prepare(self, system: DistributedActorSystem) -> None:
         assert system.raft_host.raft is not None
         assert system.raft_host.raft.deadline is not None
-        self.patience = system.raft_host.raft.deadline - system.node.loop.time() * 1000
+        self.timeout_ = system.raft_host.raft.deadline - system.node.loop.time() * 1000
         os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -76,7 +76,7 @@ def test_election_timeouts_depend_on_the_seed(given: str, monkeypatch: pytest.Mo
     tamed = Tamed()
     assert launch.run_node(parse(arguments), tamed.prepare) == 0
     drawn = random_from(7, "n1", "elections").randint(1_000_000, 2_000_000)
-    assert drawn - 20_000 < tamed.patience <= drawn
+    assert drawn - 20_000 < tamed.timeout_ <= drawn
 
 
 async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,9 +86,7 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
     async with Listener() as absent:
         await absent.deafen()
         async with node(absent.address, node_id="n1", random_seed=7) as alone:
-            await until(
-                lambda: (alone.connections.address_book.next_due() or 0) > alone.node.loop.time() + 1000
-            )
-            waits = (alone.connections.address_book.next_due() or 0) - alone.node.loop.time()
+            await until(lambda: (alone.mesh.address_book.next_due() or 0) > alone.node.loop.time() + 1000)
+            waits = (alone.mesh.address_book.next_due() or 0) - alone.node.loop.time()
     drawn = 1_000_000 * random_from(7, "n1", "attempts").uniform(0.5, 1.0)
     assert drawn - 20 < waits <= drawn

@@ -1,4 +1,4 @@
-"""A `StateMachineRunner` without a cluster: tests feed it entries, and check what it did."""
+"""A `Applier` without a cluster: tests feed it entries, and check what it did."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from casty.base.threads import run_in_thread
-from casty.cluster.raft_host.applier import StateMachineRunner
+from casty.cluster.raft_host.applier import Applier
 from casty.errors import StorageError
 from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
@@ -31,7 +31,7 @@ class Bench:
         """By a snapshot of the leader's, which is on its way to the disk."""
         self.stored: tuple[Entry, ...] = ()
         """The log of the store, from entry 1 on."""
-        self.state_machine = StateMachineRunner(
+        self.applier = Applier(
             pickle.loads, pickle.dumps, self.read, self.save, self.read_chunk, self.fatal.append, **options
         )
 
@@ -61,36 +61,36 @@ class Bench:
             for command in commands
         )
         proposals = {Index(first + n): future for n, future in enumerate(futures)}
-        self.state_machine.submit(Committed(Index(first), entries, dict(proposals)))
+        self.applier.submit(Committed(Index(first), entries, dict(proposals)))
         return futures
 
     def follow(self, index: int) -> None:
         """Another node's command, which is its index, is committed. The store has it, too."""
         entry = Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index))
         self.stored += (entry,)
-        self.state_machine.submit(Committed(Index(index), (entry,), {}))
+        self.applier.submit(Committed(Index(index), (entry,), {}))
 
     def store(self, first: int, last: int) -> None:
         """Hands over committed entries that are in the store: the commands are their indexes."""
         self.stored = tuple(
             Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index)) for index in range(1, last + 1)
         )
-        self.state_machine.submit(Stored(Index(first), Index(last)))
+        self.applier.submit(Stored(Index(first), Index(last)))
 
     async def applied(self, index: int) -> None:
         """Waits until the machine has come so far."""
-        await until(lambda: self.state_machine.last_applied == index)
+        await until(lambda: self.applier.last_applied == index)
 
     async def ready_for_snapshots(self) -> None:
         """Has both kinds of callback, and one command behind it."""
-        self.state_machine.set_apply_callback(lambda command: None)
-        self.state_machine.set_snapshot_callbacks(bytes, lambda data: None)
+        self.applier.set_apply_callback(lambda command: None)
+        self.applier.set_snapshot_callbacks(bytes, lambda data: None)
         self.commit(1, "a")
         await self.applied(1)
 
     def restored(self, index: int, data: bytes) -> None:
         configuration = Configuration(ClusterId(bytes(16)), ())
-        self.state_machine.submit(
+        self.applier.submit(
             Restored(with_data(Snapshot(Index(index), Term(1), configuration.voters, configuration), data))
         )
 
@@ -99,7 +99,7 @@ class Bench:
 async def bench(**options: Any) -> AsyncIterator[Bench]:
     """A machine at work."""
     made = Bench(**options)
-    working = asyncio.create_task(made.state_machine.run())
+    working = asyncio.create_task(made.applier.run())
     try:
         yield made
     finally:

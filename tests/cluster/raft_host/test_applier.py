@@ -1,4 +1,4 @@
-"""`StateMachineRunner`: commands are applied in order."""
+"""`Applier`: commands are applied in order."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def test_callbacks_may_be_plain_or_async_and_get_only_commands() -> None:
     """COMMIT-3: in order and without no-ops, which last_applied counts."""
     async with bench() as b:
         seen: list[Any] = []
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         b.commit(1, None, "a", None, "b")
         await b.applied(4)
         assert seen == ["a", "b"]
@@ -33,7 +33,7 @@ async def test_callbacks_may_be_plain_or_async_and_get_only_commands() -> None:
             await asyncio.sleep(0)
             seen.append(command)
 
-        b.state_machine.set_apply_callback(slowly)
+        b.applier.set_apply_callback(slowly)
         (c,) = b.commit(1, "c")
         assert await within(c)
         assert seen == ["a", "b", "c"]
@@ -45,9 +45,9 @@ async def test_without_a_callback_committed_commands_succeed_and_are_kept() -> N
         first, second = b.commit(1, "a", "b")
         assert first.result()
         assert second.result()
-        assert b.state_machine.last_applied == 0
+        assert b.applier.last_applied == 0
         seen: list[Any] = []
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         assert await within(b.commit(3, "c")[0])
         assert seen == ["a", "b", "c"]
 
@@ -58,7 +58,7 @@ async def test_entries_that_are_not_in_memory_are_read_from_the_store() -> None:
         seen: list[Any] = []
         b.store(1, 3)
         b.commit(4, "in memory")
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         await b.applied(4)
         assert seen == [1, 2, 3, "in memory"]
 
@@ -70,10 +70,10 @@ async def test_entries_that_the_store_no_longer_has_are_in_the_next_snapshot() -
         b.store(1, 3)
         b.stored = b.stored[:1]
         (lost,) = b.commit(4, "lost")
-        b.state_machine.set_snapshot_callbacks(bytes, seen.append)
+        b.applier.set_snapshot_callbacks(bytes, seen.append)
         b.restored(9, b"state")
         b.commit(10, "later")
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         await b.applied(10)
         assert seen == [1, b"state", "later"]
         assert lost.done()
@@ -86,11 +86,11 @@ async def test_a_store_that_cannot_be_read_ends_raft() -> None:
         async def fail(first: Index, bytes_max: int) -> tuple[Entry, ...]:
             raise StorageError("entry 1 cannot be read")
 
-        b.state_machine._read = fail
+        b.applier._read = fail
         b.store(1, 3)
-        b.state_machine.set_apply_callback(lambda command: None)
+        b.applier.set_apply_callback(lambda command: None)
         await until(lambda: b.fatal)
-        assert (str(b.fatal[0]), b.state_machine.last_applied) == ("entry 1 cannot be read", 0)
+        assert (str(b.fatal[0]), b.applier.last_applied) == ("entry 1 cannot be read", 0)
 
 
 async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -100,8 +100,8 @@ async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.M
         seen: list[Any] = []
         for index in range(1, 200):
             b.follow(index)
-        assert b.state_machine._waiting_bytes < 1100
-        b.state_machine.set_apply_callback(seen.append)
+        assert b.applier._waiting_bytes < 1100
+        b.applier.set_apply_callback(seen.append)
         await b.applied(199)
         assert seen == list(range(1, 200))
 
@@ -117,14 +117,14 @@ async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
         raise ClosedError
 
     async with bench() as b:
-        b.state_machine.set_apply_callback(apply)
-        b.state_machine.set_snapshot_callbacks(create, lambda data: None)
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(create, lambda data: None)
         first, second = b.commit(1, "a", "b")
         with pytest.raises(ApplyError, match=r"raised .*ClosedError"):
             await within(first)
         assert await within(second)
         with pytest.raises(RuntimeError, match="ClosedError"):
-            await within(b.state_machine.create_snapshot())
+            await within(b.applier.create_snapshot())
         assert await within(b.commit(3, "c")[0])
 
 
@@ -154,14 +154,14 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
         raise error
 
     async with bench() as b:
-        b.state_machine.set_apply_callback(lambda command: fail() if command == "bad" else None)
-        b.state_machine.set_snapshot_callbacks(fail, fail)
+        b.applier.set_apply_callback(lambda command: fail() if command == "bad" else None)
+        b.applier.set_snapshot_callbacks(fail, fail)
         bad, good = b.commit(1, "bad", "good")
         with pytest.raises(ApplyError, match="entry 1 is committed"):
             await within(bad)
         assert await within(good)
         with pytest.raises(Exception) as failed:  # noqa: PT011 (it may be the callback's own)
-            await within(b.state_machine.create_snapshot())
+            await within(b.applier.create_snapshot())
         assert failed.value is error or isinstance(failed.value, RuntimeError)
         assert await within(b.commit(3, "good")[0])
         assert b.fatal == []
@@ -185,15 +185,15 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
             def fail(*args: Any) -> Any:
                 raise fatal
 
-            b.state_machine.set_apply_callback(fail if where == "apply" else lambda command: None)
-            b.state_machine.set_snapshot_callbacks(fail, fail)
+            b.applier.set_apply_callback(fail if where == "apply" else lambda command: None)
+            b.applier.set_snapshot_callbacks(fail, fail)
             if where == "create":
                 assert await within(b.commit(1, "a")[0])
-                waiting.append(b.state_machine.create_snapshot())
+                waiting.append(b.applier.create_snapshot())
             elif where == "restore":
                 b.restored(9, b"state")
             else:
-                b.state_machine._decode = fail if where == "decode" else pickle.loads
+                b.applier._decode = fail if where == "decode" else pickle.loads
                 waiting.extend(b.commit(1, "a"))
             try:
                 await asyncio.Event().wait()
@@ -219,7 +219,7 @@ async def test_only_the_appender_gets_the_exception_of_the_callback(error: BaseE
             if command == "bad":
                 raise error
 
-        b.state_machine.set_apply_callback(apply)
+        b.applier.set_apply_callback(apply)
         bad, good = b.commit(1, "bad", "good")
         with pytest.raises(ApplyError, match="entry 1 is committed"):
             await within(bad)
@@ -235,10 +235,10 @@ async def test_many_commands_let_other_tasks_run() -> None:
     """MSG-6."""
     async with bench() as b:
         turns: list[int] = []
-        b.state_machine.set_apply_callback(lambda command: None)
+        b.applier.set_apply_callback(lambda command: None)
         b.commit(1, *range(COUNT))
-        while b.state_machine.last_applied < COUNT:
-            turns.append(b.state_machine.last_applied)
+        while b.applier.last_applied < COUNT:
+            turns.append(b.applier.last_applied)
             await asyncio.sleep(0)
         assert len(turns) > 10
 
@@ -249,9 +249,9 @@ async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
         turns: list[int] = []
         for index in range(1, COUNT + 1):
             b.commit(index, "x")
-        b.state_machine.set_apply_callback(lambda command: None)
-        while b.state_machine.last_applied < COUNT:
-            turns.append(b.state_machine.last_applied)
+        b.applier.set_apply_callback(lambda command: None)
+        while b.applier.last_applied < COUNT:
+            turns.append(b.applier.last_applied)
             await asyncio.sleep(0)
         assert len(turns) > 10
 
@@ -260,10 +260,10 @@ async def test_slow_commands_let_other_tasks_run() -> None:
     """MSG-6: 64 blocking callbacks in a row would cause an election."""
     async with bench() as b:
         turns: list[int] = []
-        b.state_machine.set_apply_callback(lambda command: time.sleep(0.02))
+        b.applier.set_apply_callback(lambda command: time.sleep(0.02))
         b.commit(1, *range(8))
-        while b.state_machine.last_applied < 8:
-            turns.append(b.state_machine.last_applied)
+        while b.applier.last_applied < 8:
+            turns.append(b.applier.last_applied)
             await asyncio.sleep(0)
         assert len(turns) >= 8
 
@@ -272,15 +272,15 @@ async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_appli
     """COMMIT-3."""
     async with bench() as b:
         seen: list[Any] = []
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         entry = Entry(Term(1), EntryKind.COMMAND, b"nonsense")
         good = Entry(Term(1), EntryKind.COMMAND, pickle.dumps("a"))
-        b.state_machine.submit(Committed(Index(1), (good, entry, good), {}))
+        b.applier.submit(Committed(Index(1), (good, entry, good), {}))
         await until(lambda: b.fatal)
         assert "entry 2 cannot be decoded on this node" in str(b.fatal[0])
         b.commit(4, "later")
         await asyncio.sleep(0)
-        assert (seen, b.state_machine.last_applied) == (["a"], 1)
+        assert (seen, b.applier.last_applied) == (["a"], 1)
 
 
 async def test_the_end_fails_all_waiting_callers() -> None:
@@ -288,11 +288,11 @@ async def test_the_end_fails_all_waiting_callers() -> None:
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
-        saving = b.state_machine.create_snapshot()
-        await until(lambda: b.state_machine._wanted is None)
-        waiting = b.state_machine.create_snapshot()
-        b.state_machine.end(SystemStoppedError("over"))
-        b.state_machine.end(SystemStoppedError("twice"))
+        saving = b.applier.create_snapshot()
+        await until(lambda: b.applier._wanted is None)
+        waiting = b.applier.create_snapshot()
+        b.applier.end(SystemStoppedError("over"))
+        b.applier.end(SystemStoppedError("twice"))
         for future in (saving, waiting):
             with pytest.raises(SystemStoppedError, match="over"):
                 await within(future)
@@ -308,16 +308,16 @@ async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied
             await asyncio.Event().wait()
 
     async with bench() as b:
-        b.state_machine.set_apply_callback(apply)
-        b.state_machine.set_snapshot_callbacks(bytes, lambda data: None)
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
         b.may_save.clear()
-        saving = b.state_machine.create_snapshot()
-        await until(lambda: b.state_machine._wanted is None)
+        saving = b.applier.create_snapshot()
+        await until(lambda: b.applier._wanted is None)
         b.commit(2, "b")
         await within(is_applying.wait())
-        b.state_machine.end(SystemStoppedError("over"))
+        b.applier.end(SystemStoppedError("over"))
         with pytest.raises(SystemStoppedError, match="over"):
             await within(saving)
 
@@ -327,8 +327,8 @@ async def test_the_end_during_an_automatic_snapshot_is_not_an_error(caplog: pyte
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()
         await b.ready_for_snapshots()
-        await until(lambda: b.state_machine._saving)
-        b.state_machine.end(SystemStoppedError("over"))
+        await until(lambda: b.applier._saving)
+        b.applier.end(SystemStoppedError("over"))
     await asyncio.sleep(0)
     assert caplog.text == ""
 
@@ -338,11 +338,11 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error() -> None:
     async with bench() as b:
 
         async def apply(command: Any) -> None:
-            await asyncio.shield(b.state_machine.create_snapshot())
+            await asyncio.shield(b.applier.create_snapshot())
 
-        b.state_machine.set_apply_callback(apply)
-        b.state_machine.set_snapshot_callbacks(bytes, lambda data: None)
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
         (outcome,) = b.commit(1, "a")
         with pytest.raises(ApplyError, match="which waits for the callback"):
             await within(outcome)
-        assert await b.state_machine.create_snapshot()
+        assert await b.applier.create_snapshot()

@@ -103,22 +103,22 @@ def test_slow_commands_of_the_past_refuse_no_fast_ones(before: list[float]) -> N
 async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
     """COMMIT-4: in number and in bytes, for any timeout."""
     async with bench() as b:
-        b.state_machine.refuse_load(AHEAD_MAX + 1, None)  # nothing waits for a callback that is not there
+        b.applier.refuse_load(AHEAD_MAX + 1, None)  # nothing waits for a callback that is not there
         go = asyncio.Event()
 
         async def apply(command: object) -> None:
             await go.wait()
 
-        b.state_machine.set_apply_callback(apply)
-        b.state_machine.refuse_load(AHEAD_MAX, None)
+        b.applier.set_apply_callback(apply)
+        b.applier.refuse_load(AHEAD_MAX, None)
         with pytest.raises(OverloadedError, match="65,537 commands"):
-            b.state_machine.refuse_load(AHEAD_MAX + 1, None)
+            b.applier.refuse_load(AHEAD_MAX + 1, None)
         b.commit(1, bytes(AHEAD_BYTES_MAX), "x")
         with pytest.raises(OverloadedError, match=r"2 commands, 67,1.* bytes"):
-            b.state_machine.refuse_load(2, None)
+            b.applier.refuse_load(2, None)
         go.set()
         await b.applied(2)
-        b.state_machine.refuse_load(0, 0.0)
+        b.applier.refuse_load(0, 0.0)
 
 
 async def test_commands_continue_while_a_snapshot_is_saved() -> None:
@@ -126,11 +126,11 @@ async def test_commands_continue_while_a_snapshot_is_saved() -> None:
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
-        first = b.state_machine.create_snapshot()
-        await until(lambda: b.state_machine._is_saving)
+        first = b.applier.create_snapshot()
+        await until(lambda: b.applier._is_saving)
         b.commit(2, "b")
         await b.applied(2)
-        second = b.state_machine.create_snapshot()
+        second = b.applier.create_snapshot()
         b.commit(3, "c", "d")
         await b.applied(4)
         b.may_save.set()
@@ -144,12 +144,12 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
     made: list[list[int]] = []
     for seed in range(4):
         async with bench(snapshot_every=40, random=Random(seed)) as b:
-            b.state_machine.set_apply_callback(lambda command: None)
-            b.state_machine.set_snapshot_callbacks(bytes, lambda data: None)
+            b.applier.set_apply_callback(lambda command: None)
+            b.applier.set_snapshot_callbacks(bytes, lambda data: None)
             for index in range(1, 121):
                 b.commit(index, "x")
                 await b.applied(index)
-            await until(lambda: not b.state_machine._is_saving)
+            await until(lambda: not b.applier._is_saving)
             made.append([index for index, _ in b.saved])
     assert len({tuple(each) for each in made}) > 1
     assert all(
@@ -161,12 +161,12 @@ async def test_a_snapshot_is_due_after_so_many_bytes() -> None:
     """SNAP-9: a few large commands also fill a disk. A large state is not written for each of them."""
     async with bench(snapshot_every=1_000_000) as b:
         size = SNAPSHOT_BYTES // 4
-        b.state_machine.set_apply_callback(lambda command: None)
-        b.state_machine.set_snapshot_callbacks(lambda: bytes(2 * SNAPSHOT_BYTES), lambda data: None)
+        b.applier.set_apply_callback(lambda command: None)
+        b.applier.set_snapshot_callbacks(lambda: bytes(2 * SNAPSHOT_BYTES), lambda data: None)
         for index in range(1, 14):
             b.commit(index, bytes(size))
             await b.applied(index)
-            await until(lambda: not b.state_machine._is_saving)
+            await until(lambda: not b.applier._is_saving)
         assert [index for index, _ in b.saved] == [4, 12]
 
 

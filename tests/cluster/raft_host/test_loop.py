@@ -68,7 +68,7 @@ async def test_events_posted_together_are_handled_in_one_step() -> None:
     assert failures == []
 
 
-async def test_the_effects_of_many_steps_are_spread_over_many_turns() -> None:
+async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> None:
     """Architecture §8: one AppendEntries for each peer and turn. Otherwise a peer that is far behind would
     block the loop."""
     core = Core()

@@ -82,11 +82,11 @@ async def test_an_older_copy_is_refused_by_members_that_know_a_higher_revision(
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path if keeps else None) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not n1.connections.links.of(NodeId("n2")))
+        await until(lambda: not n1.mesh.routes.of(NodeId("n2")))
         code, text = await refused(n1, store, revision=100) or ("", "")
         assert (code, "an older copy" in text, "remove this one" in text) == ("STALE_DATA", True, True)
         assert await refused(n1, store, revision=101) is None
-        await until(lambda: not n1.connections.links.of(NodeId("n2")))
+        await until(lambda: not n1.mesh.routes.of(NodeId("n2")))
         assert await refused(n1, os.urandom(16), revision=1) is None
     if keeps:
         async with node(persistence_dir=tmp_path) as n1:
@@ -98,7 +98,7 @@ async def test_the_revisions_of_clients_are_not_compared(tmp_path: Path) -> None
     store = os.urandom(16)
     async with node(persistence_dir=tmp_path) as n1:
         assert await refused(n1, store, revision=100) is None
-        await until(lambda: not n1.connections.links.of(NodeId("n2")))
+        await until(lambda: not n1.mesh.routes.of(NodeId("n2")))
         async with peer_of(n1, "n2", greet=False) as peer:
             peer.store_id = store
             await peer.greet(member=False, revision=1)

@@ -19,7 +19,7 @@ async def test_only_the_leader_gives_the_index_of_what_is_committed() -> None:
         for each in (*others(nodes, leader), outsider):
             with pytest.raises(NotExecutedError, match="does not lead"):
                 await within(each.raft_host.read_index())
-        await until(lambda: all(each.raft_host.state_machine.last_applied >= index for each in nodes))
+        await until(lambda: all(each.raft_host.applier.last_applied >= index for each in nodes))
         assert [machine.commands for machine in machines] == [[1]] * 3
 
 

@@ -153,19 +153,19 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         leader = await append(nodes, "first")
         late = others(nodes, leader)[0]
         await late.wait_ready(BOUND)
-        link = accepted(late, str(leader.node_id), "raft")
-        link.hold()
+        connection = accepted(late, str(leader.node_id), "raft")
+        connection.hold()
         assert await leader.append_command("second", timeout=BOUND)  # with the other follower's help
         waiting = asyncio.create_task(late.wait_ready(BOUND))
         await until(lambda: late.raft_host.readiness.waiters)
-        request = link._decoder.next_frame()  # the first that waits: it left before the call
+        request = connection._decoder.next_frame()  # the first that waits: it left before the call
         assert request is not None
         assert request.type == p.APPEND_ENTRIES_REQ
-        late.connections.link_frame(link, request)
+        late.mesh.frame_received(connection, request)
         await settle()
         assert late.commit_index < leader.commit_index
         assert not waiting.done()
-        link.release()
+        connection.release()
         await waiting
         assert machines[late.node_id].commands == ["first", "second"]
 
@@ -285,7 +285,7 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         assert follower.raft_host.raft is not None
         raft = follower.raft_host.raft
         await until(lambda: not raft._state.barriers)
-        assert not follower.raft_host.state_machine._waiting
+        assert not follower.raft_host.applier._waiting
 
 
 async def test_a_callback_that_waits_for_its_own_node_gets_an_error() -> None:
@@ -332,7 +332,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
             appending = asyncio.create_task(alone.append_command("x", timeout=None))
             await until(lambda: alone.commit_index == 2)
             waiting = asyncio.create_task(alone.wait_ready())
-            await until(lambda: alone.raft_host.state_machine._waiting)
+            await until(lambda: alone.raft_host.applier._waiting)
             alone.node.failure.happen(StorageError("no sense"))
             try:
                 await asyncio.sleep(BOUND)
@@ -349,10 +349,10 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
     async with cluster(election_timeout=5.0) as nodes:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]
-        link = accepted(follower, str(leader.node_id), "raft")
-        link.heard_at -= 60
-        link.hold()
-        follower.connections._sweep()
+        connection = accepted(follower, str(leader.node_id), "raft")
+        connection.heard_at -= 60
+        connection.hold()
+        follower.mesh._sweep()
         waiting = asyncio.create_task(follower.wait_ready(BOUND))
         await until(
             lambda: (
@@ -361,6 +361,6 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
         )
         waiter = next(iter(follower.raft_host.readiness.waiters))
         assert set(waiter.pings.values()).isdisjoint({0})
-        link.release()
+        connection.release()
         await waiting
         assert NodeId(str(leader.node_id)) == follower.leader_id

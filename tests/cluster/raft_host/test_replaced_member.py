@@ -49,20 +49,20 @@ async def test_two_processes_of_one_id_do_not_take_turns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """HELLO-12, HELLO-7: while both live, the listed one stays, and the other is refused."""
-    monkeypatch.setattr("casty.cluster.network.handshake.CONTEST_SECONDS", 0.2)
+    monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.2)
     async with (
         replaced(tmp_path) as (n1, n2, learner),
         node(n1, node_id="n3", persistence_dir=tmp_path / "n3") as n3,
     ):
         await within(n3.wait_ready())
         await meshed(n1, n2, n3)
-        links = [*n3.connections.links.accepted.values(), *n3.connections.links.dialled.values()]
-        assert {link.node_id for link in links} == {"n1", "n2"}
-        attempts = learner.connections.address_book._attempts.values()
+        routes = [*n3.mesh.routes.accepted.values(), *n3.mesh.routes.dialled.values()]
+        assert {connection.node_id for connection in routes} == {"n1", "n2"}
+        attempts = learner.mesh.address_book._attempts.values()
         await until(lambda: max((each.failures for each in attempts), default=0) >= 4, "four refusals")
-        assert not learner.connections.links.accepted
-        assert not learner.connections.links.dialled
-        assert all(link.is_open for link in links)
+        assert not learner.mesh.routes.accepted
+        assert not learner.mesh.routes.dialled
+        assert all(connection.is_open for connection in routes)
 
 
 async def test_a_new_node_is_added_although_it_knows_another_process_with_the_leader_s_id() -> None:
@@ -76,8 +76,8 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         leader = await leader_of(nodes)
         if leader is not nodes[0]:
             await leader.transfer_leadership("n1")
-        new.connections.learn([("n1", str(nodes[0].listen))])
-        nodes[0].connections.learn([("new", str(new.listen))])
+        new.mesh.learn([("n1", str(nodes[0].listen))])
+        nodes[0].mesh.learn([("new", str(new.listen))])
         await nodes[1].change_members(["new"])
         await within(new.wait_ready())
 

@@ -1,10 +1,10 @@
-"""`Revisions`: which reports of peers show an older copy (HELLO-11)."""
+"""`RollbackDetector`: which reports of peers show an older copy (HELLO-11)."""
 
 from __future__ import annotations
 
 import pytest
 
-from casty.cluster.raft_host.rollback import PEERS_MAX, REFUSED_MAX, Revisions
+from casty.cluster.raft_host.rollback import PEERS_MAX, REFUSED_MAX, RollbackDetector
 from casty.raft.events import LostData
 from casty.raft.types import Boot, Index, NodeId, PeerRevision, ServerId, StoreId, Term
 from casty.wire._protocol import BOOTS_MAX
@@ -26,11 +26,11 @@ def line(*starts: tuple[str, int]) -> tuple[Boot, ...]:
     return tuple(Boot(boot(name), revision) for name, revision in starts)
 
 
-def told(revision: int = 100, name: str = "x") -> Revisions:
+def told(revision: int = 100, name: str = "x") -> RollbackDetector:
     """A node that was told of n2's directory by its boot x."""
-    revisions = Revisions()
-    revisions.note(N2, revision, boot(name))
-    return revisions
+    rollbacks = RollbackDetector()
+    rollbacks.note(N2, revision, boot(name))
+    return rollbacks
 
 
 @pytest.mark.parametrize(
@@ -53,102 +53,102 @@ def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
 ) -> None:
     """HELLO-11: by where the known boot ended in the list, for any later revision of a copy."""
     name = boots[0].boot_id if boots else boot("y")
-    objection = told().objection(N2, name, revision, boots)
-    assert (objection is None) is (flaw is None)
-    assert objection is None or flaw is None or flaw in objection
+    rejection = told().rejection(N2, name, revision, boots)
+    assert (rejection is None) is (flaw is None)
+    assert rejection is None or flaw is None or flaw in rejection
 
 
 def test_the_objection_names_the_remedy() -> None:
     """HELLO-11: for the operator of the other node."""
-    text = told().objection(N2, boot("y"), 3) or ""
+    text = told().rejection(N2, boot("y"), 3) or ""
     assert text.startswith("the data directory of node n2 is an older copy: ")
     assert text.endswith("put the right directory back, or remove this one: then it comes back as a new server")
 
 
 def test_a_known_boot_may_report_a_lower_revision() -> None:
     """HELLO-11: its hello may have left before its last report."""
-    assert told().objection(N2, boot("x"), 3, line(("x", 3))) is None
+    assert told().rejection(N2, boot("x"), 3, line(("x", 3))) is None
 
 
 def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None:
     """HELLO-11: it may arrive after the next process was accepted, for example after a power cut."""
-    revisions = Revisions()
+    rollbacks = RollbackDetector()
     first, second = line(("x", 5)), line(("y", 15), ("x", 5))
-    revisions.note(N2, 15, boot("y"), second)
-    assert revisions.objection(N2, boot("x"), 5, first) is not None
-    assert revisions.objection(N2, boot("z"), 25, (Boot(boot("z"), 25), *second)) is None
+    rollbacks.note(N2, 15, boot("y"), second)
+    assert rollbacks.rejection(N2, boot("x"), 5, first) is not None
+    assert rollbacks.rejection(N2, boot("z"), 25, (Boot(boot("z"), 25), *second)) is None
 
 
 def test_later_boots_of_a_refused_copy_are_refused() -> None:
     """HELLO-11: with enough starts, a copy can reach any revision."""
-    revisions = told()
+    rollbacks = told()
     boots = line(("y", 52), ("x", 7))
     for at in range(3 * BOOTS_MAX):
         revision = 52 + 100 * at
-        assert revisions.objection(N2, boots[0].boot_id, revision, boots) is not None
+        assert rollbacks.rejection(N2, boots[0].boot_id, revision, boots) is not None
         boots = (Boot(boot(f"y{at}"), revision + 50), *boots)[:BOOTS_MAX]
     right = line(("z", 101), ("x", 7))
-    assert revisions.objection(N2, right[0].boot_id, 101, right) is None
+    assert rollbacks.rejection(N2, right[0].boot_id, 101, right) is None
 
 
 def test_a_full_boot_list_may_lack_the_known_boot() -> None:
     """HELLO-11: then the revisions decide. A node that was often restarted is accepted."""
     boots = tuple(Boot(boot(f"y{at}"), 500 - at) for at in range(BOOTS_MAX))
-    assert told().objection(N2, boots[0].boot_id, 500, boots) is None
-    assert told(500).objection(N2, boots[0].boot_id, 500, boots) is not None
+    assert told().rejection(N2, boots[0].boot_id, 500, boots) is None
+    assert told(500).rejection(N2, boots[0].boot_id, 500, boots) is not None
 
 
 def test_an_unknown_server_is_accepted() -> None:
     """HELLO-11: also another store of a known node id, which is another server."""
-    assert Revisions().objection(N2, boot("y"), 0, line(("y", 0))) is None
-    assert told().objection(server(2, store=1), boot("y"), 1, line(("y", 1))) is None
+    assert RollbackDetector().rejection(N2, boot("y"), 0, line(("y", 0))) is None
+    assert told().rejection(server(2, store=1), boot("y"), 1, line(("y", 1))) is None
 
 
 def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
     """LEADER-10: with or without a revision, and with all its later boots. The text says what was lost."""
-    revisions = Revisions()
-    text = revisions.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    rollbacks = RollbackDetector()
+    text = rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
     assert "it acknowledged entry 7 to the leader of term 3, and does not have it" in text
-    assert revisions.objection(N2, boot("y"), None) is not None
-    assert revisions.objection(N2, boot("z"), 9, line(("z", 9), ("y", 3))) is not None
-    assert revisions.objection(N2, boot("w"), 1, line(("w", 1))) is None
-    assert revisions.objection(N2, boot("v"), None) is None
+    assert rollbacks.rejection(N2, boot("y"), None) is not None
+    assert rollbacks.rejection(N2, boot("z"), 9, line(("z", 9), ("y", 3))) is not None
+    assert rollbacks.rejection(N2, boot("w"), 1, line(("w", 1))) is None
+    assert rollbacks.rejection(N2, boot("v"), None) is None
 
 
 def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
     """LEADER-10, HELLO-11: the reports of the older copy do not count."""
-    revisions = told(100, "y")
-    revisions.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    rollbacks = told(100, "y")
+    rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
     right = line(("z", 80), ("x", 7))
-    assert revisions.objection(N2, boot("z"), 80, right) is None
-    revisions.note(N2, 81, boot("z"))
-    assert revisions.objection(N2, boot("v"), 300, line(("v", 300), ("y", 90), ("x", 7))) is not None
+    assert rollbacks.rejection(N2, boot("z"), 80, right) is None
+    rollbacks.note(N2, 81, boot("z"))
+    assert rollbacks.rejection(N2, boot("v"), 300, line(("v", 300), ("y", 90), ("x", 7))) is not None
 
 
 def test_only_changes_are_written() -> None:
     """HELLO-11: all known revisions, once after each change."""
-    revisions = told()
+    rollbacks = told()
     known = PeerRevision(N2, 100, boot("x"))
-    assert revisions.to_write() == (known,)
-    revisions.note(N2, 99, boot("x"))
-    assert revisions.to_write() is None
-    assert revisions.objection(N2, boot("y"), 5, ()) is not None
-    assert revisions.to_write() == (known._replace(refused=(boot("y"),)),)
-    again = Revisions([known._replace(refused=(boot("y"),))])
+    assert rollbacks.to_write() == (known,)
+    rollbacks.note(N2, 99, boot("x"))
+    assert rollbacks.to_write() is None
+    assert rollbacks.rejection(N2, boot("y"), 5, ()) is not None
+    assert rollbacks.to_write() == (known._replace(refused=(boot("y"),)),)
+    again = RollbackDetector([known._replace(refused=(boot("y"),))])
     assert again.to_write() is None
-    assert again.objection(N2, boot("y"), 900) is not None
+    assert again.rejection(N2, boot("y"), 900) is not None
 
 
 def test_the_remembered_revisions_are_bounded() -> None:
     """HELLO-11: members and the latest refused boots stay."""
-    revisions = Revisions()
-    revisions.keep([N2])
-    revisions.note(N2, 100, boot("x"))
+    rollbacks = RollbackDetector()
+    rollbacks.keep([N2])
+    rollbacks.note(N2, 100, boot("x"))
     for number in range(3, 3 + 2 * PEERS_MAX):
-        revisions.note(server(number), 1, boot("x"))
+        rollbacks.note(server(number), 1, boot("x"))
     for at in range(REFUSED_MAX + 2):
-        revisions.objection(N2, boot(f"y{at}"), 5)
-    written = revisions.to_write() or ()
+        rollbacks.rejection(N2, boot(f"y{at}"), 5)
+    written = rollbacks.to_write() or ()
     assert len(written) == PEERS_MAX
     (mine,) = (peer for peer in written if peer.server == N2)
     assert mine.refused == tuple(boot(f"y{at}") for at in reversed(range(2, REFUSED_MAX + 2)))
@@ -156,5 +156,5 @@ def test_the_remembered_revisions_are_bounded() -> None:
 
 def test_each_revision_is_reported_once() -> None:
     """PEER-11."""
-    revisions = Revisions()
-    assert [revisions.is_news(number) for number in (3, 3, 4, 4)] == [True, False, True, False]
+    rollbacks = RollbackDetector()
+    assert [rollbacks.is_new(number) for number in (3, 3, 4, 4)] == [True, False, True, False]

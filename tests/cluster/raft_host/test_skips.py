@@ -290,14 +290,14 @@ async def test_the_caller_of_a_skipped_command_gets_an_error() -> None:
     assert name == f"1:3:{crc32(BAD):08x}"
     async with bench(skips=Skips([name])) as b:
         seen: list[Any] = []
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        b.state_machine.submit(Committed(Index(1), (entry,), {Index(1): outcome}))
+        b.applier.submit(Committed(Index(1), (entry,), {Index(1): outcome}))
         with pytest.raises(ApplyError, match="entry 1 is committed, but was skipped, as skip_entries says"):
             await within(outcome)
         (after,) = b.commit(2, "after")
         assert await within(after)
-        assert (seen, b.state_machine.last_applied, b.fatal) == (["after"], 2, [])
+        assert (seen, b.applier.last_applied, b.fatal) == (["after"], 2, [])
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""`StateMachineRunner`: snapshots are taken between two commands, and restored before later ones."""
+"""`Applier`: snapshots are taken between two commands, and restored before later ones."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ async def test_a_snapshot_is_restored_before_later_commands() -> None:
         async def restore(data: bytes) -> None:
             seen.append(data)
 
-        b.state_machine.set_apply_callback(seen.append)
+        b.applier.set_apply_callback(seen.append)
         b.restored(7, b"state")
         b.commit(8, "a")
         await asyncio.sleep(0)
         assert seen == []  # it waits for a callback
-        b.state_machine.set_snapshot_callbacks(bytes, restore)
+        b.applier.set_snapshot_callbacks(bytes, restore)
         await b.applied(8)
         assert seen == [b"state", "a"]
     async with bench() as b:
-        b.state_machine.set_snapshot_callbacks(bytes, seen.append)
+        b.applier.set_snapshot_callbacks(bytes, seen.append)
         b.restored(20, b"newer")
         await b.applied(20)
         assert seen[-1] == b"newer"
@@ -41,10 +41,10 @@ async def test_a_snapshot_is_restored_before_later_commands() -> None:
 async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     """Rule 60: the log explains why commands wait."""
     async with bench() as b:
-        b.state_machine.set_apply_callback(print)
+        b.applier.set_apply_callback(print)
         b.restored(7, b"state")
         await until(lambda: "no callback to restore it" in caplog.text)
-        assert b.state_machine.lack == "a snapshot needs set_snapshot_callbacks()"
+        assert b.applier.lack == "a snapshot needs set_snapshot_callbacks()"
 
 
 async def test_a_restore_that_raises_is_fatal() -> None:
@@ -54,35 +54,35 @@ async def test_a_restore_that_raises_is_fatal() -> None:
         def restore(data: bytes) -> None:
             raise asyncio.CancelledError
 
-        b.state_machine.set_snapshot_callbacks(bytes, restore)
+        b.applier.set_snapshot_callbacks(bytes, restore)
         b.restored(7, b"state")
         await until(lambda: b.fatal)
         assert "the snapshot that ends at 7 cannot be restored" in str(b.fatal[0])
-        assert b.state_machine.last_applied == 0
+        assert b.applier.last_applied == 0
         with pytest.raises(StorageError, match="cannot be restored"):
-            b.state_machine.create_snapshot()
+            b.applier.create_snapshot()
 
 
 async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
     """Rule 59: it is taken between two commands, and saved beside the next ones."""
     async with bench() as b:
         state: list[Any] = []
-        b.state_machine.set_apply_callback(state.append)
-        b.state_machine.set_snapshot_callbacks(lambda: repr(state).encode(), lambda data: None)
+        b.applier.set_apply_callback(state.append)
+        b.applier.set_snapshot_callbacks(lambda: repr(state).encode(), lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
         b.may_save.clear()
-        one, two = b.state_machine.create_snapshot(), b.state_machine.create_snapshot()
+        one, two = b.applier.create_snapshot(), b.applier.create_snapshot()
         assert one is two
         await asyncio.sleep(0)
         b.commit(2, "b")
         await b.applied(2)
-        three = b.state_machine.create_snapshot()
+        three = b.applier.create_snapshot()
         b.may_save.set()
         assert await within(one) is True
         assert await within(three) is True
         assert b.saved == [(1, b"['a']"), (2, b"['a', 'b']")]
-        assert await within(b.state_machine.create_snapshot()) is False
+        assert await within(b.applier.create_snapshot()) is False
 
 
 @pytest.mark.parametrize(
@@ -109,16 +109,16 @@ async def test_a_failing_snapshot_callback_does_not_stop_commands(
 ) -> None:
     """Rule 59."""
     async with bench() as b:
-        b.state_machine.set_apply_callback(lambda command: None)
+        b.applier.set_apply_callback(lambda command: None)
         with pytest.raises(RuntimeError, match="set_snapshot_callbacks"):
-            b.state_machine.create_snapshot()
+            b.applier.create_snapshot()
         creators = [create, lambda: bytearray(b"x")]
-        b.state_machine.set_snapshot_callbacks(lambda: creators.pop(0)(), lambda data: None)
+        b.applier.set_snapshot_callbacks(lambda: creators.pop(0)(), lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
         with pytest.raises(error, match=words):
-            await within(b.state_machine.create_snapshot())
-        assert await within(b.state_machine.create_snapshot())
+            await within(b.applier.create_snapshot())
+        assert await within(b.applier.create_snapshot())
         assert b.saved == [(1, b"x")]
 
 
@@ -142,11 +142,11 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
         async def create_later() -> Callable[[], bytes]:
             return create()
 
-        b.state_machine.set_apply_callback(state.append)
-        b.state_machine.set_snapshot_callbacks(create_later if is_async else create, lambda data: None)
+        b.applier.set_apply_callback(state.append)
+        b.applier.set_snapshot_callbacks(create_later if is_async else create, lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
-        saving = b.state_machine.create_snapshot()
+        saving = b.applier.create_snapshot()
         await until(lambda: threads)
         b.commit(2, "b", "c")
         await b.applied(3)
@@ -164,12 +164,12 @@ async def test_a_cancelled_error_of_the_snapshot_callback_becomes_a_runtime_erro
         async def create() -> bytes:
             raise asyncio.CancelledError
 
-        b.state_machine.set_apply_callback(lambda command: None)
-        b.state_machine.set_snapshot_callbacks(create, lambda data: None)
+        b.applier.set_apply_callback(lambda command: None)
+        b.applier.set_snapshot_callbacks(create, lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
         with pytest.raises(RuntimeError, match="cancelled from within"):
-            await within(b.state_machine.create_snapshot())
+            await within(b.applier.create_snapshot())
 
 
 async def test_a_snapshot_that_cannot_be_saved_raises() -> None:
@@ -178,9 +178,9 @@ async def test_a_snapshot_that_cannot_be_saved_raises() -> None:
         await b.ready_for_snapshots()
         b.save_error = StorageError("no room")
         with pytest.raises(StorageError, match="no room"):
-            await within(b.state_machine.create_snapshot())
+            await within(b.applier.create_snapshot())
         b.save_error = None
-        assert await within(b.state_machine.create_snapshot())
+        assert await within(b.applier.create_snapshot())
 
 
 async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> None:
@@ -190,7 +190,7 @@ async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> No
         b.may_save.clear()
 
         async def call() -> bool:
-            return await asyncio.shield(b.state_machine.create_snapshot())
+            return await asyncio.shield(b.applier.create_snapshot())
 
         one, two = asyncio.create_task(call()), asyncio.create_task(call())
         await asyncio.sleep(0)
@@ -203,10 +203,10 @@ async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> No
 async def test_snapshot_every_takes_a_snapshot_after_so_many_entries() -> None:
     """Also if they came while the last one was saved. A failure is logged and tried again."""
     async with bench(snapshot_every=10) as b:
-        b.state_machine.set_apply_callback(lambda command: None)
+        b.applier.set_apply_callback(lambda command: None)
         b.commit(1, *range(9))
         await b.applied(9)
-        b.state_machine.set_snapshot_callbacks(bytes, lambda data: None)
+        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
         b.may_save.clear()
         b.commit(10, "x")
         await b.applied(10)
@@ -227,11 +227,11 @@ async def test_a_snapshot_callback_that_fails_is_not_called_for_each_command() -
         made: list[int] = []
 
         def create() -> bytes:
-            made.append(b.state_machine.last_applied)
+            made.append(b.applier.last_applied)
             raise ValueError("no")
 
-        b.state_machine.set_apply_callback(lambda command: None)
-        b.state_machine.set_snapshot_callbacks(create, lambda data: None)
+        b.applier.set_apply_callback(lambda command: None)
+        b.applier.set_snapshot_callbacks(create, lambda data: None)
         for index in range(1, 31):
             b.commit(index, "x")
             await b.applied(index)
@@ -244,11 +244,11 @@ async def test_a_snapshot_that_the_leaders_replaced_is_not_repeated() -> None:
         made: list[int] = []
 
         def create() -> bytes:
-            made.append(b.state_machine.last_applied)
+            made.append(b.applier.last_applied)
             return b""
 
-        b.state_machine.set_apply_callback(lambda command: None)
-        b.state_machine.set_snapshot_callbacks(create, lambda data: None)
+        b.applier.set_apply_callback(lambda command: None)
+        b.applier.set_snapshot_callbacks(create, lambda data: None)
         b.is_overtaken = True
         b.commit(1, *range(10))
         await b.applied(10)

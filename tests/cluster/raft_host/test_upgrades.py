@@ -28,7 +28,7 @@ from casty.cluster.services.admin import status
 from casty.raft import configuration
 from casty.raft.types import Configuration, Index
 from casty.replication import divergence
-from casty.replication.compatibility import Admission
+from casty.replication.compatibility import Compatibility
 from casty.wire import messages
 from tests.cluster.harness import (
     BOUND,
@@ -227,7 +227,7 @@ async def test_a_state_machine_must_be_on_all_members() -> None:
 
 async def test_members_of_older_versions_get_commands_without_a_header(monkeypatch: pytest.MonkeyPatch) -> None:
     """REQUEST-6: they tell nothing. `append_command` works as before, `execute` names them."""
-    monkeypatch.setattr(Admission, "readable", None)
+    monkeypatch.setattr(Compatibility, "readable", None)
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         seen: list[object] = []

@@ -9,7 +9,7 @@ import msgpack
 import pytest
 
 from casty import DeadLetter, Mailbox, MailboxFullError
-from casty.cluster.network import connection as link_module
+from casty.cluster.network import connection as connection_module
 from casty.wire import _protocol as p
 from tests.cluster.actors import Counter, Echo, Keeper, Point, spawned
 from tests.cluster.harness import client, meshed, pair, until, within
@@ -21,7 +21,7 @@ from tests.support.peers import peer_of
 async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> None:
     """MSG-2."""
     async with pair() as (a, b):
-        keeper = await spawned(a, Keeper(), "keeper")
+        renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         asks: list[asyncio.Task[Any]] = []
         for number in range(0, 1000, 2):
@@ -29,14 +29,14 @@ async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> 
             asks.append(asyncio.create_task(ref.ask(number + 1)))
             await asyncio.sleep(0)
         await asyncio.gather(*asks)
-        assert keeper.kept == list(range(1000))
+        assert renewer.kept == list(range(1000))
 
 
 async def test_a_repeated_mistake_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Rule 41: a peer cannot fill the log with invented types either."""
-    monkeypatch.setattr(link_module, "COMPLAINTS_MAX", 4)
+    monkeypatch.setattr(connection_module, "COMPLAINTS_MAX", 4)
     letters: list[DeadLetter] = []
     async with client(node_id="a", trusted_modules=(), on_dead_letter=letters.append) as a:
         await a.spawn(Echo, name="echo")

@@ -111,9 +111,9 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a.connections.links.dialled)
-        link, ref = dialled(a, "peer"), a.ref("peer", "x")
-        while link.backlog == 0:
+        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        connection, ref = dialled(a, "peer"), a.ref("peer", "x")
+        while connection.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
         with pytest.raises(AskTimeoutError, match="peer"):
             await ref.ask(1, timeout=0.02)

@@ -56,7 +56,7 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
     async with pair() as (a, b):
         await b.spawn(Member, name="m")
         await within(a.group("members").wait())
-        b.connections.links.to_all("actor")[0].close()
+        b.mesh.routes.to_all("actor")[0].close()
         dialled(a, "b").abort()
         await until(lambda: not names(a))
         await until(lambda: names(a) == ["m on node b"])

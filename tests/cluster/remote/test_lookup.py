@@ -48,7 +48,7 @@ async def test_lookup_without_any_other_node_says_why_there_is_none() -> None:
         unused.bind(("127.0.0.1", 0))
         seed = f"127.0.0.1:{unused.getsockname()[1]}"
         async with client(seed, node_id="a") as a:
-            await until(lambda: a.connections.refusals.troubles() != [])
+            await until(lambda: a.mesh.refusals.troubles() != [])
             with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} cannot be reached: Conn"):
                 await a.lookup("x", timeout=0.05)
 
@@ -121,7 +121,7 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
     """Rule 31."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
-        await until(lambda: ("slow", "actor") in b.connections.links.dialled)
+        await until(lambda: ("slow", "actor") in b.mesh.routes.dialled)
         looking = asyncio.create_task(b.lookup("x", timeout=20))
         assert (await peer.next()).type == p.LOOKUP_REQ
         await listener.deafen()

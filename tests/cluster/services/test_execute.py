@@ -189,7 +189,7 @@ async def test_many_commands_do_not_block_the_event_loop() -> None:
         results = await within(alone.execute_many(commands(), to="total", timeout=BOUND))
         ticking.cancel()
         assert (results, total.total) == (list(range(1, 2001)), 2000)
-        assert max(begun.values()) <= 2 * log_client.BEGUN_MAX
+        assert max(begun.values()) <= 2 * log_client.START_BATCH_SIZE
         for wrong in -1, float("nan"):
             with pytest.raises(ValueError, match="timeout must be"):
                 await alone.execute_many([], timeout=wrong)
@@ -300,7 +300,7 @@ async def test_a_session_that_has_ended_is_replaced() -> None:
     async with cluster(1) as (alone,):
         (total,) = with_totals([alone])
         assert await alone.execute(Add(1), to="total") == 1
-        alone.raft_host.state_machine.machines.sessions._sessions.clear()
+        alone.raft_host.applier.machines.sessions._sessions.clear()
         assert await alone.execute(Add(1), to="total") == 2
         assert [command for command, _ in total.seen] == [Add(1)] * 2
 
@@ -341,7 +341,7 @@ async def test_snapshots_hold_the_sessions(tmp_path: Path) -> None:
             if boot == 1:
                 await alone.execute(Add(3), to="total")
                 assert await alone.create_snapshot()
-            assert (total.total, len(alone.raft_host.state_machine.machines.sessions)) == (3, 1)
+            assert (total.total, len(alone.raft_host.applier.machines.sessions)) == (3, 1)
 
 
 async def test_two_machines_need_two_names() -> None:
@@ -495,7 +495,7 @@ async def test_commands_keep_their_order_when_a_session_begins(monkeypatch: pyte
         with_totals([alone])
         first = await one_in_each_turn(alone)
         assert first == sorted(first)
-        alone.raft_host.state_machine.machines.sessions._sessions.clear()
+        alone.raft_host.applier.machines.sessions._sessions.clear()
         monkeypatch.setattr(log_client, "IDLE_SECONDS", 0.0)
         later = await one_in_each_turn(alone)
         assert later == sorted(later)

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from casty.cluster.services.lease_times import Tenure, free_at
+from casty.cluster.services.lease_times import LeaseDeadlines, free_at
 from casty.replication.lease_table import LeaseTable
 from tests.support import seeds
 
@@ -77,7 +77,7 @@ class Node:
         self.table.on_change = self.note
         self.applied = 0
         self.applied_at = 0.0
-        self.tenure: Tenure | None = None
+        self.deadlines: LeaseDeadlines | None = None
 
     @property
     def clock(self) -> float:
@@ -85,7 +85,7 @@ class Node:
 
     @property
     def believes(self) -> bool:
-        return self.tenure is not None and self.clock < self.tenure.ends_at
+        return self.deadlines is not None and self.clock < self.deadlines.ends_at
 
     def when_awake(self, act: Callable[[], None]) -> Callable[[], None]:
         def call() -> None:
@@ -121,28 +121,28 @@ class Node:
         self.world.execute(self, command, lambda token: self.begin(token, asked_at, was_held=grant is not None))
 
     def begin(self, token: int, asked_at: float, *, was_held: bool) -> None:
-        tenure = Tenure(DURATION, asked_at)
-        if not token or self.clock >= tenure.stops_at:
+        deadlines = LeaseDeadlines(DURATION, asked_at)
+        if not token or self.clock >= deadlines.stops_at:
             self.at(self.clock + 1, self.contend)
             return
-        self.tenure = tenure
+        self.deadlines = deadlines
         self.world.grants += 1
         self.world.takeovers += was_held
         self.world.check(self)
-        self.at(tenure.renews_at, lambda: self.renew(token))
+        self.at(deadlines.renews_at, lambda: self.renew(token))
 
     def renew(self, token: int) -> None:
-        tenure, asked_at = self.tenure, self.clock
-        assert tenure is not None
+        deadlines, asked_at = self.deadlines, self.clock
+        assert deadlines is not None
 
         def end(index: int) -> None:
             if index:
-                tenure.renewed(asked_at)
+                deadlines.renewed(asked_at)
                 self.world.check(self) if self.believes else None
-            if index and self.clock < tenure.stops_at and self.world.dice.random() < 0.95:
-                self.at(tenure.renews_at, lambda: self.renew(token))
+            if index and self.clock < deadlines.stops_at and self.world.dice.random() < 0.95:
+                self.at(deadlines.renews_at, lambda: self.renew(token))
             else:  # it acts until the very end, and is forgotten
-                self.at(tenure.ends_at, self.contend)
+                self.at(deadlines.ends_at, self.contend)
 
         self.world.execute(self, ["renew", "x", token], end)
 
@@ -158,14 +158,14 @@ def test_two_nodes_never_hold_one_lease(seed: int) -> None:
 
 def test_the_times_of_a_lease() -> None:
     """LEASE-3: they count from the last renewal that succeeded."""
-    tenure = Tenure(8.0, 100.0)
-    assert (tenure.renews_at, tenure.stops_at, tenure.ends_at, free_at(8.0, 100.0)) == (
+    deadlines = LeaseDeadlines(8.0, 100.0)
+    assert (deadlines.renews_at, deadlines.stops_at, deadlines.ends_at, free_at(8.0, 100.0)) == (
         102.0,
         106.0,
         108.0,
         110.0,
     )
-    tenure.renewed(102.0)
-    assert (tenure.renews_at, tenure.stops_at, tenure.ends_at) == (104.0, 108.0, 110.0)
-    tenure.end()
-    assert tenure.ends_at < 0
+    deadlines.renewed(102.0)
+    assert (deadlines.renews_at, deadlines.stops_at, deadlines.ends_at) == (104.0, 108.0, 110.0)
+    deadlines.end()
+    assert deadlines.ends_at < 0

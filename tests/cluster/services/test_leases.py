@@ -12,7 +12,7 @@ import pytest
 from casty import DistributedActorSystem, Lease, LeaseLostError, StorageError, SystemStoppedError
 from casty.base.platform import Platform
 from casty.cluster.services import leases
-from casty.cluster.services.lease_times import Tenure
+from casty.cluster.services.lease_times import LeaseDeadlines
 from tests.cluster.harness import BOUND, client, cluster, leader_of, node, others, until, within
 
 NAME = "reports"
@@ -90,8 +90,8 @@ async def test_another_node_takes_the_lease_of_one_that_is_gone() -> None:
     async with cluster() as nodes:
         here = next(each for each in nodes if not each.is_leader)
         async with here.lease(NAME, duration=2.0) as lease:
-            for keeper in here.leases._keepers:
-                keeper.end()  # as if the process were gone
+            for renewer in here.leases._renewers:
+                renewer.end()  # as if the process were gone
             loop = asyncio.get_running_loop()
             began = loop.time()
             token = await within(held(others(nodes, here)[0], duration=0.1))
@@ -342,4 +342,4 @@ def test_the_clock_counts_while_the_computer_is_suspended(monkeypatch: pytest.Mo
 
 def test_a_lease_shows_its_name_and_token() -> None:
     """For log lines."""
-    assert repr(Lease("a", 7, Tenure(1, 0), float)) == "<Lease 'a', token 7>"
+    assert repr(Lease("a", 7, LeaseDeadlines(1, 0), float)) == "<Lease 'a', token 7>"

@@ -214,8 +214,8 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
         await alone.wait_ready(BOUND)
         ref = await alone.singleton("stubborn", make, duration=1.0)
         go_on = await ref.ask("work", timeout=BOUND)
-        (keeper,) = alone.leases._keepers
-        keeper.lose("the test says so")
+        (renewer,) = alone.leases._renewers
+        renewer.lose("the test says so")
         if resists:
             await until(lambda: [line for line in logged(caplog) if "cannot be stopped" in line])
             assert not leases[0].is_held

@@ -247,7 +247,7 @@ class Network:
     def _is_stale(self, process: Process, newcomer: Process) -> bool:
         """Whether the newcomer's disk is an older copy, for all that this process was told (spec HELLO-11)."""
         said = newcomer.server, newcomer.boot_id, newcomer.revision, newcomer.boots
-        if process.revisions.objection(*said) is None:
+        if process.revisions.rejection(*said) is None:
             return False
         self.world.copies.refused(newcomer)
         return True
@@ -269,7 +269,7 @@ class Network:
         is_silent = process.paused or process.mute
         if configuration is not None and not is_silent:
             self._close_other_clusters(process)
-        if revision is not None and not is_silent and process.revisions.is_news(revision):
+        if revision is not None and not is_silent and process.revisions.is_new(revision):
             for connection in self.open:
                 if process in (connection.dialler, connection.acceptor):
                     self._after(self.world.plan.latency[1], self._heard, connection, process, revision)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from casty.cluster.raft_host.rollback import Revisions
+from casty.cluster.raft_host.rollback import RollbackDetector
 from casty.raft.events import (
     ChunkLoaded,
     Committed,
@@ -83,7 +83,7 @@ class Process:
         self.server = ServerId(host.node_id, recovered.store_id)
         self.boot_id = recovered.boots[0].boot_id
         self.boots = recovered.boots if world.plan.says_revisions else ()
-        self.revisions = Revisions(recovered.peers)
+        self.revisions = RollbackDetector(recovered.peers)
         self.alive = True
         self.mute = False
         """Its disk failed: Raft is over here, the process goes on (spec PERSIST-4)."""
@@ -259,7 +259,7 @@ class Process:
         for effect in ready.apply:
             if not isinstance(effect, Stored):
                 self._queue(effect)
-        if not ready.is_usual:
+        if not ready.has_only_common_effects:
             self._answer(ready)
 
     def _answer(self, ready: Ready) -> None:

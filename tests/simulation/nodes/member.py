@@ -35,7 +35,8 @@ PORT = 4000
 CHANGES = ("add", "remove", "replace", "learn", "transfer")
 
 BURST = 12
-"""Messages that a user sends at once. With the largest padding they are several times `link.PAUSE_AT`."""
+"""Messages that a user sends at once. With the largest padding they are several times
+`connection.HIGH_WATER`."""
 
 
 @dataclass

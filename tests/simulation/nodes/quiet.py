@@ -66,12 +66,12 @@ class Quiet:
     def _connections_return(self) -> bool:
         """One computer loses all its connections, and has the same ones again soon."""
         host = self._dice.choice(self._cluster.hosts)
-        before = _connections(host)
+        before = _mesh(host)
         for end in _ends(host):
             end.reset()
             end.peer.reset()
-        if not self._until(REDIAL_SECONDS, lambda: _connections(host) == before):
-            text = f"{host.address} had {before}; {REDIAL_SECONDS:g} s after a reset {_connections(host)}"
+        if not self._until(REDIAL_SECONDS, lambda: _mesh(host) == before):
+            text = f"{host.address} had {before}; {REDIAL_SECONDS:g} s after a reset {_mesh(host)}"
             self._cluster.account.violate("lost connections are dialled again", text)
         return self._cluster.account.broken is None
 
@@ -139,7 +139,7 @@ class Quiet:
         return clock.run(clock.now + seconds, condition)
 
 
-def _connections(host: Host) -> Counter[tuple[str, bool]]:
+def _mesh(host: Host) -> Counter[tuple[str, bool]]:
     """How many there are with each computer, dialled (True) and accepted."""
     return Counter((end.there.host, end.there.port == PORT) for end in _ends(host))
 
