@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         Stop,
         Supervision,
         Terminated,
+        Timer,
     )
     from casty.cluster.network.tls import TLS
     from casty.cluster.services.admin import Member
@@ -126,6 +127,7 @@ __all__ = [
     "Supervision",
     "SystemStoppedError",
     "Terminated",
+    "Timer",
     "UnknownTypeError",
     "UnusableStoreError",
 ]

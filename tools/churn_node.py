@@ -58,7 +58,7 @@ class SlowDisk(Disk):
 def state_of(system: DistributedActorSystem) -> dict[str, Any]:
     return {
         "applied": system.last_applied,
-        "store": str(system.node.identity.store_id),
+        "store": str(system._parts.node.identity.store_id),
         "members": [[each.node_id, each.role, str(each.store_id)] for each in system.members],
     }
 

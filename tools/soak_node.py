@@ -158,7 +158,7 @@ class Store(Actor[dict[str, Any]]):
     async def _figures(self, _: object) -> dict[str, Any]:
         stall, queued = self._monitor.take()
         snapshots, self.snapshots = self.snapshots, []
-        raft = self._system.raft_host.raft
+        raft = self._system._parts.raft_host.raft
         return {
             "stall": stall,
             "queued": queued,

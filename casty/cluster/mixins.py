@@ -1,6 +1,6 @@
 """The public interface of a cluster node: seven mixins, one for each subject.
 
-The mixins have no state. They call `Mesh`, `RemoteMessaging` and `RaftHost`, which own it.
+The mixins have no state. They check their arguments, and call the `Parts` of the node.
 """
 
 from __future__ import annotations
@@ -24,19 +24,12 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
-from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.address import Address
-from casty.cluster.node.node import Node
 from casty.cluster.node.options import checked_node_id
-from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.remote.spawning import Spawning
-from casty.cluster.services.admin import LeaderCalls, Member, members_of
-from casty.cluster.services.events import ClusterEvent, Events
-from casty.cluster.services.leases import Lease, LeaseClient
-from casty.cluster.services.log_client import LogClient
-from casty.cluster.services.replicas import Replicas
-from casty.cluster.services.singletons import Singletons
+from casty.cluster.parts import Parts
+from casty.cluster.services.admin import Member, members_of
+from casty.cluster.services.events import ClusterEvent
+from casty.cluster.services.leases import Lease
 from casty.raft.events import Role
 from casty.raft.types import Index, NodeId
 from casty.replication.actors import ReplicatedActor
@@ -44,27 +37,15 @@ from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSna
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
 from casty.system import ActorSystem, check_class
-from casty.wire.types import TypeRegistry
 
 DURATION_MIN = 0.1
 """Seconds. A shorter lease would end while it is renewed."""
 
 
 class ClusterSystem(ActorSystem):
-    """The objects that the mixins call. `DistributedActorSystem` creates them."""
+    """What the mixins share. `DistributedActorSystem` creates the parts."""
 
-    node: Node
-    mesh: Mesh
-    remote: RemoteMessaging
-    raft_host: RaftHost
-    log_client: LogClient
-    cluster_events: Events
-    leader_calls: LeaderCalls
-    replicas: Replicas
-    spawning: Spawning
-    leases: LeaseClient
-    singletons: Singletons
-    types: TypeRegistry
+    _parts: Parts
 
 
 class PeerMixin(ClusterSystem):
@@ -73,16 +54,21 @@ class PeerMixin(ClusterSystem):
     @property
     def node_id(self) -> NodeId | None:
         """This node's id; None before the start, unless the user gave one."""
-        return self.node.known_as
+        return self._parts.node.known_as
+
+    @property
+    def listen(self) -> Address:
+        """The host and port that this node listens on. A port 0 becomes the real one at the start."""
+        return self._parts.node.listen
 
     @property
     def peers(self) -> Mapping[NodeId, Address]:
         """The nodes that are connected to this one now, and their addresses."""
-        routes = self.mesh.routes
+        routes = self._parts.mesh.routes
         here = {node_id for node_id, _ in [*routes.dialled, *routes.accepted]}
         if not here:
             return MappingProxyType({})
-        known = self.mesh.address_book.known()
+        known = self._parts.mesh.address_book.known()
         return MappingProxyType({node_id: address for node_id, address in known if node_id in here})
 
     def events(self) -> AsyncIterator[ClusterEvent]:
@@ -93,8 +79,8 @@ class PeerMixin(ClusterSystem):
         the present state. To pass them to an actor, send them: `async for event in system.events(): await
         ref.send(event)`. Raises RuntimeError outside the node's event loop.
         """
-        self.node.registry.check_loop()
-        return self.cluster_events.iterate()
+        self._parts.node.registry.check_loop()
+        return self._parts.cluster_events.iterate()
 
 
 class MessagingMixin(ClusterSystem):
@@ -107,8 +93,8 @@ class MessagingMixin(ClusterSystem):
         spawned actors need no registration. You may call this at any time. Raises TypeError for any other
         class, and ValueError for a name that is taken.
         """
-        self.types.register(cls, name)
-        self.raft_host.note_commands()
+        self._parts.types.register(cls, name)
+        self._parts.raft_host.note_commands()
 
     def register_actor(self, actor: type[Actor[Any]], name: str | None = None) -> None:
         """Allows other nodes to spawn actors of this class here, with `spawn_on`. They can spawn no others.
@@ -116,9 +102,9 @@ class MessagingMixin(ClusterSystem):
         `name` is the name of the class on the wire; give it on all nodes, or on none. You may call this at any
         time. Raises TypeError for anything but an Actor class, and ValueError for a name that is taken.
         """
-        self.spawning.admit(actor, name)
-        self.types.trust(get_origin(actor) or actor)
-        self.types.admit(message_hint(actor), *_parameter_types(actor.__init__))
+        self._parts.spawning.admit(actor, name)
+        self._parts.types.trust(get_origin(actor) or actor)
+        self._parts.types.admit(message_hint(actor), *_parameter_types(actor.__init__))
 
     async def spawn_on[T](
         self, node_id: str, actor: type[Actor[T]], /, *, name: str | None = None, **kwargs: Any
@@ -142,7 +128,7 @@ class MessagingMixin(ClusterSystem):
         if "supervision" in kwargs:
             msg = "spawn_on takes no `supervision`: a strategy does not travel; set it on the class"
             raise TypeError(msg)
-        return await self.spawning.spawn_on(NodeId(node_id), actor, name, kwargs)
+        return await self._parts.spawning.spawn_on(NodeId(node_id), actor, name, kwargs)
 
     @overload
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
@@ -168,16 +154,16 @@ class MessagingMixin(ClusterSystem):
         ref = self._lookup_here(name, actor)
         if ref is not None:
             return ref
-        replicated_class = self.replicas.class_at(name)
+        replicated_class = self._parts.replicas.class_at(name)
         if replicated_class is None:
-            found = await self.remote.lookups.find(name, timeout)
+            found = await self._parts.remote.lookups.find(name, timeout)
             check_class(name, actor, found.actor_class)
             if not found.is_replicated:
-                return self.remote.ref(found.node_id, name)
+                return self._parts.remote.ref(found.node_id, name)
         else:
             check_class(name, actor, replicated_class)
         check_name(name)  # its first message may create the actor
-        return self.replicas.ref(name)
+        return self._parts.replicas.ref(name)
 
     @overload
     def ref(self, node_id: str, name: str, actor: None = None) -> ActorRef[Any]: ...
@@ -192,7 +178,7 @@ class MessagingMixin(ClusterSystem):
         checked_node_id(checked_text("node_id", node_id))
         if not checked_text("name", name).startswith("@"):
             check_name(name)
-        return self.remote.ref(NodeId(node_id), name)
+        return self._parts.remote.ref(NodeId(node_id), name)
 
 
 class ElectionMixin(ClusterSystem):
@@ -204,14 +190,14 @@ class ElectionMixin(ClusterSystem):
 
         This is a hint: another node may have been elected since. Any thread may read it.
         """
-        raft = self.raft_host.raft
+        raft = self._parts.raft_host.raft
         return raft is not None and raft.role is Role.LEADER
 
     @property
     def leader_id(self) -> NodeId | None:
         """The leader's node id, as far as this node knows; None if it knows no leader, before the start and
         after the end. Any thread may read it."""
-        return self.raft_host.leader_id
+        return self._parts.raft_host.leader_id
 
     async def wait_ready(self, timeout: float | None = None) -> None:
         """Waits until this node knows a leader and has applied all that was committed before this call.
@@ -242,7 +228,7 @@ class ElectionMixin(ClusterSystem):
         - TypeError or ValueError for an invalid timeout;
         - RuntimeError on a node with `member=False`, before the start, and outside the node's event loop.
         """
-        await self.raft_host.readiness.wait(checked_timeout(timeout))
+        await self._parts.raft_host.readiness.wait(checked_timeout(timeout))
 
     async def transfer_leadership(self, to: str | None = None, *, timeout: float = 10.0) -> None:
         """Lets another voter lead, without the pause of an election. You may call this on any node.
@@ -259,7 +245,7 @@ class ElectionMixin(ClusterSystem):
         """
         target = checked_node_id(checked_text("to", to)) if to is not None else None
         seconds = checked_seconds("timeout", timeout)
-        await self.leader_calls.transfer(target, seconds)
+        await self._parts.leader_calls.transfer(target, seconds)
 
 
 class MembershipMixin(ClusterSystem):
@@ -269,8 +255,8 @@ class MembershipMixin(ClusterSystem):
     def members(self) -> tuple[Member, ...]:
         """The members of the cluster, as far as this node knows; empty before it has formed. Any thread may
         read it."""
-        raft = self.raft_host.raft
-        return members_of(raft, self.node, self.mesh) if raft is not None else ()
+        raft = self._parts.raft_host.raft
+        return members_of(raft, self._parts.node, self._parts.mesh) if raft is not None else ()
 
     async def change_members(
         self,
@@ -303,7 +289,7 @@ class MembershipMixin(ClusterSystem):
         if twice := {node_id for node_id in every if every.count(node_id) > 1}:
             msg = f"name each node once, in one of the three lists, not {', '.join(sorted(twice))}"
             raise ValueError(msg)
-        await self.leader_calls.call({"op": "change", **lists}, checked_seconds("timeout", timeout))
+        await self._parts.leader_calls.call({"op": "change", **lists}, checked_seconds("timeout", timeout))
 
 
 class PersistenceMixin(ClusterSystem):
@@ -312,7 +298,7 @@ class PersistenceMixin(ClusterSystem):
     @property
     def persistence_dir(self) -> Path | None:
         """The directory with this node's log and snapshots; None if they are only in memory."""
-        return self.raft_host.directory
+        return self._parts.node.options.directory
 
 
 class LogReplicationMixin(ClusterSystem):
@@ -321,12 +307,12 @@ class LogReplicationMixin(ClusterSystem):
     @property
     def commit_index(self) -> int:
         """The last log index that this node knows to be committed; 0 before the start and after the end."""
-        return self.raft_host.raft.commit_index if self.raft_host.raft is not None else 0
+        return self._parts.raft_host.raft.commit_index if self._parts.raft_host.raft is not None else 0
 
     @property
     def last_applied(self) -> int:
         """The last log index that was applied here. It keeps its value after the end."""
-        return self.raft_host.applier.last_applied
+        return self._parts.raft_host.applier.last_applied
 
     def set_apply_callback(self, callback: ApplyCallback) -> None:
         """Sets the function that gets each committed command, in log order. It may be a coroutine function.
@@ -341,10 +327,10 @@ class LogReplicationMixin(ClusterSystem):
         outside the node's event loop, TypeError for an object that cannot be called, StorageError if Raft has
         failed here, and SystemStoppedError after the shutdown.
         """
-        self.node.require_not_over("set_apply_callback()")
-        self.raft_host.applier.set_apply_callback(callback)
-        self.types.admit_commands(callback, *_parameter_types(callback))
-        self.raft_host.note_commands()
+        self._parts.node.require_not_over("set_apply_callback()")
+        self._parts.raft_host.applier.set_apply_callback(callback)
+        self._parts.types.admit_commands(callback, *_parameter_types(callback))
+        self._parts.raft_host.note_commands()
 
     def replicate(
         self, name: str, machine: StateMachine[Any, Any] | type[ReplicatedActor[Any]], **kwargs: Any
@@ -361,20 +347,20 @@ class LogReplicationMixin(ClusterSystem):
         Raises ValueError for a name that is invalid or taken, TypeError for anything else and for a class that
         cannot work, and otherwise the errors of `set_apply_callback`.
         """
-        self.node.require_not_over("replicate()")
+        self._parts.node.require_not_over("replicate()")
         _own_name("state machine", name)
         kind: Any = get_origin(machine) or machine
         if isinstance(kind, type) and issubclass(kind, ReplicatedActor):
-            self.types.admit_commands(cast("object", kind), message_hint(machine))
-            self.replicas.add(name, cast("type[ReplicatedActor[Any]]", machine), kwargs)
+            self._parts.types.admit_commands(cast("object", kind), message_hint(machine))
+            self._parts.replicas.add(name, cast("type[ReplicatedActor[Any]]", machine), kwargs)
         elif isinstance(machine, StateMachine) and not kwargs:
-            self.raft_host.applier.add(name, machine)
-            self.types.admit_commands(machine.apply, *_parameter_types(machine.apply))
+            self._parts.raft_host.applier.add(name, machine)
+            self._parts.types.admit_commands(machine.apply, *_parameter_types(machine.apply))
         else:
             what = f"{shown_value(machine)}{' with arguments' if kwargs else ''}"
             msg = f"machine must be a StateMachine, not {what}, or a class of replicated actors"
             raise TypeError(msg)
-        self.raft_host.note_commands()
+        self._parts.raft_host.note_commands()
 
     @overload
     async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
@@ -405,7 +391,9 @@ class LogReplicationMixin(ClusterSystem):
         - TypeError or ValueError for an invalid argument;
         - RuntimeError before the start and outside the node's event loop.
         """
-        return await self.log_client.execute(command, _own_machine(to), checked_seconds("timeout", timeout))
+        return await self._parts.log_client.execute(
+            command, _own_machine(to), checked_seconds("timeout", timeout)
+        )
 
     async def execute_many(
         self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0
@@ -417,7 +405,7 @@ class LogReplicationMixin(ClusterSystem):
         OverloadedError mean that none has an effect; if some may, they become CommitUncertainError.
         """
         seconds = checked_seconds("timeout", timeout)
-        return await self.log_client.execute_many(commands, _own_machine(to), seconds)
+        return await self._parts.log_client.execute_many(commands, _own_machine(to), seconds)
 
     async def read_barrier(self, *, timeout: float = 5.0) -> None:
         """Waits until this member has applied everything that was committed before this call.
@@ -429,7 +417,7 @@ class LogReplicationMixin(ClusterSystem):
         Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
         callback of a state machine, and otherwise the errors of `wait_ready`.
         """
-        await self.log_client.read_barrier(checked_seconds("timeout", timeout))
+        await self._parts.log_client.read_barrier(checked_seconds("timeout", timeout))
 
     async def wait_applied(self, index: int, *, timeout: float | None = None) -> None:
         """Waits until this member has applied the log up to `index`.
@@ -437,11 +425,11 @@ class LogReplicationMixin(ClusterSystem):
         With `last_applied` of another node, this node then has seen all that the other had. Raises TimeoutError
         after `timeout` seconds (None means no limit), and otherwise the errors of `create_snapshot`.
         """
-        await self.node.require_running("wait_applied()")
+        await self._parts.node.require_running("wait_applied()")
         wanted = Index(checked_count("index", index, least=0))
-        applier = self.raft_host.applier
+        applier = self._parts.raft_host.applier
         await applier.calls.refuse_callbacks("wait_applied()")
-        if self.raft_host.raft is None:
+        if self._parts.raft_host.raft is None:
             msg = "wait_applied() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
         try:
@@ -473,7 +461,7 @@ class LogReplicationMixin(ClusterSystem):
         - TypeError or ValueError for an invalid timeout;
         - RuntimeError before the start and outside the node's event loop.
         """
-        return await self.raft_host.proposals.append(command, checked_timeout(timeout)) is not None
+        return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout)) is not None
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
@@ -498,7 +486,7 @@ class LogReplicationMixin(ClusterSystem):
 
         Raises TypeError or ValueError for an invalid argument.
         """
-        return self.leases.hold(_own_name("lease", name), _duration(duration), checked_timeout(timeout))
+        return self._parts.leases.hold(_own_name("lease", name), _duration(duration), checked_timeout(timeout))
 
     async def singleton[T](
         self,
@@ -524,7 +512,9 @@ class LogReplicationMixin(ClusterSystem):
         """
         strategy = checked_strategy(supervision) if supervision is not None else None
         checked_callable("make", make)
-        return await self.singletons.add(_own_name("singleton", name), make, _duration(duration), strategy)
+        return await self._parts.singletons.add(
+            _own_name("singleton", name), make, _duration(duration), strategy
+        )
 
 
 class SnapshotMixin(ClusterSystem):
@@ -540,8 +530,8 @@ class SnapshotMixin(ClusterSystem):
         If `restore` raises, Raft ends on this node, because there is no valid state to apply commands to. Both
         are set once, and raise the same errors as `set_apply_callback`.
         """
-        self.node.require_not_over("set_snapshot_callbacks()")
-        self.raft_host.applier.set_snapshot_callbacks(create, restore)
+        self._parts.node.require_not_over("set_snapshot_callbacks()")
+        self._parts.raft_host.applier.set_snapshot_callbacks(create, restore)
 
     async def create_snapshot(self) -> bool:
         """Saves the state of the state machine between two commands, and drops the log entries before it.
@@ -557,7 +547,7 @@ class SnapshotMixin(ClusterSystem):
         - RuntimeError without callbacks, on a node with `member=False`, before the start, and outside the
           node's event loop.
         """
-        return await self.raft_host.create_snapshot()
+        return await self._parts.raft_host.create_snapshot()
 
 
 def _own_machine(to: str) -> str:

@@ -1,24 +1,19 @@
-"""`DistributedActorSystem`, a node of a cluster: creates the parts of the node, starts and ends them in
-order."""
+"""`DistributedActorSystem`, a node of a cluster: its options, its start and its end."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import logging
 import os
-import socket
 from collections.abc import Iterable
 from types import TracebackType
 from typing import Any, Self, cast, get_origin
 
-from casty.actor import ActorRef
 from casty.base import platform
-from casty.base.arguments import checked_count, checked_flag, checked_text, checked_texts, shown_value
+from casty.base.arguments import checked_text, checked_texts, shown_value
 from casty.base.exceptions import for_log
 from casty.base.platform import absolute
-from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.cluster.mixins import (
     ElectionMixin,
     LogReplicationMixin,
@@ -28,47 +23,22 @@ from casty.cluster.mixins import (
     PersistenceMixin,
     SnapshotMixin,
 )
-from casty.cluster.network.mesh import Mesh
 from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import Address, parse_address
-from casty.cluster.node.node import CancelScope, Node, to_the_end
+from casty.cluster.node.address import parse_address
+from casty.cluster.node.node import CancelScope, to_the_end
 from casty.cluster.node.options import (
-    EVERY_MEMBER,
-    check_options,
-    checked_cluster_name,
-    checked_node_id,
-    core_options,
-    default_node_id,
+    NodeOptions,
+    listen_address,
 )
-from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.raft_host.skips import Skips
+from casty.cluster.parts import Parts
 from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
-from casty.cluster.remote.groups import RemoteGroups
-from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.remote.service import ActorService
-from casty.cluster.remote.spawning import Spawning
-from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
-from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
-from casty.cluster.services.events import Events
-from casty.cluster.services.leases import LeaseClient
-from casty.cluster.services.log_client import LogClient
-from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
-from casty.cluster.services.log_service import LogService
-from casty.cluster.services.replicas import Replicas, ReplicatedRef
-from casty.cluster.services.singletons import Singletons
-from casty.errors import CommitUncertainError, SerializationError, StorageError, SystemStoppedError
-from casty.raft.types import NodeId
+from casty.errors import StorageError, SystemStoppedError
 from casty.replication.actors import ReplicatedActor
 from casty.runtime.message_types import message_hint
 from casty.wire import _protocol as p
-from casty.wire.messages import MessageCodec
-from casty.wire.types import CommonTypes, TypeRegistry
-from casty.wire.value_codec import ValueCodec
+from casty.wire.types import TypeRegistry
 
 logger = logging.getLogger(__name__)
-
-LEAVE_SECONDS = 1.0
-"""How long a shutdown waits until the other nodes know of it, if this node has members of groups."""
 
 
 class DistributedActorSystem(
@@ -147,65 +117,33 @@ class DistributedActorSystem(
         super().__init__(**local_options)
         # Refs outlive a process. So the next process must not give the same numbers to other actors.
         self._registry.uids = itertools.count(platform.current().random.getrandbits(48))
-        checked_count("port", port, least=0, most=65535)
-        check_options(snapshot_every, kept_entries, scrub_rate, random_seed)
-        self.listen = Address(checked_text("host", host).removeprefix("[").removesuffix("]") or "0.0.0.0", port)
-        known_as = checked_node_id(checked_text("node_id", node_id)) if node_id is not None else None
-        options = core_options(
-            expected_cluster_size,
-            join_only=checked_flag("join_only", join_only),
+        options = NodeOptions(
+            listen=listen_address(host, port),
+            advertise=parse_address(checked_text("advertise", advertise)) if advertise is not None else None,
+            seeds=tuple(map(parse_address, checked_texts("seeds", seeds, "addresses"))),
+            directory=absolute(persistence_dir, "persistence_dir") if persistence_dir is not None else None,
+            node_id=node_id,
+            cluster=cluster,
+            member=member,
+            expected_cluster_size=expected_cluster_size,
+            join_only=join_only,
+            max_frame_size=max_frame_size,
             heartbeat_interval=heartbeat_interval,
             election_timeout=election_timeout,
-            frame_bytes_max=max_frame_size,
+            snapshot_every=snapshot_every,
             kept_entries=kept_entries,
-            replace_lost_disks=checked_flag("replace_lost_disks", replace_lost_disks)
-            or persistence_dir is None,
+            replace_lost_disks=replace_lost_disks,
+            scrub_rate=scrub_rate,
+            random_seed=random_seed,
+            skip_entries=tuple(checked_texts("skip_entries", skip_entries, "names")),
         )
-        directory = absolute(persistence_dir, "persistence_dir") if persistence_dir is not None else None
-        self._advertised = (
-            parse_address(checked_text("advertise", advertise)) if advertise is not None else None
-        )
-        addresses = list(map(parse_address, checked_texts("seeds", seeds, "addresses")))
-        self._cluster = checked_cluster_name(checked_text("cluster", cluster))
-        self._member = checked_flag("member", member)
-        self._random_seed = random_seed
-        self.types = TypeRegistry(
+        trusted = (
             checked_texts("trusted_modules", trusted_modules, "names") if trusted_modules is not None else None
         )
-        values = ValueCodec(self.types, ref_parts=_ref_parts, make_ref=self._make_ref)
-        commands = self._codec_of_members(buffers=True)
-        self.node = Node(self._registry, MessageCodec(values, max_frame_size), known_as)
-        self.raft_host = RaftHost(
-            self.node,
-            options,
-            commands,
-            values,
-            self.types,
-            directory=directory,
-            frame_bytes_max=max_frame_size,
-            snapshot_every=snapshot_every,
-            skips=Skips(skip_entries),
-            random_seed=random_seed,
-            scrub_rate=scrub_rate,
-            name=str(self.listen),
-        )
-        self.mesh = Mesh(self.node, addresses, self.raft_host, _checked_tls(tls), max_frame_size)
-        self.remote = RemoteMessaging(self.node, self.mesh)
-        self.remote_groups = RemoteGroups(self.remote)
-        self.spawning = Spawning(self.node, self.remote)
-        self.raft_host.attach(self.mesh)
-        checked = commands if self._member else values  # others do not know which types all members admit
-        self.log_client = LogClient(self.node, self.remote, self.raft_host, checked, values)
-        states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
-        self.replicas = Replicas(self.node, self.remote, self.raft_host, self.log_client, states, values)
-        self.leases = LeaseClient(self.node, self.mesh, self.raft_host, self.log_client)
-        self.singletons = Singletons(self.node, self.remote, self.leases)
-        self.leader_calls = LeaderCalls(self.node, self.mesh, self.remote, self.raft_host)
-        self.cluster_events = Events(self.mesh, self.raft_host)
-        self.node.failure.listen(self._on_failure)
+        self._parts = Parts(options, self._registry, TypeRegistry(trusted), _checked_tls(tls))
+        self._parts.node.failure.listen(self._on_failure)
 
     _scope: CancelScope | None = None
-    _watchdog: LoopWatchdog | None = None
     _ended: asyncio.Future[None] | None = None
     """Set by `serve`, which waits for it."""
 
@@ -219,13 +157,13 @@ class DistributedActorSystem(
         if it was started before or belongs to another event loop.
         """
         await self._start()
-        self._ended = self.node.loop.create_future()
+        self._ended = self._parts.node.loop.create_future()
         try:
             await self._ended
         finally:
             await to_the_end(self.shutdown)
-        if self.node.failure.error is not None:
-            raise self.node.failure.error
+        if self._parts.node.failure.error is not None:
+            raise self._parts.node.failure.error
 
     async def __aenter__(self) -> Self:
         """Starts the node. On return it listens, and connects to the others in the background.
@@ -240,10 +178,10 @@ class DistributedActorSystem(
         self, kind: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
     ) -> None:
         if self._scope is not None:
-            await self._scope.leave(exc, self.node.failure, self.shutdown)
+            await self._scope.leave(exc, self._parts.node.failure, self.shutdown)
 
     async def _start(self) -> None:
-        node = self.node
+        node = self._parts.node
         if node.is_started:
             msg = "this node has been started already; make a new DistributedActorSystem to start again"
             raise RuntimeError(msg)
@@ -252,24 +190,8 @@ class DistributedActorSystem(
         node.is_started = True
         node.loop = asyncio.get_running_loop()
         try:
-            bound = await self.mesh.listen(self.listen)
-            self._require_open()
-            default = default_node_id(self._advertised or bound, socket.gethostname())
-            await self.raft_host.open(default, self._cluster, member=self._member)
-            self._require_open()
-            self.listen = bound
-            node.advertise = self._advertised or bound
-            self.mesh.start(self._random_seed)
-            self.raft_host.start()
-            await self.spawn(ActorService, name=ACTORS_ACTOR, registry=self._registry, spawning=self.spawning)
-            if self._member:
-                await self.spawn(Operations, name=ACTOR, host=self.raft_host, calls=self.leader_calls)
-                await self.spawn(LogService, name=LOG_ACTOR, host=self.raft_host)
-            if platform.current().has_watchdog:
-                seconds = self.raft_host.options.heartbeat_ms / 1000
-                self._watchdog = LoopWatchdog(node.loop, seconds, str(self.node_id))
-                self._watchdog.start()
-            logger.info("node %s listens on %s", self.node_id, bound)
+            await self._parts.start(self._require_open)
+            logger.info("node %s listens on %s", self.node_id, self.listen)
             if node.failure.error is not None:
                 raise node.failure.error
         except BaseException:
@@ -286,33 +208,14 @@ class DistributedActorSystem(
 
     def _on_failure(self, error: StorageError) -> None:
         """Ends Raft on this node: all open calls get the error."""
-        self.leases.end(error)
         cause = error.__cause__
         bug = None if isinstance(cause, OSError) else cause  # an error of the disk needs no traceback
         logger.error("Raft has ended on node %s: %s", self.node_id, error, exc_info=for_log(bug))
-        self.raft_host.end(
-            error,
-            CommitUncertainError(f"the command may still be committed; Raft has ended on this node: {error}"),
-        )
+        self._parts.end_raft(error)
         if self._scope is not None:
             self._scope.interrupt()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
-
-    def _codec_of_members(self, *, buffers: bool) -> ValueCodec:
-        """For values that must be the same on all members."""
-        return ValueCodec(
-            CommonTypes(self.types),
-            ref_parts=_ref_parts,
-            make_ref=self._make_ref,
-            replicated=True,
-            buffers=buffers,
-        )
-
-    def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
-        if node_id == EVERY_MEMBER:
-            return self.replicas.ref(address)
-        return self.remote.ref(NodeId(node_id), address)
 
     def _admitted(self, kind: Any) -> None:
         """Allows the messages of a spawned actor from other nodes, and trusts its package (VALUE-2)."""
@@ -320,43 +223,21 @@ class DistributedActorSystem(
         if issubclass(cls, ReplicatedActor):
             msg = f"{cls.__qualname__} is a replicated actor: declare it with replicate(), not spawn()"
             raise TypeError(msg)
-        self.types.trust(cls)
-        self.types.admit(message_hint(kind))
+        self._parts.types.trust(cls)
+        self._parts.types.admit(message_hint(kind))
 
     # ----------------------------------------------------------------------------------------------- the end
 
     async def _announce_leave(self) -> None:
         """Phase 2: tells the other nodes, and lets another voter lead, while the actors here still answer."""
-        self.cluster_events.leave()
-        if any(group.here for group in self._registry.groups.found.values()):
-            # What others have sent to the members before they knew must arrive before the actors stop.
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LEAVE_SECONDS):
-                    await self.raft_host.pings.reach(self.mesh.routes.all())
-        await self.raft_host.hand_over()
+        await self._parts.leave()
 
     async def _disconnect(self) -> None:
         """Phases 4 to 7: fails open asks, ends Raft, sends what is queued and closes connections, closes the
         store."""
-        if not self.node.is_started:
+        if not self._parts.node.is_started:
             return
-        self.leases.end(SystemStoppedError("this node has shut down"))
-        await self.leases.drain()
-        await self.replicas.drain()
-        self.node.is_ending = True
-        if self._watchdog is not None:
-            self._watchdog.end()
-        self.log_client.end(SystemStoppedError("this node has shut down"))
-        self.cluster_events.end()
-        self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))
-        self.raft_host.end(
-            SystemStoppedError("this node has shut down"),
-            CommitUncertainError("this node has shut down; the command may still be committed"),
-        )
-        self.raft_host.announced.announce()
-        await self.mesh.end()
-        await self.node.end_tasks()
-        await self.raft_host.close()
+        await self._parts.end()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
 
@@ -368,12 +249,6 @@ def _checked_tls(tls: TLS | None) -> TLS | None:
     return tls
 
 
-def _ref_parts(value: object) -> tuple[str, str] | None:
-    """The node id and address of a ref; None for any other value."""
-    if not isinstance(value, ActorRef):
-        return None
-    if isinstance(value, ReplicatedRef):
-        return EVERY_MEMBER, value.address
-    if value.node_id is None:
-        raise SerializationError(f"{value!r} belongs to a system without a cluster; no other node can reach it")
-    return value.node_id, value.address
+def parts_of(system: DistributedActorSystem) -> Parts:
+    """The parts of a node, for `casty node` and `casty.testing`. They are not public."""
+    return system._parts  # pyright: ignore[reportPrivateUsage] (the one way in)

@@ -9,7 +9,7 @@ from itertools import combinations
 from typing import Any
 
 from casty.base import platform
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
 from casty.testing.sim.computers import Computers, Program
@@ -73,7 +73,7 @@ class Cluster:
         self._client = asyncio.create_task(_keep(client, entered), name="the test's node")
         await entered
         await self.wait_ready()
-        reaches = client.remote.reaches
+        reaches = parts_of(client).remote.reaches
         await self._until(lambda: all(reaches(NodeId(name)) for name in nodes.names), "the test reaches all")
         return client
 

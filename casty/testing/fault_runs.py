@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ActorUnavailableError,
     AskTimeoutError,
@@ -123,7 +123,7 @@ class _Trial:
 
     def _prepare(self, system: DistributedActorSystem) -> object:
         """Notes what a member applies."""
-        machines = system.raft_host.applier.machines
+        machines = parts_of(system).raft_host.applier.machines
         answer = machines.answer
 
         def note(index: Any, request: ClientRequest) -> Response | None:
@@ -137,14 +137,14 @@ class _Trial:
 
     def _note_results(self, system: DistributedActorSystem) -> None:
         """Notes the commands for which a caller got a result."""
-        response_to = system.log_client.response_to
+        response_to = parts_of(system).log_client.response_to
 
         async def note(command: bytes, machine: str, seconds: float) -> Response:
             response = await response_to(command, machine, seconds)
             self.acknowledged[machine, command] += 1
             return response
 
-        system.log_client.response_to = note  # type: ignore[method-assign]
+        parts_of(system).log_client.response_to = note  # type: ignore[method-assign]
 
     async def _compare(self) -> None:
         """Checks the promises, now that nothing is wrong."""
@@ -168,7 +168,7 @@ async def _state(system: DistributedActorSystem) -> tuple[int, bytes]:
     """The index of a member's last command, and the snapshots of its state machines."""
     await system.read_barrier()
     index = system.last_applied
-    data = (await system.raft_host.applier.machines.snapshot()).whole()
+    data = (await parts_of(system).raft_host.applier.machines.snapshot()).whole()
     return index, data[read_header(data)[1] :]
 
 

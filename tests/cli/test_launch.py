@@ -296,7 +296,9 @@ def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
                 assert await (await here.lookup("$echo", timeout=BOUND)).ask("x") == "x"
                 async with client(address, node_id="liar", cluster="casty", tls=ca.issue("here")) as liar:
                     await until(
-                        lambda: any(tried.failures for tried in liar.mesh.address_book._attempts.values())
+                        lambda: any(
+                            tried.failures for tried in liar._parts.mesh.address_book._attempts.values()
+                        )
                     )
                     assert not liar.peers
                 there.process.terminate()

@@ -51,8 +51,8 @@ async def test_a_request_is_answered_when_it_is_committed_and_applied() -> None:
             ({"op": "delete", "key": "k"}, True),
             ({"op": "delete", "key": "k"}, False),
         ]
-        assert leader.raft_host.raft is not None
-        term = leader.raft_host.raft.status().term
+        assert leader._parts.raft_host.raft is not None
+        term = leader._parts.raft_host.raft.status().term
         index = 1
         for request, value in steps:
             index += request["op"] != "get"  # a read needs no entry in the log
@@ -125,7 +125,7 @@ async def test_the_outcome_of_an_uncertain_request_is_unknown(monkeypatch: pytes
             async def fails(*_: object, error: Exception = error, **__: object) -> bool:
                 raise error
 
-            monkeypatch.setattr(leader.raft_host.proposals, "append", fails)
+            monkeypatch.setattr(leader._parts.raft_host.proposals, "append", fails)
             answer = await kv(peer, op="put", key="k", value=1)
             assert (answer["ok"], answer["code"], answer["definite"]) == (False, code, False)
             monkeypatch.undo()
@@ -159,10 +159,10 @@ async def test_raft_reports_the_state_of_the_node() -> None:
     async with served() as (leader, peer):
         await kv(peer, op="put", key="b", value=1)
         await kv(peer, op="put", key="a", value=b"x")
-        me = ["n1", leader.node.server.store_id]
+        me = ["n1", leader._parts.node.server.store_id]
         status = await raft(peer, op="status")
-        assert leader.raft_host.raft is not None
-        assert leader.raft_host.raft.configuration is not None
+        assert leader._parts.raft_host.raft is not None
+        assert leader._parts.raft_host.raft.configuration is not None
         assert status == {
             "node_id": "n1",
             "store_id": me[1],
@@ -178,21 +178,25 @@ async def test_raft_reports_the_state_of_the_node() -> None:
             "last_log_term": status["term"],
             "snapshot_index": 0,
             "snapshot_term": 0,
-            "cluster_id": leader.raft_host.raft.configuration.cluster_id,
+            "cluster_id": leader._parts.raft_host.raft.configuration.cluster_id,
         }
         rows = await raft(peer, **{"op": "log", "from": 0, "to": 99})
         assert [row[:2] for row in rows] == [[index, status["term"]] for index in (1, 2, 3)]
-        entry = leader.raft_host.raft.log.entry(leader.raft_host.raft.log.last_index)
+        entry = leader._parts.raft_host.raft.log.entry(leader._parts.raft_host.raft.log.last_index)
         assert rows[2][2] == hashlib.sha256(b"command\0" + entry.data).hexdigest()
         packed = msgpack.packb([["a", b"x"], ["b", 1]])
         digest = await raft(peer, op="digest")
         assert digest == {"last_applied": 3, "sha256": hashlib.sha256(packed).hexdigest()}
         assert await raft(peer, op="snapshot") == {"ok": True}
-        await until(lambda: leader.raft_host.raft is not None and leader.raft_host.raft.log.base_index == 3)
+        await until(
+            lambda: (
+                leader._parts.raft_host.raft is not None and leader._parts.raft_host.raft.log.base_index == 3
+            )
+        )
         assert await raft(peer, op="snapshot") == {"ok": False}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []
         answer = await peer.ask("$raft", {"op": "fly"})
         assert (answer["code"], answer["error_type"]) == ("ACTOR_FAILED", "ValueError")
-        leader.raft_host.raft = None
+        leader._parts.raft_host.raft = None
         assert (await raft(peer, op="status")) == {"node_id": "n1", "standing": "none", "role": "none"}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []

@@ -81,12 +81,12 @@ async def pair(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Di
 
 def dialled(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node dialled to the other."""
-    return here.mesh.routes.dialled[NodeId(there), lane]
+    return here._parts.mesh.routes.dialled[NodeId(there), lane]
 
 
 def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> Connection:
     """The connection that one node accepted of the other."""
-    return here.mesh.routes.accepted[NodeId(there), lane]
+    return here._parts.mesh.routes.accepted[NodeId(there), lane]
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:
@@ -111,13 +111,13 @@ async def meshed(*nodes: DistributedActorSystem) -> None:
     def reached(here: DistributedActorSystem) -> set[str]:
         return {
             who
-            for (who, lane), connection in here.mesh.routes.dialled.items()
+            for (who, lane), connection in here._parts.mesh.routes.dialled.items()
             if lane == "actor" and connection.is_open
         }
 
-    names = {each.node.identity.node_id for each in nodes}
+    names = {each._parts.node.identity.node_id for each in nodes}
     await until(
-        lambda: all(names <= reached(each) | {each.node.identity.node_id} for each in nodes),
+        lambda: all(names <= reached(each) | {each._parts.node.identity.node_id} for each in nodes),
         f"all of {sorted(names)} connected",
     )
 

@@ -94,7 +94,7 @@ async def test_calls_during_the_start_wait_or_return_false(call: str, tmp_path: 
     system.set_snapshot_callbacks(lambda: b"", print)
     serving = asyncio.create_task(system.serve())
     await asyncio.sleep(0)
-    assert system.raft_host.raft is None
+    assert system._parts.raft_host.raft is None
     done = await within(RAFT[call](system))
     assert done is (None if call == "wait_ready" else False)
     with pytest.raises(ActorNotFoundError):
@@ -168,7 +168,7 @@ async def test_after_a_disk_error_every_call_raises_it(call: str) -> None:
     with pytest.raises(StorageError, match="on fire"):  # noqa: PT012 (the block is what raises)
         async with node(size=1, node_id="n1") as system:
             await system.wait_ready(BOUND)
-            system.node.failure.happen(StorageError("on fire"))
+            system._parts.node.failure.happen(StorageError("on fire"))
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(BOUND)
             with pytest.raises(StorageError, match="on fire"):
@@ -238,7 +238,7 @@ async def test_a_start_in_the_wrong_loop_changes_nothing() -> None:
     await system.spawn(Echo, name="here")
     error = in_a_thread(lambda: asyncio.run(system.serve()))
     assert isinstance(error, RuntimeError)
-    assert not system.node.is_started
+    assert not system._parts.node.is_started
     async with system:
         await system.wait_ready(BOUND)
 
@@ -352,7 +352,7 @@ async def test_a_second_callback_is_refused_and_the_first_stays(when: str) -> No
             system.set_apply_callback(Two().apply)
         with pytest.raises(RuntimeError, match=r"set_snapshot_callbacks\(\) was called before"):
             system.set_snapshot_callbacks(two.create, two.other)
-        assert system.raft_host.applier.machines._callbacks == (two.apply, two.create, two.restore)
+        assert system._parts.raft_host.applier.machines._callbacks == (two.apply, two.create, two.restore)
     await system.shutdown()
 
 
@@ -365,7 +365,7 @@ async def test_objects_that_cannot_be_called_are_refused(wrong: Any) -> None:
     for given in ((wrong, print), (bytes, wrong)):
         with pytest.raises(TypeError, match="must be a function or another callable"):
             system.set_snapshot_callbacks(*given)
-    assert not system.raft_host.applier.machines.is_active
+    assert not system._parts.raft_host.applier.machines.is_active
     system.set_apply_callback(print)
     with pytest.raises(TypeError):
         system.set_apply_callback(wrong)

@@ -79,7 +79,7 @@ async def test_serve_blocks_until_shutdown() -> None:
     await system.spawn(MyService, name="my-service")
 
     async def end() -> None:
-        await until(lambda: system.node._tasks)
+        await until(lambda: system._parts.node._tasks)
         assert not ended
         await system.shutdown()
 

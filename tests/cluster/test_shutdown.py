@@ -66,7 +66,7 @@ async def test_open_asks_and_lookups_and_commands_end_with_the_node() -> None:
         await other.spawn(Mute, name="mute")
         asking = asyncio.create_task((await leader.lookup("mute")).ask(1, timeout=None))
         looking = asyncio.create_task(leader.lookup("nowhere", timeout=BOUND))
-        await until(lambda: leader.remote.asks and leader.remote.lookups.open)
+        await until(lambda: leader._parts.remote.asks and leader._parts.remote.lookups.open)
         applying = asyncio.Event()
 
         async def never(command: object) -> None:
@@ -115,7 +115,7 @@ async def test_an_actor_may_shut_its_system_down() -> None:
     system = client(node_id="a")
     ender = await system.spawn(Ender)
     serving = asyncio.create_task(system.serve())
-    await until(lambda: system.node.is_started and system.node._tasks)
+    await until(lambda: system._parts.node.is_started and system._parts.node._tasks)
     assert await ender.ask("end") == "done"
     await within(serving)
     async with client(node_id="b") as block:
@@ -172,7 +172,7 @@ async def test_the_same_order_when_the_body_raises_or_serve_is_cancelled() -> No
     system = client()
     await system.spawn(Last)
     serving = asyncio.create_task(system.serve())
-    await until(lambda: system.node._tasks)
+    await until(lambda: system._parts.node._tasks)
     serving.cancel()
     with pytest.raises(asyncio.CancelledError):
         await serving
@@ -229,7 +229,7 @@ async def test_no_node_is_dialled_after_the_end() -> None:
         await asyncio.sleep(0.15)
         assert listener.count == count
         assert _unfinished() == []
-        assert a.mesh._dial_timer._handle is None
+        assert a._parts.mesh._dial_timer._handle is None
 
 
 def _unfinished() -> list[asyncio.Task[Any]]:

@@ -69,7 +69,7 @@ async def test_groups_and_watches_work_between_the_implementations() -> None:
     try:
         ready = json.loads((await within(process.stdout.readline())).removeprefix(b"READY "))
         async with client(ready["listen"], node_id="py") as system:
-            await until(lambda: system.remote.reaches(NodeId("js")))
+            await until(lambda: system._parts.remote.reaches(NodeId("js")))
             system.register_actor(Probe, "probe")
             probe = await within(system.spawn_on("js", Probe, name="p", value=("x", 1)))
             assert await probe.ask({"op": "value"}, timeout=BOUND) == ("x", 1)

@@ -58,7 +58,7 @@ def system(seed: str = "") -> DistributedActorSystem:
     return here
 
 
-AT_IMPORT = system().types.codec_for(Greeting).name
+AT_IMPORT = system()._parts.types.codec_for(Greeting).name
 """What a class is called while the module still runs."""
 
 

@@ -35,7 +35,7 @@ async def main(how: str, directory: str) -> None:
     try:
         if how == "serve":
             serving = asyncio.create_task(system.serve())
-            while not system.node.is_started or system.raft_host.raft is None:
+            while not system._parts.node.is_started or system._parts.raft_host.raft is None:
                 await asyncio.sleep(0.01)
             await append(system)
             await serving

@@ -77,6 +77,16 @@ def test_every_block_has_a_test() -> None:
         assert sorted(name for name, _, _ in BLOCK.findall(page)) == sorted(tested)
 
 
+async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
+    """Its parts are private."""
+    pages = [page for page in DOCS.rglob("*.md") if page.parent.name != "internals"]
+    code = " ".join(re.findall(r"```.*?```|`[^`]+`", "".join(map(Path.read_text, pages)), re.DOTALL))
+    async with loopback("", 0, []) as system:
+        public = {name for name in dir(system) if not name.startswith("_")}
+    assert "execute" in public
+    assert public - set(re.findall(r"\w+", code)) == set()
+
+
 def test_the_readme_is_short() -> None:
     """Under 900 words: the rest is in the pages it connections to."""
     assert len(README.split()) < 900
@@ -228,7 +238,7 @@ async def guide_register() -> None:
     async with loopback("", 0, []) as system:
         names["admit"](system)
         order = names["Order"](UUID(int=1), ("tea",), date(2026, 1, 1))
-        assert system.node.wire.values.decode(system.node.wire.values.encode(order)) == order
+        assert system._parts.node.wire.values.decode(system._parts.node.wire.values.encode(order)) == order
 
 
 async def guide_store() -> None:
@@ -282,7 +292,7 @@ async def guide_bank() -> None:
         callers = [*others(nodes, leader), outside]
         paying = [asyncio.ensure_future(names["pay"](each, "ann", "bob", 50)) for each in callers]
         await until(lambda: leader.last_applied > 60)
-        leader.raft_host.end(casty.SystemStoppedError("gone"), casty.CommitUncertainError("gone"))
+        leader._parts.raft_host.end(casty.SystemStoppedError("gone"), casty.CommitUncertainError("gone"))
         await leader.shutdown()
         assert await asyncio.gather(*paying) == [2000] * 3
         assert await bank.ask(names["Transfer"]("ann", "bob", 851)) is False
@@ -335,11 +345,11 @@ async def guide_skip() -> None:
         async with loopback("", 0, [], persistence_dir=directory) as system:
             await system.wait_ready()
             outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            system.raft_host.post(Proposed(outcome, b"\xc1"))
+            system._parts.raft_host.post(Proposed(outcome, b"\xc1"))
             assert await outcome
-            assert system.raft_host.raft is not None
+            assert system._parts.raft_host.raft is not None
             index = Index(system.commit_index)
-            entry = name_of(index, system.raft_host.raft.log.entry(index))
+            entry = name_of(index, system._parts.raft_host.raft.log.entry(index))
         async with names["without_one_entry"]([], directory, entry) as system:
             await system.wait_ready()
             system.set_apply_callback(applied.append)
@@ -350,7 +360,7 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    assert system.mesh._tls.cert.name == "node.pem"
+    assert system._parts.mesh._tls.cert.name == "node.pem"
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:

@@ -140,7 +140,7 @@ async def test_a_watcher_learns_that_a_node_is_gone() -> None:
             there = await a.lookup("probe", timeout=BOUND)
             end = asyncio.create_task(there.terminated())
             await asyncio.sleep(0.01)
-            for connection in list(b.mesh.routes.all()):
+            for connection in list(b._parts.mesh.routes.all()):
                 connection.close()
             event = await within(end)
             assert (event.reason, event.text) == (

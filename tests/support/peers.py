@@ -257,7 +257,7 @@ async def clogged() -> AsyncIterator[Clog]:
     """Node "a", dialled to "peer", with a sender that has to wait."""
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
         connection = dialled(a, "peer")

@@ -16,7 +16,7 @@ from casty.cli.admin.status import ANSWER_SECONDS, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.services.admin import ACTOR, PAUSE_SECONDS
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
 from casty_console import complain
 
@@ -78,14 +78,14 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
             )
             return EXIT_UNREACHABLE
         end = time.monotonic() + ANSWER_SECONDS
-        while system.mesh.address_book.is_reaching_seeds and time.monotonic() < end:
+        while parts_of(system).mesh.address_book.is_reaching_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
         return await COMMANDS[arguments.command](system, arguments)
 
 
 async def _find(system: DistributedActorSystem, seeds: int) -> str | None:
     """Waits until a node of the cluster can be asked. Returns why none can be, or None."""
-    refusals, reasons = system.mesh.refusals, list[str]()
+    refusals, reasons = parts_of(system).mesh.refusals, list[str]()
     for _ in range(FIND_ATTEMPTS):
         try:
             await system.lookup(ACTOR, timeout=1.0)

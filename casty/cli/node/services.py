@@ -10,7 +10,7 @@ from casty.actor import Actor, Context
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ApplyError,
     CommitUncertainError,
@@ -100,7 +100,7 @@ class Replica:
 
         Raises BadRequestError if the state does not allow the request, and the errors of `append_command`.
         """
-        host = self._system.raft_host
+        host = parts_of(self._system).raft_host
         if request["op"] == "get":
             return await self._read(request["key"])
         applied = await host.proposals.append(request, SECONDS, has_header=False)
@@ -123,7 +123,7 @@ class Replica:
         return self.state.get(key), index, self._term_at(index)
 
     def _term_at(self, index: Index) -> Term | None:
-        raft = self._system.raft_host.raft
+        raft = parts_of(self._system).raft_host.raft
         return raft.log.term_at(index) if raft is not None else None
 
     async def _restore(self, data: bytes) -> None:
@@ -213,7 +213,7 @@ class Introspection(Actor[dict[str, Any]]):
 
     async def _catch_up(self) -> None:
         """Waits until all committed entries are applied, or a state machine that they need is missing."""
-        applier = self._system.raft_host.applier
+        applier = parts_of(self._system).raft_host.applier
         applied = applier.applied(Index(self._system.commit_index))
         while not applied.done() and applier.lack is None:
             await asyncio.wait([applied], timeout=0.02)
@@ -221,7 +221,7 @@ class Introspection(Actor[dict[str, Any]]):
             applied.result()  # raises the error that has ended the state machine
 
     async def _log(self, first: int, last: int) -> list[list[Any]]:
-        host, rows = self._system.raft_host, list[list[Any]]()
+        host, rows = parts_of(self._system).raft_host, list[list[Any]]()
         while (log := host.raft.log if host.raft is not None else None) is not None:
             begin, end = Index(max(first, log.base_index + 1)), Index(min(last, log.last_index))
             if begin > end:
@@ -239,7 +239,7 @@ class Introspection(Actor[dict[str, Any]]):
 
 def status(system: DistributedActorSystem) -> dict[str, Any]:
     """The `status` answer of `$raft`."""
-    raft = system.raft_host.raft
+    raft = parts_of(system).raft_host.raft
     if raft is None:
         return {"node_id": system.node_id, "standing": "none", "role": "none"}
     now = raft.status()

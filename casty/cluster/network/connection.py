@@ -173,7 +173,8 @@ class Connection(asyncio.BufferedProtocol):
 
     def __repr__(self) -> str:
         way = "to" if self.dial is not None else "from"
-        return f"<Connection {way} {self.node_id or self.peer_host or '?'} {'open' if self.is_open else 'not open'}>"
+        state = "open" if self.is_open else "not open"
+        return f"<Connection {way} {self.node_id or self.peer_host or '?'} {state}>"
 
     def is_new(self, complaint: str) -> bool:
         """Whether this mistake is new on this connection. False after COMPLAINTS_MAX, because a peer may invent

@@ -25,7 +25,7 @@ from __future__ import annotations
 import logging
 import os
 import ssl
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from casty.cluster.network.address_book import LANES, AddressBook, Dial
@@ -118,9 +118,7 @@ class Mesh:
     """Set by `start`, like `refusals`."""
     refusals: Refusals
 
-    def __init__(
-        self, node: Node, seeds: Sequence[Address], cluster: ClusterView, tls: TLS | None, frame_bytes_max: int
-    ) -> None:
+    def __init__(self, node: Node, cluster: ClusterView, tls: TLS | None) -> None:
         self.node = node
         self.routes = Routes()
         self.listener: Listener | None = None
@@ -131,7 +129,6 @@ class Mesh:
             p.ERROR: self._on_error,
         }
         """The function that handles each frame type, once the peer's hello is accepted."""
-        self._seeds = seeds
         self._cluster = cluster
         self._tls = tls
         self._handshakes = Handshakes(
@@ -144,7 +141,6 @@ class Mesh:
             found_own=self._found_own,
         )
         self._certificates: Certificates | None = None
-        self._frame_bytes_max = frame_bytes_max
         self._dialler = Dialler()
         self._dial_timer = Timer(self._dial_due)
         self._sweep_timer = Timer(self._sweep)
@@ -168,13 +164,15 @@ class Mesh:
         )
         return await self.listener.listen(address)
 
-    def start(self, random_seed: int | None) -> None:
+    def start(self) -> None:
         """Begins to accept connections and to dial the seeds."""
         assert self.listener is not None, "the node listens before it starts"
         me, advertise = self.node.identity, self.node.advertise
-        random = random_from(random_seed, me.node_id, "attempts")
-        self.address_book = AddressBook(me.node_id, advertise, self._seeds, member=me.member, random=random)
-        others = (seed for seed in self._seeds if seed != advertise)
+        random = random_from(self.node.options.random_seed, me.node_id, "attempts")
+        self.address_book = AddressBook(
+            me.node_id, advertise, self.node.options.seeds, member=me.member, random=random
+        )
+        others = (seed for seed in self.node.options.seeds if seed != advertise)
         self.refusals = Refusals(others, join_only=me.expected_size == JOIN_ONLY)
         self.listener.start()
         self._dial_due()
@@ -285,7 +283,7 @@ class Mesh:
         loop = self.node.loop
         connection.hello, connection.node_id, connection.cluster_id = hello, hello.node_id, hello.cluster_id
         connection.server = ServerId(hello.node_id, StoreId(hello.store_id))
-        connection.accept_frames_up_to(self._frame_bytes_max)
+        connection.accept_frames_up_to(self.node.options.max_frame_size)
         connection.is_open = True
         self.routes.pending.discard(connection)
         self.address_book.greet(

@@ -12,6 +12,7 @@ from casty.base.exceptions import for_log
 from casty.base.text import text_of
 from casty.cluster.node.address import Address
 from casty.cluster.node.log_limiter import Key, LogLimiter
+from casty.cluster.node.options import NodeOptions
 from casty.errors import StorageError, SystemStoppedError
 from casty.raft.types import Boot, NodeId, ServerId, StoreId
 from casty.runtime.registry import Registry
@@ -104,17 +105,20 @@ class Identity(NamedTuple):
 
 
 class Node:
-    """The shared state of one node. `Mesh`, `RemoteMessaging` and `RaftHost` each hold it."""
+    """The shared state of one node. Each of its parts holds it."""
 
     loop: asyncio.AbstractEventLoop
     """Set when the node starts, like `identity` and `advertise`."""
     identity: Identity
     advertise: Address
 
-    def __init__(self, registry: Registry, wire: MessageCodec, known_as: NodeId | None) -> None:
+    def __init__(self, options: NodeOptions, registry: Registry, wire: MessageCodec) -> None:
+        self.options = options
+        self.listen = options.listen
+        """After the start, it has the real port."""
         self.registry = registry
         self.wire = wire
-        self.known_as = known_as
+        self.known_as = None if options.node_id is None else NodeId(options.node_id)
         """The node id; None before the start, unless the user gave one."""
         self.failure = Failure()
         self.log_limiter = LogLimiter()

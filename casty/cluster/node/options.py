@@ -1,14 +1,17 @@
-"""Checks the options of a node, and makes Raft's options and random number generators of them."""
+"""`NodeOptions`: the checked options of a node, and the options of Raft and random numbers that follow."""
 
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
+from functools import cached_property
 from ipaddress import ip_address
+from pathlib import Path
 from random import Random
 from typing import Final
 
 from casty.base import platform
-from casty.base.arguments import checked_count, checked_seconds
+from casty.base.arguments import checked_count, checked_flag, checked_seconds, checked_text
 from casty.cluster.node.address import Address
 from casty.raft.options import Options
 from casty.raft.types import NodeId
@@ -40,32 +43,72 @@ JOIN_ONLY = p.MEMBERS_MAX + 1
 form one refuse this size (spec HELLO-4)."""
 
 
-def core_options(
-    expected_size: int,
-    *,
-    join_only: bool,
-    heartbeat_interval: float,
-    election_timeout: float,
-    frame_bytes_max: int,
-    kept_entries: int,
-    replace_lost_disks: bool,
-) -> Options:
-    """Raft's options. Times are in seconds. Raises TypeError and ValueError for invalid values."""
-    checked_count("expected_cluster_size", expected_size, least=1, most=p.MEMBERS_MAX)
-    checked_count("max_frame_size", frame_bytes_max, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes")
-    least, most = INTERVAL_SECONDS_MIN, INTERVAL_SECONDS_MAX
-    heartbeat = checked_seconds("heartbeat_interval", heartbeat_interval, least=least, most=most)
-    election = checked_seconds("election_timeout", election_timeout, least=least, most=most)
-    return Options(
-        expected_size=JOIN_ONLY if join_only else expected_size,
-        election_ms=round(election * 1000),
-        heartbeat_ms=round(heartbeat * 1000),
-        announce_ms=ANNOUNCE_MS,
-        kept_entries=kept_entries,
-        replace_lost_disks=replace_lost_disks,
-        batch_bytes_max=min(p.BATCH_BYTES_MAX, frame_bytes_max // 2),
-        chunk_bytes_max=min(p.CHUNK_BYTES_MAX, frame_bytes_max // 2),
-    )
+@dataclass(frozen=True, kw_only=True)
+class NodeOptions:
+    """The options of one node; `DistributedActorSystem` describes them. Times are in seconds.
+
+    Raises TypeError and ValueError for invalid options, and for options that contradict each other.
+    """
+
+    listen: Address
+    advertise: Address | None
+    seeds: tuple[Address, ...]
+    directory: Path | None
+    node_id: str | None
+    cluster: str
+    member: bool
+    expected_cluster_size: int
+    join_only: bool
+    max_frame_size: int
+    heartbeat_interval: float
+    election_timeout: float
+    snapshot_every: int | None
+    kept_entries: int
+    replace_lost_disks: bool
+    scrub_rate: int | None
+    random_seed: int | None
+    skip_entries: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if self.node_id is not None:
+            checked_node_id(checked_text("node_id", self.node_id))
+        checked_cluster_name(checked_text("cluster", self.cluster))
+        for name in ("member", "join_only", "replace_lost_disks"):
+            checked_flag(name, getattr(self, name))
+        for name in ("heartbeat_interval", "election_timeout"):
+            checked_seconds(name, getattr(self, name), least=INTERVAL_SECONDS_MIN, most=INTERVAL_SECONDS_MAX)
+        checked_count("expected_cluster_size", self.expected_cluster_size, least=1, most=p.MEMBERS_MAX)
+        checked_count(
+            "max_frame_size", self.max_frame_size, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes"
+        )
+        checked_count("kept_entries", self.kept_entries, least=0)
+        if self.snapshot_every is not None:
+            checked_count("snapshot_every", self.snapshot_every, least=1)
+        if self.scrub_rate is not None:
+            checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
+        if self.random_seed is not None:
+            checked_count("random_seed", self.random_seed, least=None)
+        _ = self.raft  # the core checks how its options fit together
+
+    @cached_property
+    def raft(self) -> Options:
+        """The options of the Raft core."""
+        return Options(
+            expected_size=JOIN_ONLY if self.join_only else self.expected_cluster_size,
+            election_ms=round(self.election_timeout * 1000),
+            heartbeat_ms=round(self.heartbeat_interval * 1000),
+            announce_ms=ANNOUNCE_MS,
+            kept_entries=self.kept_entries,
+            replace_lost_disks=self.replace_lost_disks or self.directory is None,
+            batch_bytes_max=min(p.BATCH_BYTES_MAX, self.max_frame_size // 2),
+            chunk_bytes_max=min(p.CHUNK_BYTES_MAX, self.max_frame_size // 2),
+        )
+
+
+def listen_address(host: str, port: int) -> Address:
+    """The address to listen on. An empty host means all interfaces. Raises TypeError and ValueError."""
+    checked_count("port", port, least=0, most=65535)
+    return Address(checked_text("host", host).removeprefix("[").removesuffix("]") or "0.0.0.0", port)
 
 
 EVERY_MEMBER: Final = ":"
@@ -117,16 +160,3 @@ class _Seeded(Random):
 
     def randbytes(self, n: int) -> bytes:
         return platform.current().random.randbytes(n)
-
-
-def check_options(
-    snapshot_every: int | None, kept_entries: int, scrub_rate: int | None, random_seed: int | None
-) -> None:
-    """Raises TypeError and ValueError for invalid ones."""
-    if snapshot_every is not None:
-        checked_count("snapshot_every", snapshot_every, least=1)
-    checked_count("kept_entries", kept_entries, least=0)
-    if scrub_rate is not None:
-        checked_count("scrub_rate", scrub_rate, least=1, unit=" bytes a second")
-    if random_seed is not None:
-        checked_count("random_seed", random_seed, least=None)

@@ -20,7 +20,6 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from pathlib import Path
 from typing import Any, cast
 
 from casty.base.containers import OrderedSet
@@ -68,7 +67,6 @@ from casty.raft.events import (
 from casty.raft.messages import Refusal
 from casty.raft.node import Raft
 from casty.raft.notices import Notice
-from casty.raft.options import Options
 from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, StoreId, Write
 from casty.replication.compatibility import Compatibility
 from casty.replication.divergence import Difference
@@ -97,31 +95,15 @@ _RAFT_FRAMES = (
 class RaftHost(MeshObserver):
     """Owns the core, the store of the log, the state machine, and the calls that wait for them."""
 
-    def __init__(
-        self,
-        node: Node,
-        options: Options,
-        commands: ValueCodec,
-        results: ValueCodec,
-        types: TypeRegistry,
-        *,
-        directory: Path | None,
-        frame_bytes_max: int,
-        snapshot_every: int | None,
-        skips: Skips,
-        random_seed: int | None,
-        scrub_rate: int | None,
-        name: str,
-    ) -> None:
-        """`commands` encodes the appended commands, with types that every member can read. `results` encodes
-        what the state machines return. `name` makes this node's random numbers differ from those of others."""
+    def __init__(self, node: Node, commands: ValueCodec, types: TypeRegistry) -> None:
+        """`commands` encodes the appended commands, with types that every member can read."""
         self.node = node
-        self.options = options
-        self.directory = directory
+        self.options = node.options.raft
+        self.directory = node.options.directory
         self.store: Store | None = None
         self.raft: Raft | None = None
         """None if this node takes no part in Raft, before the start, and after Raft has ended."""
-        self.proposals = Proposals(self, node, commands, frame_bytes_max)
+        self.proposals = Proposals(self, node, commands, node.options.max_frame_size)
         self.requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
         """The calls of `request` and `read_index` that wait for their outcome."""
         self.rollbacks = RollbackDetector()
@@ -129,14 +111,14 @@ class RaftHost(MeshObserver):
         self.snapshots = SnapshotFiles(self)
         self.applier = Applier(
             commands.decode,
-            results.encode,
+            node.wire.values.encode,
             self.log_reader.entries,
             self.snapshots.save,
             self.snapshots.read,
             node.failure.happen,
-            snapshot_every=snapshot_every,
-            skips=skips,
-            random=random_from(random_seed, name, "snapshots"),
+            snapshot_every=node.options.snapshot_every,
+            skips=Skips(node.options.skip_entries),
+            random=random_from(node.options.random_seed, str(node.options.listen), "snapshots"),
         )
         self.applier.machines.on_difference = self._note_difference
         self.difference = ""
@@ -144,8 +126,8 @@ class RaftHost(MeshObserver):
         self.compatibility = Compatibility(types, self.applier.machines, commands.encode)
         self.pings = Pings(node)
         self.readiness = Readiness(self, node, self.pings)
-        self._random_seed = random_seed
-        self._scrub_rate = scrub_rate
+        self._random_seed = node.options.random_seed
+        self._scrub_rate = node.options.scrub_rate
         self._raft_loop: RaftLoop | None = None
         self._writer: LogWriter | None = None
         """None for a store in memory, which writes at once."""
@@ -166,12 +148,12 @@ class RaftHost(MeshObserver):
 
     # ------------------------------------------------------------------------------- the start and the end
 
-    async def open(self, default: NodeId, cluster: str, *, member: bool) -> None:
+    async def open(self, default: NodeId) -> None:
         """Opens the store, and sets the identity of the node.
 
         Raises UnusableStoreError and StorageError.
         """
-        node = self.node
+        node, cluster, member = self.node, self.node.options.cluster, self.node.options.member
         memory = self.options.log_memory_bytes
         self.store, node_id, recovered = await open_store(self.directory, node.known_as, default, memory)
         if member and self.directory is None:

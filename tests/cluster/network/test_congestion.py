@@ -74,7 +74,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
     ):
         peer = await listener.greeted()
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection = dialled(a, "peer")
         ref = a.ref("peer", "x")
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
@@ -107,7 +107,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
     ):
         peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         peer.stop_reading()
         ref = a.ref("peer", "x")
         await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
@@ -160,7 +160,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
         assert len((await peer.next()).payload) == 15 << 20
         assert [(await peer.next()).payload for _ in range(2)] == ["first", "fourth"]
         await within(asyncio.gather(tasks[0], tasks[3]))
-        assert len(a.remote.asks) == 0
+        assert len(a._parts.remote.asks) == 0
 
 
 async def test_many_small_messages_wait_and_none_is_lost() -> None:
@@ -185,15 +185,15 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
     ):
         ref = a.ref("peer", "x")
         waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
-        await until(lambda: len(a.remote.reach_waiters) == 3)
-        look_again = a.remote._look_again
+        await until(lambda: len(a._parts.remote.reach_waiters) == 3)
+        look_again = a._parts.remote._look_again
 
         def newcomer() -> None:
             look_again()
-            waiting.append(asyncio.Task(ref.send(3), loop=a.node.loop, eager_start=True))
+            waiting.append(asyncio.Task(ref.send(3), loop=a._parts.node.loop, eager_start=True))
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(a.remote), "_look_again", lambda self: newcomer())
+            patch.setattr(type(a._parts.remote), "_look_again", lambda self: newcomer())
             peer = await listener.greeted()
             await until(lambda: len(waiting) > 3)
         assert [(await peer.next()).payload for _ in range(4)] == list(range(4))
@@ -250,7 +250,7 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
             await until(lambda: len(mute.asked) == 40)
             for ctx in mute.asked:
                 ctx.reply(bytes(1 << 20))
-            await until(lambda: not a.mesh.routes.accepted)
+            await until(lambda: not a._parts.mesh.routes.accepted)
     assert "does not read" in caplog.text
 
 
@@ -272,7 +272,7 @@ async def test_asks_do_not_delay_raft() -> None:
         leader = next(node for node in nodes if node.is_leader)
         other = others(nodes, leader)[0]
         await leader.spawn(Echo, name="echo")
-        raft = leader.raft_host.raft
+        raft = leader._parts.raft_host.raft
         assert raft is not None
         term = raft.status().term
         ref = await other.lookup("echo")

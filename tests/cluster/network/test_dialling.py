@@ -138,7 +138,9 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     try:
         async with client(node_id="a") as a, client(f"slow.test:{a.listen.port}", node_id="b") as b:
-            await until(lambda: any(tried.failures > 2 for tried in b.mesh.address_book._attempts.values()))
+            await until(
+                lambda: any(tried.failures > 2 for tried in b._parts.mesh.address_book._attempts.values())
+            )
             assert len(asked) == 1
             answer.set()
             await meshed(a, b)

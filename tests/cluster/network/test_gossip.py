@@ -16,31 +16,33 @@ async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> No
     """PEER-4: a peer list that names another node at that address is ignored."""
     async with Listener() as listener, client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
-        connection = dialled(a, b.node.identity.node_id)
+        connection = dialled(a, b._parts.node.identity.node_id)
         async with peer_of(a, "gossip", address=listener.address, boot_id=listener.boot_id) as peer:
             ghosts = [["ghost", str(b.listen)], ["gossip2", str(b.listen)], ["me", str(a.listen)]]
             peer.say(p.PEER_LIST, "gossip", {"peers": ghosts})
             await peer.ask("nobody", 1)
             await listener.greeted("gossip")
-            assert dialled(a, b.node.identity.node_id) is connection
-            assert not [who for who, _ in a.mesh.address_book.known() if who in ("ghost", "gossip2", "me")]
+            assert dialled(a, b._parts.node.identity.node_id) is connection
+            assert not [
+                who for who, _ in a._parts.mesh.address_book.known() if who in ("ghost", "gossip2", "me")
+            ]
     async with client(node_id="a") as a:
         port = free_port()
         async with client(a, node_id="old", port=port) as old:
             await meshed(a, old)
         async with client(a, node_id="new", port=port) as new:
             await meshed(a, new)
-            connection = dialled(a, new.node.identity.node_id)
-            assert "old" in dict(a.mesh.address_book.known())
-            a.mesh._dial_due()
-            a.mesh._dial_due()
+            connection = dialled(a, new._parts.node.identity.node_id)
+            assert "old" in dict(a._parts.mesh.address_book.known())
+            a._parts.mesh._dial_due()
+            a._parts.mesh._dial_due()
             assert await within(_echo(a, new)) == "hi"
-            assert dialled(a, new.node.identity.node_id) is connection
+            assert dialled(a, new._parts.node.identity.node_id) is connection
 
 
 async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> Any:
     await there.spawn(Echo, name="echo")
-    return await here.ref(there.node.identity.node_id, "echo").ask("hi")
+    return await here.ref(there._parts.node.identity.node_id, "echo").ask("hi")
 
 
 async def test_peers_are_listed_after_both_hellos() -> None:
@@ -52,7 +54,7 @@ async def test_peers_are_listed_after_both_hellos() -> None:
                 other.send(other.hello())
                 hello = await other.next()
                 assert (hello.name, hello.payload["lane"]) == ("a", "actor")
-                assert hello.payload["boot_id"] == a.node.identity.boot_id
+                assert hello.payload["boot_id"] == a._parts.node.identity.boot_id
                 peers = await other.next()
                 assert (peers.name, peers.payload) == (
                     "a",
@@ -84,8 +86,8 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
         peer.say(p.PEER_LIST, "x", {"peers": [*wrong, ["good", listener.address]]})
         met = await listener.greeted("good")
         assert met.node_id == "good"
-        assert {who for who, _ in a.mesh.address_book.known()} == {"x", "c", "d", "good"}
-        await until(lambda: all(not tried.under_way for tried in a.mesh.address_book._attempts.values()))
+        assert {who for who, _ in a._parts.mesh.address_book.known()} == {"x", "c", "d", "good"}
+        await until(lambda: all(not tried.under_way for tried in a._parts.mesh.address_book._attempts.values()))
         assert await peer.ask("nobody", 1)
 
 
@@ -93,15 +95,15 @@ async def test_ten_thousand_bogus_addresses_cost_little() -> None:
     """PEER-5 (conformance D-05): attempts and remembered addresses are bounded; Raft continues."""
     async with cluster(election_timeout=0.8) as nodes:
         leader = await leader_of(nodes)
-        raft = leader.raft_host.raft
+        raft = leader._parts.raft_host.raft
         assert raft is not None
         term = raft.status().term
         async with peer_of(leader, "x") as peer:
             bogus = [[f"bogus{n}", f"127.{n % 200}.{n // 200}.9:9"] for n in range(10_000)]
             peer.say(p.PEER_LIST, "x", {"peers": bogus})
             await peer.ask("nobody", 1)
-            assert len(leader.mesh.address_book.known()) <= 1024
-            under_way = sum(tried.under_way for tried in leader.mesh.address_book._attempts.values())
+            assert len(leader._parts.mesh.address_book.known()) <= 1024
+            under_way = sum(tried.under_way for tried in leader._parts.mesh.address_book._attempts.values())
             assert under_way <= 64
             for number in range(5):
                 assert await leader.append_command(number)
@@ -116,7 +118,7 @@ async def test_a_node_that_has_gone_is_not_passed_on() -> None:
             here.say(p.PEER_LIST, "here", {"peers": [["heard", "127.0.0.1:9"]]})
             await here.ask("nobody", 1)
         await until(lambda: "gone" not in a.peers)
-        assert {"gone", "heard"} <= set(dict(a.mesh.address_book.known()))
+        assert {"gone", "heard"} <= set(dict(a._parts.mesh.address_book.known()))
         async with peer_of(a, "new", greet=False) as new:
             new.send(new.hello())
             await new.next()
@@ -130,7 +132,7 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
             told = [[f"node{batch}-{n}", f"{'h' * 240}{batch}-{n}:9"] for n in range(128)]
             peer.say(p.PEER_LIST, "x", {"peers": told})
         await peer.ask("nobody", 1)
-        book = a.mesh.address_book
+        book = a._parts.mesh.address_book
         book.keep(ServerId(who, StoreId(bytes(16))) for who, _ in book.known())
         assert sum(len(str(address)) for _, address in book.known()) > 64 << 10
         async with peer_of(a, "y", greet=False) as other:
@@ -143,8 +145,8 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
 async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
     """PEER-2: however long they are away."""
     async with cluster(2) as (one, two):
-        one.mesh._sweep()
+        one._parts.mesh._sweep()
         await two.shutdown()
         await until(lambda: not one.peers)
-        one.mesh.address_book._forget(one.node.loop.time() + 1e6)
-        assert set(dict(one.mesh.address_book.known())) == {"n2"}
+        one._parts.mesh.address_book._forget(one._parts.node.loop.time() + 1e6)
+        assert set(dict(one._parts.mesh.address_book.known())) == {"n2"}

@@ -46,7 +46,7 @@ async def test_a_wrong_hello_is_refused_with_its_reason(code: str, hello: dict[s
             assert await peer.refused() == code
         assert (await good.ask("nobody", 1))["code"] == "ACTOR_NOT_FOUND"
         assert set(a.peers) == {"good"}
-        await until(lambda: not a.mesh.routes.pending)
+        await until(lambda: not a._parts.mesh.routes.pending)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ async def test_an_error_is_not_answered_even_if_it_is_malformed() -> None:
 async def test_a_hello_with_the_own_boot_id_is_the_nodes_own() -> None:
     """HELLO-6, PEER-3."""
     async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
-        peer.send(peer.hello(boot_id=a.node.identity.boot_id, name="a"))
+        peer.send(peer.hello(boot_id=a._parts.node.identity.boot_id, name="a"))
         assert await peer.refused() == "SELF_CONNECTION"
 
 
@@ -105,7 +105,7 @@ async def test_another_cluster_with_the_same_name_is_refused_by_its_id() -> None
         async with peer_of(a, greet=False) as peer:
             peer.send(peer.hello(cluster_id=os.urandom(16), member=True, expected_size=1))
             assert await peer.refused() == "CLUSTER_MISMATCH"
-        raft = a.raft_host.raft
+        raft = a._parts.raft_host.raft
         assert raft is not None
         assert raft.configuration is not None
         async with peer_of(a, cluster_id=raft.configuration.cluster_id) as peer:
@@ -191,7 +191,7 @@ async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
         for number in range(64):
             reader, writer = await asyncio.open_connection(*a.listen)
             strangers.append(Peer(reader, writer, f"s{number}"))
-        await until(lambda: len(a.mesh.routes.pending) == 64)
+        await until(lambda: len(a._parts.mesh.routes.pending) == 64)
         async with peer_of(a, greet=False) as one_more:
             assert await one_more.refused() is None
         for stranger in strangers:
@@ -200,7 +200,7 @@ async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
             assert await peer.ask("nobody", 1)
         for stranger in strangers:
             stranger.close()
-        await until(lambda: not a.mesh.routes.all())
+        await until(lambda: not a._parts.mesh.routes.all())
 
 
 async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
@@ -209,8 +209,8 @@ async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive
     """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
     monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.25)
     async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
-        clock = a.node.loop.time
-        monkeypatch.setattr(a.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
+        clock = a._parts.node.loop.time
+        monkeypatch.setattr(a._parts.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
         second.send(second.hello())
         answering = asyncio.create_task(first.next())  # it answers pings
         try:

@@ -28,13 +28,13 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
     async with cluster(1, **options) as (system,):
         await system.spawn(Echo, name="echo")
         async with peer_of(system, "good") as good:
-            assert system.raft_host.raft is not None
-            term = system.raft_host.raft.status().term
+            assert system._parts.raft_host.raft is not None
+            term = system._parts.raft_host.raft.status().term
             yield system, good
             assert (await good.ask("echo", "well", 99))["value"] == "well"
             assert await system.append_command("well")
-            assert system.node.failure.error is None
-            assert system.raft_host.raft.status().term == term
+            assert system._parts.node.failure.error is None
+            assert system._parts.raft_host.raft.status().term == term
 
 
 @pytest.mark.parametrize(

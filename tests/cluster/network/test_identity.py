@@ -19,7 +19,7 @@ async def test_a_newer_connection_of_the_same_boot_and_lane_replaces_the_older()
         async with peer_of(a, boot_id=older.boot_id, lane="raft") as other_lane:
             assert await other_lane.ask("nobody", 1)
             assert await newer.ask("nobody", 1, 2)
-            assert {lane for _, lane in a.mesh.routes.accepted} == {"actor", "raft"}
+            assert {lane for _, lane in a._parts.mesh.routes.accepted} == {"actor", "raft"}
 
 
 async def test_a_living_process_keeps_its_node_id() -> None:
@@ -45,7 +45,7 @@ async def test_a_new_process_gets_the_node_id_of_a_silent_one(
         assert (await newcomer.next()).payload == {"id": 3, "found": False}
         assert await silent.refused() is None
         assert accepted(a, "peer").hello is not None
-        assert not a.mesh.routes.in_id_conflict
+        assert not a._parts.mesh.routes.in_id_conflict
 
 
 async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,7 +53,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
     monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.5)
     async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
         one.send(one.hello())
-        await until(lambda: len(a.mesh.routes.in_id_conflict) == 1)
+        await until(lambda: len(a._parts.mesh.routes.in_id_conflict) == 1)
         async with peer_of(a, greet=False) as two:
             two.send(two.hello())
             await one.next()
@@ -62,7 +62,7 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             assert await two.refused() == "NODE_ID_IN_USE"
             boots = {
                 connection.hello.boot_id
-                for connection in a.mesh.routes.accepted.values()
+                for connection in a._parts.mesh.routes.accepted.values()
                 if connection.hello is not None
             }
             assert boots == {one.boot_id}
@@ -76,7 +76,7 @@ async def test_a_new_process_that_disconnects_replaces_nobody(monkeypatch: pytes
         async with peer_of(a, greet=False) as newcomer:
             newcomer.send(newcomer.hello())
             assert (await holder._frame()) is not None  # a ping: the contest has begun
-        await until(lambda: not a.mesh.routes.in_id_conflict)
+        await until(lambda: not a._parts.mesh.routes.in_id_conflict)
         assert await holder.ask("nobody", 1)
 
 

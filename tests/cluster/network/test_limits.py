@@ -94,9 +94,9 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
             b.ref("a", longest + "x")
         # Refs that another implementation has sent:
         with pytest.raises(ActorNotFoundError):
-            await b.remote.ref(NodeId("a"), "x" * 65_535).ask(1)
+            await b._parts.remote.ref(NodeId("a"), "x" * 65_535).ask(1)
         with pytest.raises(MessageTooLargeError):
-            await b.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
+            await b._parts.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
         assert await b.ref("a", longest).ask(2) == 2
 
 

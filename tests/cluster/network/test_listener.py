@@ -49,8 +49,8 @@ async def test_a_name_with_two_addresses_has_one_port() -> None:
                 _, writer = await asyncio.open_connection(place, a.listen.port)
                 writer.close()
                 reached += 1
-        assert a.mesh.listener is not None
-        assert reached == len(a.mesh.listener._sockets) > 0
+        assert a._parts.mesh.listener is not None
+        assert reached == len(a._parts.mesh.listener._sockets) > 0
 
 
 @pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
@@ -94,8 +94,8 @@ def _no_link() -> Connection:
 async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
     """PEER-10: an answer does not wait for the acknowledgement of the one before it."""
     async with client(node_id="a") as a, client(a, node_id="b") as b:
-        await until(lambda: a.mesh.routes.all() and b.mesh.routes.all())
-        for connection in (*a.mesh.routes.all(), *b.mesh.routes.all()):
+        await until(lambda: a._parts.mesh.routes.all() and b._parts.mesh.routes.all())
+        for connection in (*a._parts.mesh.routes.all(), *b._parts.mesh.routes.all()):
             assert connection._transport is not None
             end = connection._transport.get_extra_info("socket")
             assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), connection
@@ -110,15 +110,15 @@ async def test_an_invalid_host_name_is_refused() -> None:
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
     """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
-        assert a.mesh.listener is not None
+        assert a._parts.mesh.listener is not None
         async with dialled_by(a.listen, PENDING_MAX):
-            await until(lambda: a.mesh.listener and len(a.mesh.listener.arriving) == PENDING_MAX)
+            await until(lambda: a._parts.mesh.listener and len(a._parts.mesh.listener.arriving) == PENDING_MAX)
             async with dialled_by(a.listen, 3) as too_many:
                 for reader in too_many:
                     assert await within(reader.read()) == b""
-            assert len(a.mesh.listener.arriving) == PENDING_MAX
-        await until(lambda: a.mesh.listener and not a.mesh.listener.arriving)
-        assert not a.mesh.routes.all()
+            assert len(a._parts.mesh.listener.arriving) == PENDING_MAX
+        await until(lambda: a._parts.mesh.listener and not a._parts.mesh.listener.arriving)
+        assert not a._parts.mesh.routes.all()
 
 
 async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> None:
@@ -126,14 +126,18 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
     for tls in (None, authority(tmp_path).issue("a")):
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
-            assert a.mesh.listener is not None
-            await until(lambda: a.mesh.listener and (a.mesh.listener.arriving or a.mesh.routes.pending))
+            assert a._parts.mesh.listener is not None
+            await until(
+                lambda: (
+                    a._parts.mesh.listener and (a._parts.mesh.listener.arriving or a._parts.mesh.routes.pending)
+                )
+            )
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):
                     assert await within(reader.read()) == b""
                 writer.close()
-            assert not a.mesh.listener.arriving
+            assert not a._parts.mesh.listener.arriving
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
@@ -182,7 +186,7 @@ async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -
     async with client(node_id="a") as a:
         monkeypatch.setattr(socket.socket, "accept", accept)
         async with dialled_by(a.listen, 1):
-            assert a.mesh.listener is not None
-            await until(lambda: a.mesh.listener and a.mesh.listener._retries)
+            assert a._parts.mesh.listener is not None
+            await until(lambda: a._parts.mesh.listener and a._parts.mesh.listener._retries)
             await a.shutdown()
             await asyncio.sleep(0.03)

@@ -35,7 +35,7 @@ async def test_a_seed_that_is_down_is_dialled_until_it_is_up() -> None:
     port = free_port()
     async with client(f"127.0.0.1:{port}", node_id="b") as b:
         assert not b.peers
-        await until(lambda: any(tried.failures > 1 for tried in b.mesh.address_book._attempts.values()))
+        await until(lambda: any(tried.failures > 1 for tried in b._parts.mesh.address_book._attempts.values()))
         async with client(node_id="a", port=port) as a:
             await meshed(a, b)
 
@@ -70,8 +70,8 @@ async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
         for _ in range(2):
             async with client(b, node_id="a") as a:
                 await meshed(a, b)
-                boots.append(a.node.identity.boot_id)
-                ports.append(b.peers[a.node.identity.node_id].port)
+                boots.append(a._parts.node.identity.boot_id)
+                ports.append(b.peers[a._parts.node.identity.node_id].port)
                 assert ports[-1] == a.listen.port
             await until(lambda: not b.peers)
         assert boots[0] != boots[1]
@@ -81,9 +81,9 @@ async def test_a_lost_connection_is_replaced() -> None:
     """PEER-2."""
     async with client(node_id="a") as a, client(a, node_id="b") as b:
         await meshed(a, b)
-        for connection in a.mesh.routes.all():
+        for connection in a._parts.mesh.routes.all():
             connection.abort()
-        await until(lambda: not a.mesh.routes.dialled)
+        await until(lambda: not a._parts.mesh.routes.dialled)
         await meshed(a, b)
 
 
@@ -101,9 +101,9 @@ async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.Log
     async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="a", port=port) as a:  # noqa: SIM117 (reads in the order it happens)
         async with client(a, node_id="b") as b:
             await meshed(a, b)
-            await until(lambda: Address("localhost", port) in a.mesh.address_book._own)
+            await until(lambda: Address("localhost", port) in a._parts.mesh.address_book._own)
             assert set(a.peers) == {"b"}
-            assert not [dial for dial in a.mesh.address_book._wanted() if dial.address.port == port]
+            assert not [dial for dial in a._parts.mesh.address_book._wanted() if dial.address.port == port]
     assert said_of_itself(caplog) == [f"localhost:{port} is this node's own address"]
 
 
@@ -115,8 +115,8 @@ async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.L
         reader, writer = await asyncio.open_connection(*a.listen)
         writer.write(await outside.reader.read(1 << 16))
         outside.send(await reader.read(1 << 16))
-        await until(lambda: Address("127.0.0.1", forwarder.port) in a.mesh.address_book._own)
-        assert a.mesh.address_book.next_due() is None
+        await until(lambda: Address("127.0.0.1", forwarder.port) in a._parts.mesh.address_book._own)
+        assert a._parts.mesh.address_book.next_due() is None
         writer.close()
     assert said_of_itself(caplog) == [f"{forwarder.address} is this node's own address"]
 
@@ -127,12 +127,12 @@ async def test_two_names_for_one_node_give_one_connection() -> None:
         port = a.listen.port
         async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="b") as b:
             await meshed(a, b)
-            await until(lambda: all(who == "a" for who in b.mesh.address_book._seeds.values()))
-            await until(lambda: b.mesh.address_book.next_due() is None)
+            await until(lambda: all(who == "a" for who in b._parts.mesh.address_book._seeds.values()))
+            await until(lambda: b._parts.mesh.address_book.next_due() is None)
             await a.spawn(Echo, name="echo")
             assert await b.ref("a", "echo").ask(1) == 1
-            assert len(b.mesh.routes.dialled) == 1
-            await until(lambda: len(a.mesh.routes.accepted) == 1)
+            assert len(b._parts.mesh.routes.dialled) == 1
+            await until(lambda: len(a._parts.mesh.routes.accepted) == 1)
 
 
 @pytest.mark.needs("ipv6")
@@ -141,17 +141,17 @@ async def test_ipv6_addresses_go_in_brackets() -> None:
     async with client(host="[::1]", node_id="a") as a, client(f"[::1]:{a.listen.port}", host="::1") as b:
         assert b.node_id == f"::1:{b.listen.port}"
         await meshed(a, b)
-        assert str(b.peers[a.node.identity.node_id]) == f"[::1]:{a.listen.port}"
+        assert str(b.peers[a._parts.node.identity.node_id]) == f"[::1]:{a.listen.port}"
 
 
 async def test_a_wildcard_host_is_dialled_where_its_connection_came_from() -> None:
     """PEER-4; rule 61: the default node id is not 0.0.0.0, because three such nodes would have one id."""
     async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:
         await meshed(a, b, c)
-        assert a.peers[b.node.identity.node_id] == Address("127.0.0.1", b.listen.port)
-        assert "0.0.0.0" not in b.node.identity.node_id
-        assert b.node.identity.node_id.endswith(f":{b.listen.port}")
-        assert b.node.identity.node_id != c.node.identity.node_id
+        assert a.peers[b._parts.node.identity.node_id] == Address("127.0.0.1", b.listen.port)
+        assert "0.0.0.0" not in b._parts.node.identity.node_id
+        assert b._parts.node.identity.node_id.endswith(f":{b.listen.port}")
+        assert b._parts.node.identity.node_id != c._parts.node.identity.node_id
 
 
 async def test_other_nodes_dial_the_advertised_address() -> None:
@@ -159,8 +159,8 @@ async def test_other_nodes_dial_the_advertised_address() -> None:
     async with Listener() as listener, client(advertise=listener.address) as a:
         assert a.node_id == listener.address
         async with client(a, node_id="b") as b:
-            await until(lambda: dict(b.mesh.address_book.known()))
-            assert dict(b.mesh.address_book.known()) == {a.node_id: Address("127.0.0.1", listener.port)}
+            await until(lambda: dict(b._parts.mesh.address_book.known()))
+            assert dict(b._parts.mesh.address_book.known()) == {a.node_id: Address("127.0.0.1", listener.port)}
         async with peer_of(a, greet=False) as peer:
             hello = await peer.greet()
             assert hello.payload["address"] == listener.address

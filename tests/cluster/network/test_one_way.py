@@ -40,7 +40,7 @@ def nowhere() -> str:
 async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
     """Node b has dialled a, which cannot dial b."""
     async with client(node_id="a") as a, client(a, node_id="b", advertise=nowhere()) as b:
-        await until(lambda: (NodeId("b"), "actor") in a.mesh.routes.reverse)
+        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
         yield a, b
 
 
@@ -54,8 +54,8 @@ async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> No
             await leader.append_command("one", timeout=0.05)
         await until(
             lambda: (
-                leader.raft_host.raft is not None
-                and leader.raft_host.raft.status().durable_index > leader.commit_index
+                leader._parts.raft_host.raft is not None
+                and leader._parts.raft_host.raft.status().durable_index > leader.commit_index
             )
         )
         names = str(leader.node_id), str(other.node_id)
@@ -90,7 +90,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
     """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
-        await until(lambda: (NodeId("b"), "actor") in a.mesh.routes.reverse)
+        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
         renewer = await spawned(b, Keeper(), "keeper")
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -99,7 +99,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
             ref, sent = a.ref("b", "keeper"), 0
-            while ("b", "actor") not in a.mesh.routes.dialled or sent < 100:
+            while ("b", "actor") not in a._parts.mesh.routes.dialled or sent < 100:
                 await ref.send(sent)
                 sent += 1
                 await asyncio.sleep(0)
@@ -107,7 +107,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
                 await ref.send(sent)
                 sent += 1
             assert await renewer.until(sent) == list(range(sent))
-            assert a.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
+            assert a._parts.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
             await b.shutdown()
 
 
@@ -138,7 +138,7 @@ async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
     port = free_port()
     async with client(node_id="a") as a:
         with dropping("127.0.0.1", port):
-            routes = a.mesh.routes
+            routes = a._parts.mesh.routes
             async with peer_of(a, address=f"127.0.0.1:{port}"):
                 await until(lambda: routes.accepted)
                 older = routes.dial_limits[NodeId("peer")]
@@ -154,7 +154,7 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
     """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
     async with node(size=2, node_id="a") as a, Listener() as listener:
         hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
-        routes, peer = a.mesh.routes, NodeId("peer")
+        routes, peer = a._parts.mesh.routes, NodeId("peer")
         async with peer_of(a, boot_id=listener.boot_id, lane="all", address=nowhere(), **hello):
             await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.reverse))
             more = {"lane": "raft", "address": listener.address, **hello}
@@ -169,12 +169,12 @@ async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
 async def test_a_newer_connection_replaces_the_one_in_use() -> None:
     """PEER-13, PEER-7."""
     async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
-        await until(lambda: (NodeId("peer"), "actor") in a.mesh.routes.reverse)
+        await until(lambda: (NodeId("peer"), "actor") in a._parts.mesh.routes.reverse)
         async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
             await a.ref("peer", "x").send(7)
             said = await newer.next()
             assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
-        await until(lambda: not a.mesh.routes.reverse)
+        await until(lambda: not a._parts.mesh.routes.reverse)
 
 
 async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:

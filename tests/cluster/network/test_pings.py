@@ -41,7 +41,7 @@ async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
     async with client(node_id="a") as a, peer_of(a) as peer:
         connection = accepted(a, "peer")
         connection.heard_at -= 60
-        a.mesh._sweep()
+        a._parts.mesh._sweep()
         assert connection.is_open
         assert connection.pinged_at is not None
         assert await peer.ask("nobody", 1)
@@ -58,13 +58,13 @@ async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
     """PEER-9: its pong waits behind the frame."""
     async with clogged() as clog:
         a, connection = clog.node, clog.connection
-        a.mesh._sweep()
+        a._parts.mesh._sweep()
         before = connection.backlog
         clog.peer.read_again()
         reading = asyncio.create_task(clog.peer.next())
         await until(lambda: connection.backlog < before)
         ping_long_ago(connection)  # when nothing moved for a moment
-        a.mesh._sweep()
+        a._parts.mesh._sweep()
         assert (connection.is_open, connection.pinged_at) == (True, None)
         assert len((await within(reading)).payload) == 15 << 20
         await within(clog.sending)

@@ -124,7 +124,7 @@ async def test_the_wait_continues_while_one_seed_has_not_answered() -> None:
     async with Listener() as absent, node(node_id="seed", size=5) as wrong:
         await absent.deafen()
         async with node(wrong, absent.address, node_id="n") as refused:
-            await until(refused.mesh.refusals.reasons)
+            await until(refused._parts.mesh.refusals.reasons)
             with pytest.raises(TimeoutError) as raised:
                 await refused.wait_ready(0.01)
     assert str(raised.value).startswith(
@@ -160,11 +160,11 @@ async def test_a_corrected_seed_is_accepted() -> None:
         with pytest.raises(HandshakeError, match="five"):
             await within(waiting)
         await answer(await listener.next(), listener)
-        await until(lambda: not patient.mesh.refusals.reasons())
+        await until(lambda: not patient._parts.mesh.refusals.reasons())
         with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\)$"):
             await patient.wait_ready(0.01)
         waiting = asyncio.create_task(patient.wait_ready())
-        await until(lambda: patient.raft_host.readiness.waiters)
+        await until(lambda: patient._parts.raft_host.readiness.waiters)
         ended = asyncio.create_task(_shut_down(patient))
         with pytest.raises(SystemStoppedError):
             await within(waiting)
@@ -179,6 +179,6 @@ async def _shut_down(system: DistributedActorSystem) -> None:
 async def test_a_refused_client_cannot_wait_for_readiness() -> None:
     """It takes no part in Raft."""
     async with node(node_id="seed") as seed, client(seed, node_id="c", cluster="other") as refused:
-        await until(refused.mesh.refusals.reasons)
+        await until(refused._parts.mesh.refusals.reasons)
         with pytest.raises(RuntimeError, match="member=True"):
             await refused.wait_ready()

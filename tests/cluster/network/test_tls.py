@@ -131,7 +131,9 @@ async def test_who_cannot_prove_who_they_are_is_not_let_in(case: str, tmp_path: 
                 raise RuntimeError("it was let in")
         if theirs is not None:
             async with client(a, node_id="x", tls=theirs) as x:
-                await until(lambda: any(tried.failures for tried in x.mesh.address_book._attempts.values()))
+                await until(
+                    lambda: any(tried.failures for tried in x._parts.mesh.address_book._attempts.values())
+                )
                 assert not x.peers
         assert not a.peers
         async with client(a, node_id="b", tls=ca.issue("b")) as b:
@@ -149,7 +151,7 @@ async def test_plaintext_on_a_tls_port_is_not_read(tmp_path: Path, monkeypatch: 
         async with peer_of(a, greet=False) as silent:
             assert await silent.refused() is None
         async with client(a, node_id="b") as b:
-            await until(lambda: any(tried.failures for tried in b.mesh.address_book._attempts.values()))
+            await until(lambda: any(tried.failures for tried in b._parts.mesh.address_book._attempts.values()))
             assert not a.peers
             assert not b.peers
 
@@ -185,7 +187,9 @@ async def test_a_seed_that_is_not_believed_is_named_once(
     ):
         with pytest.raises(HandshakeError, match=r"its certificate is not trusted: .*certificate"):
             await within(here.wait_ready())
-        await until(lambda: any(tried.failures > 1 for tried in here.mesh.address_book._attempts.values()))
+        await until(
+            lambda: any(tried.failures > 1 for tried in here._parts.mesh.address_book._attempts.values())
+        )
     said = [record.message for record in caplog.records if "is not trusted" in record.message]
     assert len(said) == 1
     assert said[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
@@ -198,8 +202,8 @@ async def test_the_name_of_the_host_can_be_checked(tmp_path: Path) -> None:
         mine = ca.issue("b")
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
-            await until(lambda: any(tried.failures for tried in b.mesh.address_book._attempts.values()))
-            assert not b.mesh.routes.dialled
+            await until(lambda: any(tried.failures for tried in b._parts.mesh.address_book._attempts.values()))
+            assert not b._parts.mesh.routes.dialled
 
 
 async def test_files_that_cannot_be_used_are_named(tmp_path: Path) -> None:
@@ -243,11 +247,11 @@ async def test_certificates_that_become_unusable_are_tried_again(
         async with b:
             await meshed(a, b)
             good = damage(mine)
-            for connection in b.mesh.routes.all():
+            for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)  # by the last good one
             restore(mine, good)
-            for connection in b.mesh.routes.all():
+            for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)
 
@@ -262,11 +266,11 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) 
             renewed = ca.issue("a")
             renew(mine, renewed)
             assert await shown(a, other) == der(renewed)
-            for connection in b.mesh.routes.all():
+            for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await until(lambda: not b.peers)
             await meshed(a, b)
-            accepted_by_b = b.mesh.routes.accepted[NodeId("a"), "actor"]
+            accepted_by_b = b._parts.mesh.routes.accepted[NodeId("a"), "actor"]
             assert accepted_by_b._transport is not None
             seen = accepted_by_b._transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
             assert seen == der(renewed)

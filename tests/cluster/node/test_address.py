@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from casty import DistributedActorSystem
 from casty.cluster.node.address import Address, parse_address
-from casty.cluster.node.options import checked_node_id, core_options, default_node_id, is_loopback
+from casty.cluster.node.options import checked_node_id, default_node_id, is_loopback
 from casty.raft.options import Options
 
 
@@ -96,12 +97,4 @@ def test_batches_and_chunks_fit_the_smallest_frame() -> None:
 
 
 def _options(frame_bytes_max: int) -> Options:
-    return core_options(
-        3,
-        heartbeat_interval=0.3,
-        election_timeout=1.0,
-        frame_bytes_max=frame_bytes_max,
-        kept_entries=0,
-        replace_lost_disks=False,
-        join_only=False,
-    )
+    return DistributedActorSystem("", 0, max_frame_size=frame_bytes_max)._parts.node.options.raft

@@ -45,9 +45,9 @@ async def test_a_cluster_id_never_repeats_for_any_seed() -> None:
         async with node(size=1, node_id="n1", random_seed=7) as alone:
             Recorder(alone)
             await alone.wait_ready()
-            assert alone.raft_host.raft is not None
-            assert alone.raft_host.raft.configuration is not None
-            return alone.raft_host.raft.configuration.cluster_id
+            assert alone._parts.raft_host.raft is not None
+            assert alone._parts.raft_host.raft.configuration is not None
+            return alone._parts.raft_host.raft.configuration.cluster_id
 
     assert await cluster_id() != await cluster_id()
 
@@ -59,9 +59,9 @@ class Tamed:
         self.timeout_ = 0.0
 
     async def prepare(self, system: DistributedActorSystem) -> None:
-        assert system.raft_host.raft is not None
-        assert system.raft_host.raft.deadline is not None
-        self.timeout_ = system.raft_host.raft.deadline - system.node.loop.time() * 1000
+        assert system._parts.raft_host.raft is not None
+        assert system._parts.raft_host.raft.deadline is not None
+        self.timeout_ = system._parts.raft_host.raft.deadline - system._parts.node.loop.time() * 1000
         os.kill(os.getpid(), signal.SIGTERM)
 
 
@@ -86,7 +86,9 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
     async with Listener() as absent:
         await absent.deafen()
         async with node(absent.address, node_id="n1", random_seed=7) as alone:
-            await until(lambda: (alone.mesh.address_book.next_due() or 0) > alone.node.loop.time() + 1000)
-            waits = (alone.mesh.address_book.next_due() or 0) - alone.node.loop.time()
+            await until(
+                lambda: (alone._parts.mesh.address_book.next_due() or 0) > alone._parts.node.loop.time() + 1000
+            )
+            waits = (alone._parts.mesh.address_book.next_due() or 0) - alone._parts.node.loop.time()
     drawn = 1_000_000 * random_from(7, "n1", "attempts").uniform(0.5, 1.0)
     assert drawn - 20 < waits <= drawn

@@ -52,7 +52,14 @@ async def test_three_nodes_form_one_cluster_and_apply_the_same_commands() -> Non
         assert len({each.commit_index for each in nodes}) == 1
         assert leader.last_applied == leader.commit_index == 51
         assert (
-            len({each.raft_host.raft.configuration for each in nodes if each.raft_host.raft is not None}) == 1
+            len(
+                {
+                    each._parts.raft_host.raft.configuration
+                    for each in nodes
+                    if each._parts.raft_host.raft is not None
+                }
+            )
+            == 1
         )
 
 
@@ -79,7 +86,7 @@ async def test_false_means_certainly_not_appended() -> None:
     starting = node(size=1, node_id="n")
     serving = asyncio.create_task(starting.serve())
     await asyncio.sleep(0)
-    assert starting.raft_host.raft is None
+    assert starting._parts.raft_host.raft is None
     assert await starting.append_command("x") is False
     await starting.shutdown()
     await asyncio.gather(serving, return_exceptions=True)
@@ -119,7 +126,7 @@ async def test_a_cancelled_append_leaves_no_open_call() -> None:
         with pytest.raises(asyncio.CancelledError):
             await appending
         assert await alone.append_command("y")
-        assert not alone.raft_host.proposals._open
+        assert not alone._parts.raft_host.proposals._open
 
 
 async def test_the_appender_gets_the_exception_of_the_callback() -> None:
@@ -144,8 +151,8 @@ async def test_a_slow_callback_causes_no_election() -> None:
     """MSG-6, COMMIT-4: callbacks do not run in the step path."""
     async with cluster(election_timeout=0.8) as nodes:
         leader = await leader_of(nodes)
-        assert leader.raft_host.raft is not None
-        term = leader.raft_host.raft.status().term
+        assert leader._parts.raft_host.raft is not None
+        term = leader._parts.raft_host.raft.status().term
         free = asyncio.Event()
 
         async def apply(_: object) -> None:
@@ -158,7 +165,7 @@ async def test_a_slow_callback_causes_no_election() -> None:
             appending.append(asyncio.create_task(leader.append_command("x", timeout=None)))
             await until(lambda index=index: all(each.commit_index == index for each in nodes))  # type: ignore[misc]
         assert not any(append.done() for append in appending)
-        assert leader.raft_host.raft.status().term == term
+        assert leader._parts.raft_host.raft.status().term == term
         free.set()
         assert await within(asyncio.gather(*appending)) == [True] * 10
 
@@ -198,7 +205,7 @@ async def test_a_command_that_a_node_cannot_read_ends_raft_there() -> None:
         async with cluster() as nodes:
             leader = await leader_of(nodes)
             other = others(nodes, leader)[0]
-            other.types._trusted = ()
+            other._parts.types._trusted = ()
             other.set_apply_callback(lambda command: None)
             leader.register_type(Point)
             assert await leader.append_command(Point(1))

@@ -35,8 +35,8 @@ async def test_a_command_too_large_for_a_frame_is_not_appended() -> None:
 
 
 def _last(system: DistributedActorSystem) -> tuple[int, int]:
-    assert system.raft_host.raft is not None
-    now = system.raft_host.raft.status()
+    assert system._parts.raft_host.raft is not None
+    now = system._parts.raft_host.raft.status()
     return now.last_log_index, now.last_log_term
 
 
@@ -81,7 +81,7 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         await until(lambda: len({system.last_applied for system in nodes}) == 1)
         assert [account.balance for account in accounts] == [3, 3, 3]
         assert _stood_for(caplog, "the apply callback raised") == len(nodes)
-        assert [system.node.failure.error for system in nodes] == [None, None, None]
+        assert [system._parts.node.failure.error for system in nodes] == [None, None, None]
     caplog.clear()
     async with cluster(each=each) as nodes:
         accounts = [Account(system) for system in nodes]

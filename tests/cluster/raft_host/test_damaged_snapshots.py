@@ -31,11 +31,11 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         carts = {each: Cart(each) for each in nodes}
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]
-        name = away.node.identity.node_id
+        name = away._parts.node.identity.node_id
         await away.shutdown()
         await put(leader, "before")
         assert await leader.create_snapshot()
-        directory = tmp_path / leader.node.identity.node_id
+        directory = tmp_path / leader._parts.node.identity.node_id
         await until(lambda: len(list(directory.glob("*.snap"))) == 1)
         for number in range(later):
             await put(leader, number)
@@ -45,7 +45,7 @@ async def test_a_follower_gets_a_new_snapshot_instead_of_a_damaged_one(
         async with back:
             await until(lambda: cart.state and cart.state == carts[leader].state)
         assert [line for line in caplog.messages if "the snapshot up to entry" in line and "damaged" in line]
-        assert leader.node.failure.error is None
+        assert leader._parts.node.failure.error is None
 
 
 async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
@@ -60,11 +60,11 @@ async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
         Counted(alone)
         await put(alone, "before")
         assert await alone.create_snapshot()
-        raft = alone.raft_host.raft
+        raft = alone._parts.raft_host.raft
         assert raft is not None
         damaged = raft.snapshot
         assert damaged is not None
-        await alone.raft_host.snapshots.replace(damaged, "its bytes are wrong")
+        await alone._parts.raft_host.snapshots.replace(damaged, "its bytes are wrong")
         await until(lambda: raft.snapshot != damaged)
         await put(alone, "after")
     async with cluster(1, each=durable(tmp_path)) as (alone,):

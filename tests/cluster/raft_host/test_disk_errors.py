@@ -73,7 +73,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
         async with node(size=1, persistence_dir=tmp_path / "d") as alone:
             with pytest.raises(asyncio.CancelledError):
                 await asyncio.sleep(BOUND)
-            assert alone.node.failure.error is not None
+            assert alone._parts.node.failure.error is not None
             raise LookupError
     task = asyncio.current_task()
     assert task is not None
@@ -81,7 +81,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
 
     async def block() -> None:
         async with node(size=1, persistence_dir=tmp_path / "d") as alone:
-            await until(lambda: alone.node.failure.error is not None)
+            await until(lambda: alone._parts.node.failure.error is not None)
 
     with pytest.raises(StorageError):
         await block()

@@ -54,7 +54,7 @@ def member(
 ) -> DistributedActorSystem:
     """A node that sends snapshots in small chunks."""
     made = node(*seeds, size=1, persistence_dir=directory, **options)
-    made.raft_host.options = replace(made.raft_host.options, chunk_bytes_max=CHUNK)
+    made._parts.raft_host.options = replace(made._parts.raft_host.options, chunk_bytes_max=CHUNK)
     made.replicate("lines", machine)
     return made
 
@@ -80,8 +80,8 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
             await within(n1.change_members(["n2"]))
             await n1.execute("last", to="lines")
             await until(lambda: two.path.read_bytes() == one.path.read_bytes())
-            assert n2.raft_host.raft is not None
-            assert n2.raft_host.raft.snapshot_index > 1
+            assert n2._parts.raft_host.raft is not None
+            assert n2._parts.raft_host.raft.snapshot_index > 1
     async with member(tmp_path / "n1", again, node_id="n1"):
         await until(lambda: again.path.read_bytes() == at_snapshot)  # alone, it commits nothing more
     assert len(sizes) > 20

@@ -35,7 +35,7 @@ async def append(leader: DistributedActorSystem, first: int = 0) -> list[list[ob
 
 def on_disk(system: DistributedActorSystem) -> int:
     """How many entries the node has on its disk only."""
-    raft = system.raft_host.raft
+    raft = system._parts.raft_host.raft
     assert raft is not None
     return raft.log.memory_base - raft.log.base_index
 
@@ -45,7 +45,7 @@ async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path:
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]
-        name = away.node.identity.node_id
+        name = away._parts.node.identity.node_id
         await away.shutdown()
         commands = await append(leader)
         assert on_disk(leader) > COMMANDS // 2
@@ -97,10 +97,10 @@ async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_p
             nodes.append(await stack.enter_async_context(in_a_task(each)))
         leader = await leader_of(nodes)
         away, third = others(nodes, leader)
-        name = away.node.identity.node_id
+        name = away._parts.node.identity.node_id
         await away.shutdown()
         commands = await append(leader)
-        damaged = tmp_path / leader.node.identity.node_id / "0000000001.log"
+        damaged = tmp_path / leader._parts.node.identity.node_id / "0000000001.log"
         content = bytearray(damaged.read_bytes())
         content[len(content) // 2] ^= 1
         damaged.write_bytes(content)
@@ -108,4 +108,4 @@ async def test_a_leader_that_cannot_read_its_old_entries_lets_another_lead(tmp_p
         machine = Recorder(back)
         async with back:
             await until(lambda: machine.commands == commands)
-        assert "cannot be read: corrupt at offset" in str(leader.node.failure.error)
+        assert "cannot be read: corrupt at offset" in str(leader._parts.node.failure.error)

@@ -32,8 +32,8 @@ async def test_a_command_that_would_wait_too_long_is_refused() -> None:
             await alone.append_command("c", timeout=0.1)
         assert await alone.append_command("d", timeout=None)
         assert await asyncio.gather(*calls) == [True] * 50
-        assert alone.raft_host.raft is not None
-        assert alone.raft_host.raft.log.last_index == 1 + 3 + 50 + 1
+        assert alone._parts.raft_host.raft is not None
+        assert alone._parts.raft_host.raft.log.last_index == 1 + 3 + 50 + 1
         assert await alone.append_command("e", timeout=1)
 
 
@@ -186,8 +186,8 @@ async def test_a_task_that_its_callback_waits_for_gets_an_error(monkeypatch: pyt
         alone.set_apply_callback(apply)
         assert await within(alone.append_command("begin", timeout=None))
         assert "has started calls append_command()" in str(told[0])
-        assert alone.raft_host.raft is not None
-        assert alone.raft_host.raft.log.last_index == 2
+        assert alone._parts.raft_host.raft is not None
+        assert alone._parts.raft_host.raft.log.last_index == 2
 
 
 async def test_a_task_that_a_callback_leaves_behind_may_append() -> None:

@@ -20,7 +20,7 @@ async def test_wait_ready_waits_for_the_cluster_to_form() -> None:
     async with node(node_id="a") as a:
         with pytest.raises(TimeoutError):
             await a.wait_ready(0.01)
-        assert not a.raft_host.readiness.waiters
+        assert not a._parts.raft_host.readiness.waiters
         waiting = asyncio.create_task(a.wait_ready())
         async with node(a, node_id="b"):
             assert not waiting.done()
@@ -84,7 +84,7 @@ async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Pat
     store.write([Write(1, HardState(Term(1), None, members))])
     store.close()
     async with node(node_id="n1", persistence_dir=tmp_path / "n1", join_only=True) as n1:
-        assert n1.node.identity.expected_size == 2
+        assert n1._parts.node.identity.expected_size == 2
 
 
 async def test_an_extra_node_hosts_actors_and_has_no_log(caplog: pytest.LogCaptureFixture) -> None:

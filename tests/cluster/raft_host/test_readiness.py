@@ -157,11 +157,11 @@ async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
         connection.hold()
         assert await leader.append_command("second", timeout=BOUND)  # with the other follower's help
         waiting = asyncio.create_task(late.wait_ready(BOUND))
-        await until(lambda: late.raft_host.readiness.waiters)
+        await until(lambda: late._parts.raft_host.readiness.waiters)
         request = connection._decoder.next_frame()  # the first that waits: it left before the call
         assert request is not None
         assert request.type == p.APPEND_ENTRIES_REQ
-        late.mesh.frame_received(connection, request)
+        late._parts.mesh.frame_received(connection, request)
         await settle()
         assert late.commit_index < leader.commit_index
         assert not waiting.done()
@@ -189,7 +189,7 @@ async def test_the_wait_continues_with_a_new_leader() -> None:
         for each in left:
             accepted(each, str(leader.node_id), "raft").hold()
         waiting = [asyncio.create_task(each.wait_ready()) for each in left]
-        await until(lambda: all(each.raft_host.readiness.waiters for each in left))
+        await until(lambda: all(each._parts.raft_host.readiness.waiters for each in left))
         assert not any(task.done() for task in waiting)
         await leader.shutdown()
         await within(asyncio.gather(*waiting))
@@ -280,12 +280,12 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         leaving.cancel()
         with pytest.raises(asyncio.CancelledError):
             await leaving
-        assert not follower.raft_host.readiness.waiters
-        assert len(follower.raft_host.readiness._pings) == 0
-        assert follower.raft_host.raft is not None
-        raft = follower.raft_host.raft
+        assert not follower._parts.raft_host.readiness.waiters
+        assert len(follower._parts.raft_host.readiness._pings) == 0
+        assert follower._parts.raft_host.raft is not None
+        raft = follower._parts.raft_host.raft
         await until(lambda: not raft._state.barriers)
-        assert not follower.raft_host.applier._waiting
+        assert not follower._parts.raft_host.applier._waiting
 
 
 async def test_a_callback_that_waits_for_its_own_node_gets_an_error() -> None:
@@ -305,7 +305,7 @@ async def test_the_call_waits_for_the_start_of_the_node(tmp_path: Path) -> None:
     starting = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
     serving = asyncio.create_task(starting.serve())
     await asyncio.sleep(0)
-    assert starting.raft_host.raft is None
+    assert starting._parts.raft_host.raft is None
     await starting.wait_ready(BOUND)
     assert starting.is_leader
     second = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
@@ -332,8 +332,8 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
             appending = asyncio.create_task(alone.append_command("x", timeout=None))
             await until(lambda: alone.commit_index == 2)
             waiting = asyncio.create_task(alone.wait_ready())
-            await until(lambda: alone.raft_host.applier._waiting)
-            alone.node.failure.happen(StorageError("no sense"))
+            await until(lambda: alone._parts.raft_host.applier._waiting)
+            alone._parts.node.failure.happen(StorageError("no sense"))
             try:
                 await asyncio.sleep(BOUND)
             finally:
@@ -352,14 +352,15 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
         connection = accepted(follower, str(leader.node_id), "raft")
         connection.heard_at -= 60
         connection.hold()
-        follower.mesh._sweep()
+        follower._parts.mesh._sweep()
         waiting = asyncio.create_task(follower.wait_ready(BOUND))
         await until(
             lambda: (
-                follower.raft_host.readiness.waiters and next(iter(follower.raft_host.readiness.waiters)).pings
+                follower._parts.raft_host.readiness.waiters
+                and next(iter(follower._parts.raft_host.readiness.waiters)).pings
             )
         )
-        waiter = next(iter(follower.raft_host.readiness.waiters))
+        waiter = next(iter(follower._parts.raft_host.readiness.waiters))
         assert set(waiter.pings.values()).isdisjoint({0})
         connection.release()
         await waiting

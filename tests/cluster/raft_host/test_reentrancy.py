@@ -74,8 +74,8 @@ async def test_an_actor_that_a_callback_asks_gets_an_error_at_once(call: str, ac
         assert await within(node.append_command("begin", timeout=None))
         assert [type(error) for error in caller.raised] == [ReentrancyError]
         assert "an actor that a state machine callback waits for calls" in str(caller.raised[0])
-        assert node.raft_host.raft is not None
-        assert node.raft_host.raft.log.last_index == 2
+        assert node._parts.raft_host.raft is not None
+        assert node._parts.raft_host.raft.log.last_index == 2
 
 
 @pytest.mark.parametrize(("call", "error"), [("append", CommitUncertainError), ("ready", ReentrancyError)])
@@ -88,7 +88,7 @@ async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, er
         async def ask_when_busy() -> None:
             begun.set()
             await caller.is_busy.wait()
-            await until(lambda: len(node.raft_host.applier.calls.open) == 2)
+            await until(lambda: len(node._parts.raft_host.applier.calls.open) == 2)
             await ref.ask("nothing", timeout=None)
 
         waits["begin"] = ask_when_busy
@@ -109,9 +109,9 @@ async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
         appending = asyncio.create_task(node.append_command("begin", timeout=None))
         await within(mute.came.wait())
         asking = asyncio.create_task(other.ask("append", timeout=None))
-        await until(lambda: len(node.raft_host.applier.calls.open) == 2)
+        await until(lambda: len(node._parts.raft_host.applier.calls.open) == 2)
         for _ in range(3):
-            node.mesh._sweep()
+            node._parts.mesh._sweep()
         mute.asked[0].reply(None)
         assert await within(appending)
         assert await within(asking) == "append"

@@ -24,8 +24,8 @@ async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:
         async with node(n1, node_id="n3", persistence_dir=path / "empty") as learner:
             await until(
                 lambda: (
-                    learner.raft_host.raft is not None
-                    and learner.raft_host.raft.status().membership_state == "member"
+                    learner._parts.raft_host.raft is not None
+                    and learner._parts.raft_host.raft.status().membership_state == "member"
                 )
             )
             yield [n1, n2, learner]
@@ -40,7 +40,7 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
         await within(n3.wait_ready())
         await n2.shutdown()
         await append([n1, n3], "after")
-        assert learner.node.is_started
+        assert learner._parts.node.is_started
     told = [line.message for line in caplog.records if line.levelno == logging.WARNING]
     assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
 
@@ -56,12 +56,12 @@ async def test_two_processes_of_one_id_do_not_take_turns(
     ):
         await within(n3.wait_ready())
         await meshed(n1, n2, n3)
-        routes = [*n3.mesh.routes.accepted.values(), *n3.mesh.routes.dialled.values()]
+        routes = [*n3._parts.mesh.routes.accepted.values(), *n3._parts.mesh.routes.dialled.values()]
         assert {connection.node_id for connection in routes} == {"n1", "n2"}
-        attempts = learner.mesh.address_book._attempts.values()
+        attempts = learner._parts.mesh.address_book._attempts.values()
         await until(lambda: max((each.failures for each in attempts), default=0) >= 4, "four refusals")
-        assert not learner.mesh.routes.accepted
-        assert not learner.mesh.routes.dialled
+        assert not learner._parts.mesh.routes.accepted
+        assert not learner._parts.mesh.routes.dialled
         assert all(connection.is_open for connection in routes)
 
 
@@ -76,8 +76,8 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         leader = await leader_of(nodes)
         if leader is not nodes[0]:
             await leader.transfer_leadership("n1")
-        new.mesh.learn([("n1", str(nodes[0].listen))])
-        nodes[0].mesh.learn([("new", str(new.listen))])
+        new._parts.mesh.learn([("n1", str(nodes[0].listen))])
+        nodes[0]._parts.mesh.learn([("new", str(new.listen))])
         await nodes[1].change_members(["new"])
         await within(new.wait_ready())
 
@@ -85,14 +85,14 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
 async def test_an_older_copy_of_the_listed_directory_replaces_nobody(tmp_path: Path) -> None:
     """HELLO-12, HELLO-11: otherwise it and the learner would take turns."""
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
-        store_id, boot_id = n3.node.identity.store_id, os.urandom(16)
+        store_id, boot_id = n3._parts.node.identity.store_id, os.urandom(16)
         await until(lambda: accepted(n1, "n3", "raft"))
         await n3.shutdown()
         async with node(n1, node_id="n3", persistence_dir=tmp_path / "empty") as learner:
             await until(
                 lambda: (
-                    learner.raft_host.raft is not None
-                    and learner.raft_host.raft.status().membership_state == "member"
+                    learner._parts.raft_host.raft is not None
+                    and learner._parts.raft_host.raft.status().membership_state == "member"
                 )
             )
             before = accepted(n1, "n3", "raft")

@@ -27,7 +27,7 @@ from tests.cluster.harness import (
 
 
 def _base(system: DistributedActorSystem) -> int:
-    return system.raft_host.raft.log.base_index if system.raft_host.raft is not None else 0
+    return system._parts.raft_host.raft.log.base_index if system._parts.raft_host.raft is not None else 0
 
 
 async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
@@ -36,15 +36,15 @@ async def test_a_restarted_cluster_has_lost_nothing(tmp_path: Path) -> None:
         leader = await leader_of(nodes)
         assert await asyncio.gather(*(leader.append_command(n) for n in range(20))) == [True] * 20
         assert leader.persistence_dir == tmp_path / str(leader.node_id)
-        before = {each.node.server for each in nodes}
-        term = leader.raft_host.raft.status().term if leader.raft_host.raft is not None else 0
+        before = {each._parts.node.server for each in nodes}
+        term = leader._parts.raft_host.raft.status().term if leader._parts.raft_host.raft is not None else 0
     async with cluster(each=lambda n: {**durable(tmp_path)(n), "node_id": None}) as nodes:
         machines = [Recorder(each) for each in nodes]
-        assert {each.node.server for each in nodes} == before
+        assert {each._parts.node.server for each in nodes} == before
         leader = await append(nodes, "again")
         await until(lambda: all(machine.commands == [*range(20), "again"] for machine in machines))
-        assert leader.raft_host.raft is not None
-        assert leader.raft_host.raft.status().term > term
+        assert leader._parts.raft_host.raft is not None
+        assert leader._parts.raft_host.raft.status().term > term
 
 
 async def test_a_follower_that_was_away_catches_up(tmp_path: Path) -> None:
@@ -52,7 +52,7 @@ async def test_a_follower_that_was_away_catches_up(tmp_path: Path) -> None:
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await append(nodes, 0)
         away = others(nodes, leader)[0]
-        name = away.node.identity.node_id
+        name = away._parts.node.identity.node_id
         await away.shutdown()
         for number in range(1, 30):
             assert await leader.append_command(number)
@@ -91,7 +91,7 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
         carts = {each.node_id: Cart(each) for each in nodes}
         leader = await append(nodes, {"key": "a", "value": "x"})
         away = others(nodes, leader)[0]
-        name = away.node.identity.node_id
+        name = away._parts.node.identity.node_id
         await away.shutdown()
         for number in range(10):
             assert await leader.append_command({"key": f"k{number}", "value": "y" * 30_000})
@@ -103,9 +103,12 @@ async def test_a_follower_that_lacks_dropped_entries_gets_the_snapshot_in_chunks
         async with back:
             await until(lambda: cart.state == carts[leader.node_id].state)
             assert cart.restored == 1
-            assert back.raft_host.raft is not None
-            assert leader.raft_host.raft is not None
-            assert back.raft_host.raft.log.base_index == leader.raft_host.raft.status().snapshot_index
+            assert back._parts.raft_host.raft is not None
+            assert leader._parts.raft_host.raft is not None
+            assert (
+                back._parts.raft_host.raft.log.base_index
+                == leader._parts.raft_host.raft.status().snapshot_index
+            )
             assert await leader.append_command({"key": "z", "value": 1})
             await until(lambda: "z" in cart.state)
 
@@ -127,7 +130,7 @@ async def test_an_entry_that_no_longer_fits_a_frame_does_not_end_the_leader(
             again.append(await stack.enter_async_context(one))
         await until(lambda: "cannot be brought up to date" in caplog.text)
         await append(again, "y")
-        assert [one.node.failure.error for one in again] == [None] * 3
+        assert [one._parts.node.failure.error for one in again] == [None] * 3
 
 
 async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None:
@@ -136,7 +139,7 @@ async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None
         Cart(alone)
         for number in range(23):
             assert await alone.append_command({"key": "k", "value": number})
-        raft = alone.raft_host.raft
+        raft = alone._parts.raft_host.raft
         assert raft is not None
         await until(lambda: raft.log.base_index >= 20)
         assert raft.log.last_index == 24
@@ -145,7 +148,7 @@ async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None
 async def test_a_snapshot_above_the_limit_is_not_saved() -> None:
     """SNAP-3, limit snapshot_bytes_max: without the log, a follower that is behind could never catch up."""
     alone = node(size=1)
-    alone.raft_host.options = dataclasses.replace(alone.raft_host.options, snapshot_bytes_max=99)
+    alone._parts.raft_host.options = dataclasses.replace(alone._parts.raft_host.options, snapshot_bytes_max=99)
     sizes = [100, 9]
     alone.set_apply_callback(lambda command: None)
     alone.set_snapshot_callbacks(lambda: bytes(sizes.pop(0)), lambda data: None)

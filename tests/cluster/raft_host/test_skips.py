@@ -95,7 +95,7 @@ async def test_types_are_checked_before_a_callback_is_set() -> None:
 async def propose(leader: DistributedActorSystem, data: bytes) -> None:
     """Appends what `append_command` refuses: as another implementation may, or an earlier version."""
     outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    leader.raft_host.post(Proposed(outcome, data))
+    leader._parts.raft_host.post(Proposed(outcome, data))
     assert await within(outcome)
 
 
@@ -107,8 +107,8 @@ async def with_bad_entry(directory: Path, size: int = 1) -> str:
         await propose(leader, BAD)
         index = leader.commit_index
         await append(nodes, "after")
-        assert leader.raft_host.raft is not None
-        return name_of(Index(index), leader.raft_host.raft.log.entry(Index(index)))
+        assert leader._parts.raft_host.raft is not None
+        return name_of(Index(index), leader._parts.raft_host.raft.log.entry(Index(index)))
 
 
 async def until_it_ends(
@@ -203,7 +203,7 @@ async def test_a_readable_entry_that_is_named_is_skipped(tmp_path: Path) -> None
     name = await with_bad_entry(tmp_path)
     before = Index(int(name.partition(":")[0]) - 1)
     async with cluster(1, each=durable(tmp_path), skip_entries=[name]) as (alone,):
-        raft = alone.raft_host.raft
+        raft = alone._parts.raft_host.raft
         assert raft is not None
         good = name_of(before, raft.log.entry(before))
     async with cluster(1, each=durable(tmp_path), skip_entries=[name, good, "4711:3:9a0b1c2d"]) as (alone,):
@@ -257,9 +257,9 @@ async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> No
         await nodes[away].shutdown()
         await append(present, "before")
         await propose(leader, BAD)
-        assert leader.raft_host.raft is not None
+        assert leader._parts.raft_host.raft is not None
         index = Index(leader.commit_index)
-        name = name_of(index, leader.raft_host.raft.log.entry(index))
+        name = name_of(index, leader._parts.raft_host.raft.log.entry(index))
     first, second = (number for number in range(3) if number != away)
 
     def started(number: int, *seeds: DistributedActorSystem, **options: Any) -> DistributedActorSystem:

@@ -235,8 +235,8 @@ async def test_members_of_older_versions_get_commands_without_a_header(monkeypat
             each.set_apply_callback(seen.append)
         assert await within(leader.append_command({"a": 1}))
         await until(lambda: seen == [{"a": 1}] * 3)
-        assert leader.raft_host.raft is not None
-        assert leader.raft_host.raft.log.entry(Index(leader.commit_index)).data == b"\x81\xa1a\x01"
+        assert leader._parts.raft_host.raft is not None
+        assert leader._parts.raft_host.raft.log.entry(Index(leader.commit_index)).data == b"\x81\xa1a\x01"
         with pytest.raises(NotExecutedError, match=r"newer version of Casty on n., n."):
             await leader.execute(1, timeout=2)
 
@@ -298,11 +298,11 @@ async def test_a_member_with_another_state_says_so(
         ledgers[nodes.index(wrong)].count = 7
         for _ in range(3):
             await executed(leader, Pay1(1))
-        await until(lambda: wrong.raft_host.difference)
+        await until(lambda: wrong._parts.raft_host.difference)
         same = f"(Pay1) was not the same on {wrong.node_id} as on {leader.node_id}"
-        assert wrong.raft_host.difference.endswith(same)
-        assert status(wrong.raft_host)["difference"] == wrong.raft_host.difference
-        assert [each.raft_host.difference for each in nodes if each is not wrong] == ["", ""]
+        assert wrong._parts.raft_host.difference.endswith(same)
+        assert status(wrong._parts.raft_host)["difference"] == wrong._parts.raft_host.difference
+        assert [each._parts.raft_host.difference for each in nodes if each is not wrong] == ["", ""]
         assert caplog.text.count("the states differ") == 1
 
 

@@ -41,10 +41,10 @@ def test_each_ask_ends_at_its_own_deadline() -> None:
                 assert ended == [0.0, 0.02, 0.1, 0.2]
                 assert await echo.ask(5, timeout=SECONDS_MAX) == 5
                 assert await echo.ask(6, timeout=None) == 6
-                assert len(b.remote.asks) == 1
+                assert len(b._parts.remote.asks) == 1
                 long.cancel()
                 await asyncio.wait([long])
-                assert len(b.remote.asks) == 0
+                assert len(b._parts.remote.asks) == 0
 
     run(main())
 

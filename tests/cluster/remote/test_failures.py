@@ -111,7 +111,7 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a.mesh.routes.dialled)
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection, ref = dialled(a, "peer"), a.ref("peer", "x")
         while connection.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
@@ -126,7 +126,7 @@ async def test_an_error_names_actor_message_and_node_exactly_once() -> None:
         with pytest.raises(ActorNotFoundError) as absent:
             await b.ref("a", "x").ask(1, timeout=None)
         asking = asyncio.create_task(b.ref("a", "mute").ask(1, timeout=None))
-        await until(lambda: len(b.remote.asks) == 1)
+        await until(lambda: len(b._parts.remote.asks) == 1)
         dialled(b, "a").abort()
         with pytest.raises(NodeUnreachableError) as lost:
             await within(asking)

@@ -56,7 +56,7 @@ async def test_the_members_of_a_lost_node_leave_and_come_back() -> None:
     async with pair() as (a, b):
         await b.spawn(Member, name="m")
         await within(a.group("members").wait())
-        b.mesh.routes.to_all("actor")[0].close()
+        b._parts.mesh.routes.to_all("actor")[0].close()
         dialled(a, "b").abort()
         await until(lambda: not names(a))
         await until(lambda: names(a) == ["m on node b"])
@@ -75,7 +75,7 @@ async def test_a_node_that_shuts_down_has_no_members() -> None:
         await b.spawn(Busy, name="m")
         (member,) = await within(a.group("members").wait())
         answer = await until_it_waits(member.ask("work", timeout=BOUND))
-        await until(lambda: b.node.registry.find("m") is not None)
+        await until(lambda: b._parts.node.registry.find("m") is not None)
         ending = asyncio.create_task(b.shutdown())
         await until(lambda: not names(a))
         assert not answer.done()
@@ -125,17 +125,17 @@ async def test_a_node_without_groups_has_no_members(caplog: pytest.LogCaptureFix
             ctx.reply(self.answer)
 
     async with pair() as (a, b):
-        service = b.node.registry.find(ACTOR)
+        service = b._parts.node.registry.find(ACTOR)
         assert service is not None
         await b.stop(service.ref)
         group = a.group("members")
         assert not group.refs
-        await until(lambda: not a.remote_groups.followed)
+        await until(lambda: not a._parts.remote_groups.followed)
         await b.spawn(Wrong, name=ACTOR)
         for answer in ([1, ["", 5]], [1, ["m"] * 20_000], "members", [1], [0, []]):
             Wrong.answer = answer
             a.group(f"other {answer!r:.20}")
-            await until(lambda: not a.remote_groups.followed)
+            await until(lambda: not a._parts.remote_groups.followed)
     assert all("the members of group" in line for line in logged(caplog))
     assert logged(caplog)
 
@@ -144,7 +144,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
     """GROUP-1: so that nodes that come and go, or one that asks too much, do not fill the memory."""
     monkeypatch.setattr("casty.cluster.remote.service.OPEN_MAX", 100)
     async with client(node_id="a") as a:
-        service = a.node.registry.find(ACTOR)
+        service = a._parts.node.registry.find(ACTOR)
         assert service is not None
         actors = cast("ActorService", service.actor)
 
@@ -158,10 +158,10 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
 
         for number in range(4):
             async with client(a, node_id=f"b{number}") as b:
-                await until(lambda: b.remote.reaches(a.node.identity.node_id))
+                await until(lambda: b._parts.remote.reaches(a._parts.node.identity.node_id))
                 await ask(b, 90)
         async with client(a, node_id="b") as b:
-            await until(lambda: b.remote.reaches(a.node.identity.node_id))
+            await until(lambda: b._parts.remote.reaches(a._parts.node.identity.node_id))
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):

@@ -167,4 +167,4 @@ def test_refs_to_one_name_on_very_many_nodes_can_be_in_one_set() -> None:
     here = client(node_id="here")
     refs = {here.ref(f"n{number}", "counter") for number in range(200)}
     assert len(set(map(hash, refs))) == 200
-    assert here.node.wire.values.decode(here.node.wire.values.encode(refs)) == refs
+    assert here._parts.node.wire.values.decode(here._parts.node.wire.values.encode(refs)) == refs

@@ -76,6 +76,6 @@ def test_an_ask_nested_too_deep_is_not_sent() -> None:
                 assert await echo.ask(nested(255)) == nested(255)
                 with pytest.raises(SerializationError, match="nested deeper than 256 levels"):
                     await echo.ask(nested(256))
-                assert len(b.remote.asks) == 0
+                assert len(b._parts.remote.asks) == 0
 
     run(main())

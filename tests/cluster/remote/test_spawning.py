@@ -116,7 +116,7 @@ async def test_a_lost_node_leaves_the_outcome_open() -> None:
         b.register_actor(Slow)
         Slow.gates["lost"] = asyncio.Event()
         spawning = await until_it_waits(a.spawn_on("b", Slow, name="slow", gate="lost"))
-        await until(lambda: b.node.registry.find("slow"))
+        await until(lambda: b._parts.node.registry.find("slow"))
         dialled(a, "b").abort()
         with pytest.raises(NodeUnreachableError, match=r"Slow on node b: .* lost; the message may have"):
             await within(spawning)
@@ -150,7 +150,7 @@ async def test_it_needs_running_nodes() -> None:
         await system.spawn_on("b", Greeter)
 
     async with pair() as (a, b):
-        service = b.node.registry.find(ACTOR)
+        service = b._parts.node.registry.find(ACTOR)
         assert service is not None
         await b.stop(service.ref)
         with pytest.raises(ActorUnavailableError, match=r"Greeter on node b: there is no actor \$actors"):
@@ -171,7 +171,7 @@ async def test_mistakes_of_the_other_side_are_reported() -> None:
     async with pair() as (a, b):
         with pytest.raises(ActorFailedError, match=r"\$actors takes the ops watch, group and spawn with their"):
             await a.ref("b", ACTOR).ask({"op": "move"}, timeout=BOUND)
-        service = b.node.registry.find(ACTOR)
+        service = b._parts.node.registry.find(ACTOR)
         assert service is not None
         await b.stop(service.ref)
         await b.spawn(Wrong, name=ACTOR)

@@ -74,7 +74,7 @@ async def test_values_that_cannot_travel_are_left_out_and_logged(caplog: pytest.
         mixed.run(other.set, object())  # does not keep the other variable back
         assert await asyncio.create_task(teller.ask("ask"), context=mixed) == (None, "r1")
         assert await told(teller, "x" * 9000, "x" * 9000) == ("unset", "unset")
-        dialled(b, "a").send(b.node.wire.encode(SenderContext(b"\xc1")))
+        dialled(b, "a").send(b._parts.node.wire.encode(SenderContext(b"\xc1")))
         assert await told(teller) == ("unset", "unset")
     variables, first, second = logged(caplog)
     assert variables.startswith("the context variable other of a message to node a was left out: ")

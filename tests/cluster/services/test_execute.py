@@ -159,7 +159,7 @@ async def test_the_leader_dies_and_the_next_one_executes_the_command() -> None:
         leader = await leader_of(nodes)
         rest = others(nodes, leader)
         assert await within(rest[0].execute(Add(1), to="total")) == 1
-        leader.raft_host.end(SystemStoppedError("gone"), CommitUncertainError("gone"))  # no handing over
+        leader._parts.raft_host.end(SystemStoppedError("gone"), CommitUncertainError("gone"))  # no handing over
         calls = [asyncio.create_task(each.execute(Add(1), to="total", timeout=BOUND)) for each in rest * 5]
         await leader.shutdown()
         assert sorted(await within(asyncio.gather(*calls))) == list(range(2, 12))
@@ -300,7 +300,7 @@ async def test_a_session_that_has_ended_is_replaced() -> None:
     async with cluster(1) as (alone,):
         (total,) = with_totals([alone])
         assert await alone.execute(Add(1), to="total") == 1
-        alone.raft_host.applier.machines.sessions._sessions.clear()
+        alone._parts.raft_host.applier.machines.sessions._sessions.clear()
         assert await alone.execute(Add(1), to="total") == 2
         assert [command for command, _ in total.seen] == [Add(1)] * 2
 
@@ -341,7 +341,7 @@ async def test_snapshots_hold_the_sessions(tmp_path: Path) -> None:
             if boot == 1:
                 await alone.execute(Add(3), to="total")
                 assert await alone.create_snapshot()
-            assert (total.total, len(alone.raft_host.applier.machines.sessions)) == (3, 1)
+            assert (total.total, len(alone._parts.raft_host.applier.machines.sessions)) == (3, 1)
 
 
 async def test_two_machines_need_two_names() -> None:
@@ -442,7 +442,7 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind() -> None:
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        session = alone.log_client._session
+        session = alone._parts.log_client._session
         assert session is not None
         assert not session._open
         assert await alone.execute(Add(1), to="total") in (2, 3)
@@ -453,9 +453,9 @@ async def test_a_command_that_was_given_up_does_not_delay_the_others() -> None:
     async with cluster(1) as (alone,):
         (total,) = with_totals([alone])
         await alone.execute(Add(1), to="total")
-        session = alone.log_client._session
+        session = alone._parts.log_client._session
         assert session is not None
-        slow = session.begin(b"", "total", alone.node.loop.time())  # never sent
+        slow = session.begin(b"", "total", alone._parts.node.loop.time())  # never sent
         assert slow is not None
         later = [asyncio.create_task(alone.execute(Add(1), to="total")) for _ in range(3)]
         await asyncio.sleep(0)
@@ -474,7 +474,7 @@ async def test_a_malformed_request_is_refused_before_the_log(wrong: dict[str, ob
         await meshed(alone, outside)
         assert await outside.execute(Add(1), to="total", timeout=BOUND) == 1
         fields = {"machine": "total", "session": 2, "serial": 2, "first_open": 1, "after": 0, "command": b"1"}
-        log = outside.remote.ref(NodeId(str(alone.node.known_as)), "$log")
+        log = outside._parts.remote.ref(NodeId(str(alone._parts.node.known_as)), "$log")
         answer = await within(log.ask({"op": "execute", **fields, **wrong}))
         assert answer["code"] == "invalid"
         assert await alone.execute(Add(1), to="total", timeout=BOUND) == 2
@@ -495,7 +495,7 @@ async def test_commands_keep_their_order_when_a_session_begins(monkeypatch: pyte
         with_totals([alone])
         first = await one_in_each_turn(alone)
         assert first == sorted(first)
-        alone.raft_host.applier.machines.sessions._sessions.clear()
+        alone._parts.raft_host.applier.machines.sessions._sessions.clear()
         monkeypatch.setattr(log_client, "IDLE_SECONDS", 0.0)
         later = await one_in_each_turn(alone)
         assert later == sorted(later)
@@ -508,7 +508,7 @@ async def test_a_node_sends_no_more_than_its_session_can_store() -> None:
     class Watched(Total):
         def apply(self, command: Add | str, at: LogPosition) -> Any:
             nonlocal most
-            most = max(most, len(alone.raft_host.proposals._open))
+            most = max(most, len(alone._parts.raft_host.proposals._open))
             return super().apply(command, at)
 
     async with cluster(1) as (alone,):

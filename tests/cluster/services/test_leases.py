@@ -27,7 +27,7 @@ async def held(system: DistributedActorSystem, **options: Any) -> int:
 
 def waits(system: DistributedActorSystem) -> bool:
     """Whether the node waits for the lease."""
-    return NAME in system.leases._changes
+    return NAME in system._parts.leases._changes
 
 
 async def test_a_lease_has_one_holder_and_the_next_follows_at_once() -> None:
@@ -90,7 +90,7 @@ async def test_another_node_takes_the_lease_of_one_that_is_gone() -> None:
     async with cluster() as nodes:
         here = next(each for each in nodes if not each.is_leader)
         async with here.lease(NAME, duration=2.0) as lease:
-            for renewer in here.leases._renewers:
+            for renewer in here._parts.leases._renewers:
                 renewer.end()  # as if the process were gone
             loop = asyncio.get_running_loop()
             began = loop.time()
@@ -104,9 +104,9 @@ async def test_the_leader_frees_a_lease_that_nothing_wants(monkeypatch: pytest.M
     """[ACTOR-52]: a program may use a name for each order, and its node may die."""
     monkeypatch.setattr(leases, "FORGET_SECONDS", 0.1)
     async with node(size=1) as alone, alone.lease("kept"):
-        await alone.leases.execute("take", NAME, 0, "n9", b"", b"", 1)
-        assert alone.leases.table.grants.keys() == {"kept", NAME}
-        await until(lambda: alone.leases.table.grants.keys() == {"kept"})
+        await alone._parts.leases.execute("take", NAME, 0, "n9", b"", b"", 1)
+        assert alone._parts.leases.table.grants.keys() == {"kept", NAME}
+        await until(lambda: alone._parts.leases.table.grants.keys() == {"kept"})
 
 
 async def test_a_node_that_waits_in_vain_names_the_holder() -> None:
@@ -123,7 +123,7 @@ async def test_a_failed_disk_ends_the_block() -> None:
 
     async def use() -> None:
         async with node(size=1) as alone, alone.lease(NAME, duration=600):
-            alone.node.failure.happen(StorageError("the disk is gone"))
+            alone._parts.node.failure.happen(StorageError("the disk is gone"))
             await asyncio.sleep(BOUND)
 
     with pytest.raises(StorageError, match="the disk is gone"):
@@ -147,7 +147,7 @@ async def test_a_call_that_is_cancelled_leaves_no_lease_behind(
     """[ACTOR-50]: although the command that takes the lease is on its way, or is just answered."""
     async with node(size=1) as alone:
         await alone.wait_ready(BOUND)
-        execute = alone.log_client.execute
+        execute = alone._parts.log_client.execute
         sent, go_on = asyncio.Event(), asyncio.Event()
 
         async def slow(command: Any, machine: str, seconds: float) -> Any:
@@ -156,10 +156,10 @@ async def test_a_call_that_is_cancelled_leaves_no_lease_behind(
                 sent.set()
                 await go_on.wait()
                 if is_answered:
-                    alone.node.loop.call_soon(task.cancel)  # before the task sees its result
+                    alone._parts.node.loop.call_soon(task.cancel)  # before the task sees its result
             return result
 
-        monkeypatch.setattr(alone.log_client, "execute", slow)
+        monkeypatch.setattr(alone._parts.log_client, "execute", slow)
         task = asyncio.create_task(held(alone, duration=600))
         await within(sent.wait())
         if not is_answered:
@@ -175,7 +175,7 @@ async def test_a_call_that_is_cancelled_leaves_no_lease_behind(
 async def test_the_holder_counts_from_before_it_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEASE-3: however late the answers come."""
     async with node(size=1) as alone:
-        late, now, execute = 0.0, alone.leases.now, alone.log_client.execute
+        late, now, execute = 0.0, alone._parts.leases.now, alone._parts.log_client.execute
         began = now()
         renewed = asyncio.Event()
 
@@ -187,8 +187,8 @@ async def test_the_holder_counts_from_before_it_asked(monkeypatch: pytest.Monkey
             late += 100.0
             return result
 
-        monkeypatch.setattr(alone.leases, "now", lambda: began + late)
-        monkeypatch.setattr(alone.log_client, "execute", slow)
+        monkeypatch.setattr(alone._parts.leases, "now", lambda: began + late)
+        monkeypatch.setattr(alone._parts.log_client, "execute", slow)
         async with alone.lease(NAME, duration=600) as lease:
             assert lease.seconds_left == pytest.approx(500)
             late += 100.0
@@ -206,14 +206,14 @@ async def test_a_refused_node_waits_for_news(monkeypatch: pytest.MonkeyPatch) ->
             commands.append(command)
             return 0
 
-        monkeypatch.setattr(alone.log_client, "execute", refuse)
+        monkeypatch.setattr(alone._parts.log_client, "execute", refuse)
         waiting = asyncio.create_task(held(alone))
         await until(lambda: commands)
         for _ in range(10):
             await alone.read_barrier(timeout=BOUND)
         assert len(commands) == 1
         monkeypatch.undo()
-        await alone.leases.execute("take", NAME, 0, "n9", b"", b"", 1)
+        await alone._parts.leases.execute("take", NAME, 0, "n9", b"", b"", 1)
         assert await within(waiting) > 0
 
 
@@ -229,22 +229,22 @@ async def test_a_lease_in_a_snapshot_still_has_its_holder(
             alone.set_snapshot_callbacks(lambda: b"", lambda data: None)
             await alone.wait_ready(BOUND)
             if is_other_disk:
-                monkeypatch.setattr(alone.leases, "_is_of_earlier_boot", lambda grant: False)
-            began = alone.leases.now()
+                monkeypatch.setattr(alone._parts.leases, "_is_of_earlier_boot", lambda grant: False)
+            began = alone._parts.leases.now()
             async with alone.lease(NAME, duration=0.5 if is_other_disk else 600) as lease:
                 assert lease.token > token
-                assert not (token and is_other_disk) or alone.leases.now() - began > 0.5
+                assert not (token and is_other_disk) or alone._parts.leases.now() - began > 0.5
                 token = lease.token
                 await alone.create_snapshot()
-                monkeypatch.setattr(alone.leases, "_give_back", lambda name, token, duration: None)
+                monkeypatch.setattr(alone._parts.leases, "_give_back", lambda name, token, duration: None)
 
 
 async def test_a_computer_that_was_suspended_has_lost_its_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-51]: its timers stand still meanwhile, so it looks at the clock again and again."""
     monkeypatch.setattr(leases, "CHECK_SECONDS", 0.01)
     async with node(size=1) as alone:
-        slept, now = 0.0, alone.leases.now
-        monkeypatch.setattr(alone.leases, "now", lambda: now() + slept)
+        slept, now = 0.0, alone._parts.leases.now
+        monkeypatch.setattr(alone._parts.leases, "now", lambda: now() + slept)
 
         async def use() -> None:
             nonlocal slept

@@ -271,11 +271,11 @@ async def test_members_that_do_not_do_the_same_are_found(monkeypatch: pytest.Mon
         leader = await leader_of(nodes)
         await (await leader.lookup("careless/1")).ask(Deposit(1), timeout=BOUND)
         for each in others(nodes, leader):
-            host = each.raft_host
+            host = each._parts.raft_host
             while not host.difference:
                 await asyncio.sleep(0.002)
             same = f"(Deposit for careless/1) was not the same on {each.node_id} as on {leader.node_id}"
-            assert each.raft_host.difference.endswith(same)
+            assert each._parts.raft_host.difference.endswith(same)
 
 
 class Forgetful(ReplicatedActor[Deposit]):
@@ -303,9 +303,9 @@ async def test_a_member_that_differs_from_itself_is_found(
     async with forgetful(tmp_path) as nodes:
         leader = await leader_of(nodes)
         await (await leader.lookup("forgetful")).ask(Deposit(1), timeout=BOUND)
-        await until(lambda: others(nodes, leader)[0].raft_host.difference)
+        await until(lambda: others(nodes, leader)[0]._parts.raft_host.difference)
     async with forgetful(tmp_path) as nodes:
-        again = next(each.raft_host for each in nodes if each.node_id == leader.node_id)
+        again = next(each._parts.raft_host for each in nodes if each.node_id == leader.node_id)
         await until(lambda: again.difference)
         assert again.difference.endswith(f"was not the same on {leader.node_id} as before its restart")
 

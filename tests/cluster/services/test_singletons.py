@@ -55,8 +55,8 @@ async def test_one_node_runs_the_actor_and_all_reach_it() -> None:
         assert found.node_id == where
         assert await found.ask("who", timeout=BOUND) in answers
         assert len(set(refs)) == 3, "each follows the actor by the table of its own node"
-        values = nodes[0].node.wire.values
-        assert outside.node.wire.values.decode(values.encode(refs[0])) == found
+        values = nodes[0]._parts.node.wire.values
+        assert outside._parts.node.wire.values.decode(values.encode(refs[0])) == found
 
 
 async def test_the_next_node_runs_it_at_once_after_a_shutdown() -> None:
@@ -123,14 +123,14 @@ async def test_messages_while_none_runs() -> None:
         await alone.wait_ready(BOUND)
         async with alone.lease("other"):
             of_a_lost_node = ["take", "$singleton/scheduler", 0, "n9", b"", b"", 1_000_000]
-            alone.leases.table.apply(of_a_lost_node, 1)
+            alone._parts.leases.table.apply(of_a_lost_node, 1)
             ref = await alone.singleton("scheduler", Scheduler)
             with pytest.raises(ActorNotFoundError, match=r"no node runs singleton scheduler after 0\.05 s"):
                 await ref.ask("who", timeout=0.05)
             await ref.send("who")
             assert [(letter.message, letter.address) for letter in letters] == [("who", "scheduler")]
             assert (await ref.terminated()).reason == "unknown"
-            alone.leases.table.apply(["release", "$singleton/scheduler", 1], 2)
+            alone._parts.leases.table.apply(["release", "$singleton/scheduler", 1], 2)
             assert (await ref.ask("who", timeout=None))[0] == "n1"
 
 
@@ -145,7 +145,7 @@ async def test_an_ask_ends_with_its_node() -> None:
     async def fail() -> None:
         async with node(size=1) as alone:
             ref = await alone.singleton("scheduler", Scheduler)
-            alone.node.failure.happen(StorageError("the disk is gone"))
+            alone._parts.node.failure.happen(StorageError("the disk is gone"))
             with pytest.raises(ActorStoppedError, match="the disk is gone"):
                 await ref.ask("who", timeout=None)
 
@@ -214,12 +214,12 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
         await alone.wait_ready(BOUND)
         ref = await alone.singleton("stubborn", make, duration=1.0)
         go_on = await ref.ask("work", timeout=BOUND)
-        (renewer,) = alone.leases._renewers
+        (renewer,) = alone._parts.leases._renewers
         renewer.lose("the test says so")
         if resists:
             await until(lambda: [line for line in logged(caplog) if "cannot be stopped" in line])
             assert not leases[0].is_held
-            assert alone.leases.table.grants["$singleton/stubborn"].token == leases[0].token
+            assert alone._parts.leases.table.grants["$singleton/stubborn"].token == leases[0].token
             go_on.set()
         else:
             await until(lambda: seen == ["cancelled", True])

@@ -201,8 +201,8 @@ class Member(Program):
             snapshot_every=plan.snapshot_every,
             kept_entries=plan.kept_entries,
         )
-        system.raft_host.options = replace(
-            system.raft_host.options,
+        system._parts.raft_host.options = replace(
+            system._parts.raft_host.options,
             log_memory_bytes=plan.log_memory_bytes,
             chunk_bytes_max=plan.chunk_bytes,
         )

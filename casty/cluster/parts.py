@@ -1,0 +1,152 @@
+"""`Parts`: the objects that make up a node. It creates them, and starts and ends them in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable
+from typing import Any
+
+from casty.actor import Actor, ActorRef
+from casty.base import platform
+from casty.cluster.loop_watchdog import LoopWatchdog
+from casty.cluster.network.mesh import Mesh
+from casty.cluster.network.tls import TLS
+from casty.cluster.node.node import Node
+from casty.cluster.node.options import (
+    EVERY_MEMBER,
+    NodeOptions,
+    default_node_id,
+)
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.groups import RemoteGroups
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.remote.service import ActorService
+from casty.cluster.remote.spawning import Spawning
+from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
+from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
+from casty.cluster.services.events import Events
+from casty.cluster.services.leases import LeaseClient
+from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
+from casty.cluster.services.log_service import LogService
+from casty.cluster.services.replicas import Replicas, ReplicatedRef
+from casty.cluster.services.singletons import Singletons
+from casty.errors import CommitUncertainError, SerializationError, StorageError, SystemStoppedError
+from casty.raft.types import NodeId
+from casty.runtime.registry import Registry
+from casty.wire.messages import MessageCodec
+from casty.wire.types import CommonTypes, TypeRegistry
+from casty.wire.value_codec import ValueCodec
+
+LEAVE_SECONDS = 1.0
+"""How long a shutdown waits until the other nodes know of it, if this node has members of groups."""
+
+
+class Parts:
+    """Each part knows only those that are created before it. The public methods of a node call them."""
+
+    def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
+        self.types = types
+        values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref)
+        commands = self._codec_of_members(buffers=True)
+        self.node = node = Node(options, registry, MessageCodec(values, options.max_frame_size))
+        self.raft_host = RaftHost(node, commands, types)
+        self.mesh = Mesh(node, self.raft_host, tls)
+        self.remote = RemoteMessaging(node, self.mesh)
+        self.remote_groups = RemoteGroups(self.remote)
+        self.spawning = Spawning(node, self.remote)
+        self.raft_host.attach(self.mesh)
+        checked = commands if options.member else values  # others do not know which types all members admit
+        self.log_client = LogClient(node, self.remote, self.raft_host, checked, values)
+        states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
+        self.replicas = Replicas(node, self.remote, self.raft_host, self.log_client, states, values)
+        self.leases = LeaseClient(node, self.mesh, self.raft_host, self.log_client)
+        self.singletons = Singletons(node, self.remote, self.leases)
+        self.leader_calls = LeaderCalls(node, self.mesh, self.remote, self.raft_host)
+        self.cluster_events = Events(self.mesh, self.raft_host)
+        self._watchdog: LoopWatchdog | None = None
+
+    def _codec_of_members(self, *, buffers: bool) -> ValueCodec:
+        """For values that must be the same on all members."""
+        types = CommonTypes(self.types)
+        return ValueCodec(
+            types, ref_parts=_ref_parts, make_ref=self._make_ref, replicated=True, buffers=buffers
+        )
+
+    def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
+        if node_id == EVERY_MEMBER:
+            return self.replicas.ref(address)
+        return self.remote.ref(NodeId(node_id), address)
+
+    async def start(self, require_open: Callable[[], None]) -> None:
+        """Listens, opens the store, and starts all parts. `require_open` raises if a shutdown came meanwhile.
+
+        Raises OSError, UnusableStoreError and StorageError.
+        """
+        node, options = self.node, self.node.options
+        bound = await self.mesh.listen(options.listen)
+        require_open()
+        await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
+        require_open()
+        node.listen, node.advertise = bound, options.advertise or bound
+        self.mesh.start()
+        self.raft_host.start()
+        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning)
+        if options.member:
+            await self._spawn(ACTOR, Operations, self.raft_host, self.leader_calls)
+            await self._spawn(LOG_ACTOR, LogService, self.raft_host)
+        if platform.current().has_watchdog:
+            self._watchdog = LoopWatchdog(node.loop, options.heartbeat_interval, str(node.known_as))
+            self._watchdog.start()
+
+    async def _spawn[*Ts](self, name: str, service: Callable[[*Ts], Actor[Any]], *arguments: *Ts) -> None:
+        await self.node.registry.spawn(service, arguments, name, None, {}, None)
+
+    def end_raft(self, error: StorageError) -> None:
+        """Ends Raft after a failure: all open calls get the error."""
+        self.leases.end(error)
+        text = f"the command may still be committed; Raft has ended on this node: {error}"
+        self.raft_host.end(error, CommitUncertainError(text))
+
+    async def leave(self) -> None:
+        """Tells the other nodes of the shutdown, and lets another voter lead."""
+        self.cluster_events.leave()
+        if any(group.here for group in self.node.registry.groups.found.values()):
+            # What others have sent to the members before they knew must arrive before the actors stop.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(LEAVE_SECONDS):
+                    await self.raft_host.pings.reach(self.mesh.routes.all())
+        await self.raft_host.hand_over()
+
+    async def end(self) -> None:
+        """Fails open calls, ends Raft, sends what is queued, and closes the connections and the store."""
+        self.leases.end(SystemStoppedError("this node has shut down"))
+        await self.leases.drain()
+        await self.replicas.drain()
+        self.node.is_ending = True
+        if self._watchdog is not None:
+            self._watchdog.end()
+        self.log_client.end(SystemStoppedError("this node has shut down"))
+        self.cluster_events.end()
+        self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))
+        self.raft_host.end(
+            SystemStoppedError("this node has shut down"),
+            CommitUncertainError("this node has shut down; the command may still be committed"),
+        )
+        self.raft_host.announced.announce()
+        await self.mesh.end()
+        await self.node.end_tasks()
+        await self.raft_host.close()
+
+
+def _ref_parts(value: object) -> tuple[str, str] | None:
+    """The node id and address of a ref; None for any other value."""
+    if not isinstance(value, ActorRef):
+        return None
+    if isinstance(value, ReplicatedRef):
+        return EVERY_MEMBER, value.address
+    if value.node_id is None:
+        raise SerializationError(f"{value!r} belongs to a system without a cluster; no other node can reach it")
+    return value.node_id, value.address
