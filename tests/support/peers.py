@@ -261,5 +261,5 @@ async def clogged() -> AsyncIterator[Clog]:
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
         connection = dialled(a, "peer")
-        await until(lambda: connection.is_paused)
+        await until(lambda: connection.out.is_paused)
         yield Clog(a, peer, connection, sending)

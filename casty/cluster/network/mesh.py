@@ -534,7 +534,7 @@ class Mesh:
 
     def peer_stalled(self, connection: Connection) -> None:
         """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
-        text = f"{connection!r} does not read: {connection.backlog:,} unsent bytes; closing it"
+        text = f"{connection!r} does not read: {connection.out.backlog:,} unsent bytes; closing it"
         self.node.note(logger, logging.WARNING, ("unread", connection.node_id), text, state="")
 
     def connection_ended(self, connection: Connection) -> None:
@@ -581,7 +581,7 @@ class Mesh:
         for connection in self.routes.all():
             if not connection.is_open:
                 continue
-            connection.note_progress()
+            connection.out.check_progress()
             self.address_book.still_here(connection.node_id, now)
             silent = now - connection.heard_at
             if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - SWEEP_SECONDS:

@@ -296,7 +296,7 @@ class RaftHost(MeshObserver):
                 connection is None
                 or not connection.is_open
                 or connection.server != to
-                or (connection.is_paused and connection.is_congested)
+                or (connection.out.is_paused and connection.out.is_congested)
             ):
                 continue  # Raft tolerates lost messages, and sends them again
             try:

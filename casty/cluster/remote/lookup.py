@@ -170,7 +170,7 @@ class Lookups(MeshObserver):
                 self._ask(connection, search)
 
     def _ask(self, connection: Connection, search: Search) -> None:
-        if connection.is_congested:
+        if connection.out.is_congested:
             return  # the next round asks it again
         number = self.requests.open(connection, search)
         search.asked(connection, number)

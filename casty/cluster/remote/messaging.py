@@ -149,7 +149,7 @@ class RemoteAsker:
     def done(self) -> bool:
         return (
             self._answered
-            or self.connection.is_over
+            or self.connection.out.is_closed
             or (self._deadline is not None and self._node.loop.time() >= self._deadline)
         )
 
@@ -162,7 +162,7 @@ class RemoteAsker:
             frame = wire.encode(self._unsendable(value, problem))
             if isinstance(problem, ENDS_PROGRAM):
                 raise_from_loop(problem)
-        self.connection.send(frame, flush=self.connection.is_single)
+        self.connection.out.send(frame, flush=self.connection.is_single)
 
     def fail(self, error: CastyError) -> None:
         self._answered = True
@@ -239,14 +239,14 @@ class RemoteMessaging(MeshObserver):
             connection = await self._reached(node_id, REACH_SECONDS)
         if connection is None:
             self._dead_letter(message, address, node_id, f"node {node_id} is not connected")
-        elif connection.is_busy:
+        elif connection.out.is_busy:
             try:
-                await connection.wait_writable(lambda: connection.send(frame))
+                await connection.out.wait_writable(lambda: connection.send(frame))
             except NodeUnreachableError as error:
                 self._dead_letter(message, address, node_id, str(error))
         else:
             connection.send(frame)
-            if connection.has_queued_enough:
+            if connection.out.has_queued_enough:
                 await asyncio.sleep(0)
 
     def _dead_letter(self, message: Any, address: str, node_id: NodeId, why: str) -> None:
@@ -272,7 +272,7 @@ class RemoteMessaging(MeshObserver):
             raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
-        if connection.is_busy:
+        if connection.out.is_busy:
             await self._wait_to_ask(node_id, ask, timeout)
         else:
             self._send_ask(ask, timeout)
@@ -301,7 +301,7 @@ class RemoteMessaging(MeshObserver):
             raise
         # A single ask leaves at once. Several leave together, with one write.
         connection.send(ask.context + frame if ask.context else frame, flush=len(asks.waiting) == 1)
-        ask.sent = connection.queued_bytes
+        ask.sent = connection.out.queued_bytes
         if deadline is not None and deadline < self._ask_timer.when:
             self._ask_timer.set(self.node.loop, deadline)
 
@@ -309,7 +309,7 @@ class RemoteMessaging(MeshObserver):
         """Sends an ask after the senders before it. The time that it waits counts towards its own timeout."""
         try:
             async with asyncio.timeout_at(ask.deadline):
-                await ask.connection.wait_writable(lambda: self._send_ask(ask, self._seconds_left(ask)))
+                await ask.connection.out.wait_writable(lambda: self._send_ask(ask, self._seconds_left(ask)))
         except TimeoutError:
             if not ask.number:
                 what = f"actor {ask.address} was not asked within {timeout:g} s"
@@ -335,8 +335,8 @@ class RemoteMessaging(MeshObserver):
         after the ask."""
         if connection.is_over:
             return "the connection is being closed"
-        if not connection.has_left(sent):
-            return f"not sent: {connection.backlog:,} bytes wait until node {connection.node_id} reads"
+        if not connection.out.has_left(sent):
+            return f"not sent: {connection.out.backlog:,} bytes wait until node {connection.node_id} reads"
         silent = self.node.loop.time() - connection.heard_at
         return f"sent; node {connection.node_id} was last heard from {silent:.1f} s ago"
 

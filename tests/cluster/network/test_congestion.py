@@ -10,6 +10,7 @@ import pytest
 from casty import AskTimeoutError, DeadLetter, NodeUnreachableError
 from casty.cluster.network import connection as connection_module
 from casty.cluster.network import mesh as mesh_module
+from casty.cluster.network import send_queue
 from casty.wire import _protocol as p
 from tests.cluster.actors import Echo, Keeper, Mute, Odd, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
@@ -78,8 +79,8 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         connection = dialled(a, "peer")
         ref = a.ref("peer", "x")
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
-        await until(lambda: connection.is_busy)
-        assert connection.backlog < 3 << 20
+        await until(lambda: connection.out.is_busy)
+        assert connection.out.backlog < 3 << 20
         with pytest.raises(AskTimeoutError, match=r"reads too slowly; actor x was not asked within 0\.05 s"):
             await ref.ask(1, timeout=0.05)
         asking = asyncio.create_task(ref.ask(1))
@@ -98,7 +99,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """MSG-10: after STALL_SECONDS messages become dead letters, until the node reads again."""
-    monkeypatch.setattr(connection_module, "STALL_SECONDS", 0.3)
+    monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.3)
     monkeypatch.setattr(mesh_module, "SWEEP_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
@@ -120,7 +121,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         peer.read_again()
         connection = dialled(a, "peer")
         first = asyncio.create_task(peer.next())
-        await until(lambda: not connection.is_busy)
+        await until(lambda: not connection.out.is_busy)
         await ref.send("it reads again")
         assert len((await first).payload) == 15 << 20
         assert (await peer.next()).payload == "it reads again"
@@ -129,17 +130,17 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
 
 async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: it could not write meanwhile, so nothing says that the peer does not read."""
-    monkeypatch.setattr(connection_module, "STALL_SECONDS", 0.2)
-    monkeypatch.setattr(connection_module, "BLOCKED_SECONDS", 0.2)
+    monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.2)
+    monkeypatch.setattr(send_queue, "BLOCKED_SECONDS", 0.2)
     letters: list[DeadLetter] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
         renewer = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         sending = asyncio.create_task(ref.send(bytes(15 << 20)))
         connection = dialled(b, str(a.node_id))
-        await until(lambda: connection.is_busy)
+        await until(lambda: connection.out.is_busy)
         time.sleep(0.3)  # noqa: ASYNC251 (a callback that blocks the event loop)
-        connection.note_progress()  # as the sweep does, which may come before the loop writes again
+        connection.out.check_progress()  # as the sweep does, which may come before the loop writes again
         await within(asyncio.gather(sending, ref.send("next")))
         assert len(await renewer.until(2)) == 2
         assert letters == []
@@ -169,7 +170,7 @@ async def test_many_small_messages_wait_and_none_is_lost() -> None:
         ref = clog.node.ref("peer", "x")
         sending = [asyncio.create_task(ref.send(number)) for number in range(5000)]
         await asyncio.sleep(0)
-        assert clog.connection.backlog < 16 << 20
+        assert clog.connection.out.backlog < 16 << 20
         clog.peer.read_again()
         assert len((await clog.peer.next()).payload) == 15 << 20
         assert [(await clog.peer.next()).payload for _ in range(5000)] == list(range(5000))
@@ -202,7 +203,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
 
 async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """MSG-10: answers cannot wait, so their limit is higher if the peer reads."""
-    monkeypatch.setattr(connection_module, "DISCONNECT_AT", 4 << 20)
+    monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         ref = await b.lookup("mute")
@@ -210,7 +211,7 @@ async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pyt
         await until(lambda: len(mute.asked) == 16)
         for number, ctx in enumerate(mute.asked):
             ctx.reply(bytes([number]) + bytes(1 << 20))
-        assert accepted(a, "b").backlog > 4 << 20
+        assert accepted(a, "b").out.backlog > 4 << 20
         assert [answer[0] for answer in await within(asyncio.gather(*asking))] == list(range(16))
 
 
@@ -224,9 +225,9 @@ async def test_replies_to_a_peer_that_does_not_read_are_bounded(monkeypatch: pyt
             for number in range(2000):
                 idle.say(p.ASK_REQ, "odd", {"id": number, "message": 1 << 20})
             connection = accepted(a, "idle")
-            await until(lambda: connection.is_paused)
+            await until(lambda: connection.out.is_paused)
             assert (await busy.ask("odd", 3))["value"] == bytes(3)
-            assert connection.backlog < 8 << 20
+            assert connection.out.backlog < 8 << 20
             # It reads after all, and gets every answer.
             idle.read_again()
             for number in (0, 50):
@@ -237,8 +238,8 @@ async def test_a_peer_that_asks_and_never_reads_is_disconnected(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """MSG-10: answers cannot be dropped, so too many of them end the connection."""
-    monkeypatch.setattr(connection_module, "DISCONNECT_AT", 4 << 20)
-    monkeypatch.setattr(connection_module, "DISCONNECT_SECONDS", 0.1)
+    monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
+    monkeypatch.setattr(send_queue, "DISCONNECT_SECONDS", 0.1)
     monkeypatch.setattr(mesh_module, "SWEEP_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     async with client(node_id="a") as a:

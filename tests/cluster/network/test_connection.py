@@ -9,7 +9,8 @@ from typing import Any, cast
 import pytest
 
 from casty.cluster.network.address_book import Dial
-from casty.cluster.network.connection import (
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.send_queue import (
     BACKLOG_MAX,
     CONGESTED_AT,
     DISCONNECT_AT,
@@ -17,7 +18,6 @@ from casty.cluster.network.connection import (
     HIGH_WATER,
     ITERATION_BYTES_MAX,
     STALL_SECONDS,
-    Connection,
 )
 from casty.cluster.node.address import Address
 from casty.errors import NodeUnreachableError, ProtocolError
@@ -136,11 +136,11 @@ def test_frames_of_one_turn_leave_in_one_write() -> None:
         for number in range(5):
             connection.send(b"%d" % number)
         assert transport.writes == []
-        assert connection.backlog == 5
+        assert connection.out.backlog == 5
         await asyncio.sleep(0)
         assert transport.writes == [b"01234"]
         connection.send(b"a")
-        connection.flush()
+        connection.out.flush()
         connection.send(b"b")
         await asyncio.sleep(0)
         await asyncio.sleep(0)
@@ -153,15 +153,15 @@ def test_many_bytes_are_written_before_the_end_of_the_iteration() -> None:
     """MSG-10: otherwise a sender that never waits would fill the memory."""
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
-        enough = [connection.has_queued_enough]
+        enough = [connection.out.has_queued_enough]
         connection.send(bytes(ITERATION_BYTES_MAX))
-        assert [*enough, connection.has_queued_enough] == [False, True]
+        assert [*enough, connection.out.has_queued_enough] == [False, True]
         connection.send(bytes(HIGH_WATER))
         assert [len(data) for data in transport.writes] == [HIGH_WATER + ITERATION_BYTES_MAX]
-        seen = [(connection.is_paused, connection.is_congested)]
-        while connection.backlog < CONGESTED_AT:
+        seen = [(connection.out.is_paused, connection.out.is_congested)]
+        while connection.out.backlog < CONGESTED_AT:
             connection.send(bytes(HIGH_WATER))
-        assert [*seen, (connection.is_paused, connection.is_congested)] == [(True, False), (True, True)]
+        assert [*seen, (connection.out.is_paused, connection.out.is_congested)] == [(True, False), (True, True)]
 
     case(body, OUT)
 
@@ -171,7 +171,7 @@ def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         def waiting(data: bytes) -> asyncio.Task[None]:
-            return asyncio.create_task(connection.wait_writable(lambda: connection.send(data)))
+            return asyncio.create_task(connection.out.wait_writable(lambda: connection.send(data)))
 
         connection.send(bytes(2 * HIGH_WATER))
         ending = asyncio.create_task(connection.closed())
@@ -179,12 +179,12 @@ def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
         await asyncio.sleep(0)
         second.cancel()
         await asyncio.sleep(0)
-        assert (connection.is_busy, first.done(), len(transport.writes)) == (True, False, 1)
+        assert (connection.out.is_busy, first.done(), len(transport.writes)) == (True, False, 1)
         transport.takes(2 * HIGH_WATER)
-        seen = [connection.is_busy]  # or a newcomer would overtake those who wait
+        seen = [connection.out.is_busy]  # or a newcomer would overtake those who wait
         await within(asyncio.gather(first, third))
         assert transport.writes[1:] == [b"13"]
-        assert [*seen, connection.is_busy] == [True, False]
+        assert [*seen, connection.out.is_busy] == [True, False]
         connection.send(bytes(2 * HIGH_WATER))
         late = waiting(b"late")
         await asyncio.sleep(0)
@@ -193,7 +193,7 @@ def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
         with pytest.raises(NodeUnreachableError, match="ended before this left"):
             await within(late)
         await within(ending)
-        assert connection.backlog == 2 * HIGH_WATER + len(b"13")  # the transport's own
+        assert connection.out.backlog == 2 * HIGH_WATER + len(b"13")  # the transport's own
 
     case(body)
 
@@ -204,11 +204,13 @@ def test_waiting_senders_let_other_tasks_run() -> None:
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         connection.send(bytes(2 * HIGH_WATER))
         large = [
-            asyncio.create_task(connection.wait_writable(lambda: connection.send(bytes(HIGH_WATER + 1))))
+            asyncio.create_task(connection.out.wait_writable(lambda: connection.send(bytes(HIGH_WATER + 1))))
             for _ in range(2)
         ]
         small = [
-            asyncio.create_task(connection.wait_writable(lambda: connection.send(bytes(ITERATION_BYTES_MAX))))
+            asyncio.create_task(
+                connection.out.wait_writable(lambda: connection.send(bytes(ITERATION_BYTES_MAX)))
+            )
             for _ in range(3)
         ]
         await asyncio.sleep(0)
@@ -216,7 +218,7 @@ def test_waiting_senders_let_other_tasks_run() -> None:
         for each in large:
             await within(each)
             await asyncio.sleep(0)
-            assert connection.backlog == HIGH_WATER + 1
+            assert connection.out.backlog == HIGH_WATER + 1
             transport.takes(HIGH_WATER + 1)
         await within(small[0])
         assert not small[1].done()
@@ -233,8 +235,8 @@ def test_a_waiting_sender_gets_its_own_error() -> None:
             raise ValueError("mine")
 
         connection.send(bytes(2 * HIGH_WATER))
-        wrong = asyncio.create_task(connection.wait_writable(fail))
-        right = asyncio.create_task(connection.wait_writable(lambda: connection.send(b"x")))
+        wrong = asyncio.create_task(connection.out.wait_writable(fail))
+        right = asyncio.create_task(connection.out.wait_writable(lambda: connection.send(b"x")))
         await asyncio.sleep(0)
         transport.takes(2 * HIGH_WATER)
         with pytest.raises(ValueError, match="mine"):
@@ -253,19 +255,19 @@ def test_senders_wait_for_stall_seconds() -> None:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(loop, "time", lambda: clock[0])
             connection.send(bytes(4 * HIGH_WATER))
-            waiting = asyncio.create_task(connection.wait_writable(lambda: connection.send(b"x")))
+            waiting = asyncio.create_task(connection.out.wait_writable(lambda: connection.send(b"x")))
             await asyncio.sleep(0)
-            connection.note_progress()
+            connection.out.check_progress()
             for _ in range(3):
                 clock[0] += STALL_SECONDS - 1
                 transport.takes(HIGH_WATER)
-                connection.note_progress()
+                connection.out.check_progress()
                 await asyncio.sleep(0)
                 assert not waiting.done()
             for _ in range(int(STALL_SECONDS)):
                 clock[0] += 1
-                connection.note_progress()
-            for each in (waiting, connection.wait_writable(lambda: connection.send(b"x"))):
+                connection.out.check_progress()
+            for each in (waiting, connection.out.wait_writable(lambda: connection.send(b"x"))):
                 with pytest.raises(NodeUnreachableError, match="has read nothing for 10 s"):
                     await each
             assert not connection.is_over
@@ -299,8 +301,8 @@ def test_a_node_always_reads_from_a_connection_that_it_dialled() -> None:
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         connection.send(bytes(2 * HIGH_WATER))
-        connection.flush()
-        assert connection.is_paused
+        connection.out.flush()
+        assert connection.out.is_paused
         assert transport.reads
         arrive(connection, encode_frame(1, "x", b"\xc0"))
         assert len(owner.frames) == 1
@@ -428,17 +430,17 @@ def test_progress_in_sending_is_a_sign_of_life() -> None:
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         connection.heard_at = -100.0
         connection.send(b"ping")
-        connection.flush()
+        connection.out.flush()
         transport.takes(4)
-        connection.note_progress()
+        connection.out.check_progress()
         assert connection.heard_at == -100.0
         connection.send(bytes(1000))
-        connection.flush()
-        connection.note_progress()
-        connection.note_progress()
+        connection.out.flush()
+        connection.out.check_progress()
+        connection.out.check_progress()
         assert connection.heard_at == -100.0
         transport.takes(10)
-        connection.note_progress()
+        connection.out.check_progress()
         assert connection.heard_at > 0
 
     case(body)
@@ -448,7 +450,7 @@ async def test_a_connection_without_a_socket_has_no_addresses() -> None:
     """It may be asked before the connection is made, and the system may not know the addresses."""
     owner = Owner()
     connection, other = Connection(owner), Connection(owner, OUT)
-    assert (connection.peer_host, connection.certificate, connection.backlog) == ("", None, 0)
+    assert (connection.peer_host, connection.certificate, connection.out.backlog) == ("", None, 0)
     assert repr(connection) == "<Connection from ? not open>"
     assert not connection.is_other_end_of(other)
     connection.close()

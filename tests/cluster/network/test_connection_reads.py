@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from casty.cluster.network.connection import BATCH_MAX, FLUSH_FRAMES, HELLO_BYTES_MAX, READ_BYTES, Connection
+from casty.cluster.network.connection import BATCH_MAX, HELLO_BYTES_MAX, READ_BYTES, Connection
+from casty.cluster.network.send_queue import FLUSH_FRAMES
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.network.test_connection import OUT, Owner, Transport, arrive, case
 

@@ -185,7 +185,7 @@ async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
             peer = await listener.greeted()
             peer.stop_reading()
             sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
-            await until(lambda: dialled(a, "peer").is_paused)
+            await until(lambda: dialled(a, "peer").out.is_paused)
             peer.say(p.ACTOR_MSG, "keeper", 7)
             assert await renewer.until(1) == [7]
             peer.read_again()

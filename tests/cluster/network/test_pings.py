@@ -59,10 +59,10 @@ async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
     async with clogged() as clog:
         a, connection = clog.node, clog.connection
         a._parts.mesh._sweep()
-        before = connection.backlog
+        before = connection.out.backlog
         clog.peer.read_again()
         reading = asyncio.create_task(clog.peer.next())
-        await until(lambda: connection.backlog < before)
+        await until(lambda: connection.out.backlog < before)
         ping_long_ago(connection)  # when nothing moved for a moment
         a._parts.mesh._sweep()
         assert (connection.is_open, connection.pinged_at) == (True, None)

@@ -113,7 +113,7 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
         peer.stop_reading()
         await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection, ref = dialled(a, "peer"), a.ref("peer", "x")
-        while connection.backlog == 0:
+        while connection.out.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
         with pytest.raises(AskTimeoutError, match="peer"):
             await ref.ask(1, timeout=0.02)
