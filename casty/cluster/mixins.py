@@ -94,7 +94,7 @@ class MessagingMixin(ClusterSystem):
         class, and ValueError for a name that is taken.
         """
         self._parts.types.register(cls, name)
-        self._parts.raft_host.note_commands()
+        self._parts.raft_host.peers.note_commands()
 
     def register_actor(self, actor: type[Actor[Any]], name: str | None = None) -> None:
         """Allows other nodes to spawn actors of this class here, with `spawn_on`. They can spawn no others.
@@ -197,7 +197,7 @@ class ElectionMixin(ClusterSystem):
     def leader_id(self) -> NodeId | None:
         """The leader's node id, as far as this node knows; None if it knows no leader, before the start and
         after the end. Any thread may read it."""
-        return self._parts.raft_host.leader_id
+        return self._parts.raft_host.peers.leader_id
 
     async def wait_ready(self, timeout: float | None = None) -> None:
         """Waits until this node knows a leader and has applied all that was committed before this call.
@@ -330,7 +330,7 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.node.require_not_over("set_apply_callback()")
         self._parts.raft_host.applier.set_apply_callback(callback)
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
-        self._parts.raft_host.note_commands()
+        self._parts.raft_host.peers.note_commands()
 
     def replicate(
         self, name: str, machine: StateMachine[Any, Any] | type[ReplicatedActor[Any]], **kwargs: Any
@@ -360,7 +360,7 @@ class LogReplicationMixin(ClusterSystem):
             what = f"{shown_value(machine)}{' with arguments' if kwargs else ''}"
             msg = f"machine must be a StateMachine, not {what}, or a class of replicated actors"
             raise TypeError(msg)
-        self._parts.raft_host.note_commands()
+        self._parts.raft_host.peers.note_commands()
 
     @overload
     async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
@@ -425,18 +425,14 @@ class LogReplicationMixin(ClusterSystem):
         With `last_applied` of another node, this node then has seen all that the other had. Raises TimeoutError
         after `timeout` seconds (None means no limit), and otherwise the errors of `create_snapshot`.
         """
-        await self._parts.node.require_running("wait_applied()")
+        host = self._parts.raft_host
+        await host.require_member("wait_applied()")
         wanted = Index(checked_count("index", index, least=0))
-        applier = self._parts.raft_host.applier
-        await applier.calls.refuse_callbacks("wait_applied()")
-        if self._parts.raft_host.raft is None:
-            msg = "wait_applied() needs a node that takes part in Raft (member=True)"
-            raise RuntimeError(msg)
         try:
             async with asyncio.timeout(checked_timeout(timeout)):
-                await applier.calls.outcome(applier.applied(wanted))
+                await host.wait_applied(wanted)
         except TimeoutError:
-            applied = applier.last_applied
+            applied = self.last_applied
             msg = f"after {timeout or 0.0:g} s the log is applied up to {applied}, not {wanted}"
             raise TimeoutError(msg) from None
 

@@ -52,17 +52,16 @@ class Parts:
         values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref)
         commands = self._codec_of_members(buffers=True)
         self.node = node = Node(options, registry, MessageCodec(values, options.max_frame_size))
-        self.raft_host = RaftHost(node, commands, types)
-        self.mesh = Mesh(node, self.raft_host, tls)
+        self.mesh = Mesh(node, tls)
         self.remote = RemoteMessaging(node, self.mesh)
         self.remote_groups = RemoteGroups(self.remote)
         self.spawning = Spawning(node, self.remote)
-        self.raft_host.attach(self.mesh)
+        self.raft_host = RaftHost(node, self.mesh, commands, types)
         checked = commands if options.member else values  # others do not know which types all members admit
         self.log_client = LogClient(node, self.remote, self.raft_host, checked, values)
         states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
         self.replicas = Replicas(node, self.remote, self.raft_host, self.log_client, states, values)
-        self.leases = LeaseClient(node, self.mesh, self.raft_host, self.log_client)
+        self.leases = LeaseClient(node, self.raft_host, self.log_client)
         self.singletons = Singletons(node, self.remote, self.leases)
         self.leader_calls = LeaderCalls(node, self.mesh, self.remote, self.raft_host)
         self.cluster_events = Events(self.mesh, self.raft_host)
@@ -91,8 +90,8 @@ class Parts:
         await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
         require_open()
         node.listen, node.advertise = bound, options.advertise or bound
-        self.mesh.start()
         self.raft_host.start()
+        node.tick()
         await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning)
         if options.member:
             await self._spawn(ACTOR, Operations, self.raft_host, self.leader_calls)
@@ -117,7 +116,7 @@ class Parts:
             # What others have sent to the members before they knew must arrive before the actors stop.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(LEAVE_SECONDS):
-                    await self.raft_host.pings.reach(self.mesh.routes.all())
+                    await self.mesh.pings.reach(self.mesh.routes.all())
         await self.raft_host.hand_over()
 
     async def end(self) -> None:
@@ -135,7 +134,8 @@ class Parts:
             SystemStoppedError("this node has shut down"),
             CommitUncertainError("this node has shut down; the command may still be committed"),
         )
-        self.raft_host.announced.announce()
+        self.raft_host.peers.announce()
+        self.node.stop_ticking()
         await self.mesh.end()
         await self.node.end_tasks()
         await self.raft_host.close()

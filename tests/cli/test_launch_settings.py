@@ -209,7 +209,7 @@ def test_impossible_cluster_options_are_refused(options: dict[str, Any], words: 
 def test_the_core_and_the_wire_have_the_same_members_max() -> None:
     """The limit members_max is defined twice, because the core imports nothing."""
     assert configuration.MEMBERS_MAX == MEMBERS_MAX
-    assert node(size=MEMBERS_MAX, cluster="é" * 127 + "c")._parts.raft_host.options.expected_size == MEMBERS_MAX
+    assert node(size=MEMBERS_MAX, cluster="é" * 127 + "c")._parts.node.options.raft.expected_size == MEMBERS_MAX
 
 
 def test_valid_values_of_every_kind(tmp_path: Path) -> None:

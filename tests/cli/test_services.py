@@ -197,6 +197,6 @@ async def test_raft_reports_the_state_of_the_node() -> None:
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []
         answer = await peer.ask("$raft", {"op": "fly"})
         assert (answer["code"], answer["error_type"]) == ("ACTOR_FAILED", "ValueError")
-        leader._parts.raft_host.raft = None
+        leader._parts.raft_host.loop.raft = None
         assert (await raft(peer, op="status")) == {"node_id": "n1", "standing": "none", "role": "none"}
         assert await raft(peer, **{"op": "log", "from": 1, "to": 3}) == []

@@ -8,6 +8,7 @@ import json
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,12 @@ def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any)
     options.setdefault("heartbeat_interval", heartbeat)
     options.setdefault("election_timeout", election)
     return DistributedActorSystem(host, options.pop("port", 0), addresses, size, **options)
+
+
+def set_core_options(system: DistributedActorSystem, **changes: Any) -> None:
+    """Changes options of the core that users cannot set. Call it before the start."""
+    options = system._parts.node.options
+    vars(options)["raft"] = replace(options.raft, **changes)
 
 
 def free_port() -> int:

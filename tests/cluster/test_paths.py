@@ -166,6 +166,6 @@ def test_an_absolute_path_needs_no_working_directory(tmp_path: Path, monkeypatch
     gone.mkdir()
     monkeypatch.chdir(gone)
     gone.rmdir()
-    assert DistributedActorSystem("127.0.0.1", 0)._parts.raft_host.directory is None
+    assert DistributedActorSystem("127.0.0.1", 0)._parts.node.options.directory is None
     store = tmp_path / "store"
-    assert DistributedActorSystem("127.0.0.1", 0, persistence_dir=store)._parts.raft_host.directory == store
+    assert DistributedActorSystem("127.0.0.1", 0, persistence_dir=store)._parts.node.options.directory == store

@@ -345,7 +345,7 @@ async def guide_skip() -> None:
         async with loopback("", 0, [], persistence_dir=directory) as system:
             await system.wait_ready()
             outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            system._parts.raft_host.post(Proposed(outcome, b"\xc1"))
+            system._parts.raft_host.loop.post(Proposed(outcome, b"\xc1"))
             assert await outcome
             assert system._parts.raft_host.raft is not None
             index = Index(system.commit_index)

@@ -60,7 +60,7 @@ async def run(index: int, command: bytes | None, before: bytes | None = None) ->
         await asyncio.wait([applied, failed], return_when=asyncio.FIRST_COMPLETED)
         if command is None or failed.done():
             return await failed, b""
-        await runner.create_snapshot()
+        await runner.snapshotter.create()
         return applied.result(), saved[-1]
     finally:
         working.cancel()

@@ -11,6 +11,7 @@ from casty.cluster.network.connection import Connection
 from casty.cluster.network.routes import Routes
 from casty.cluster.network.tls import TLS, certificate_names
 from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Identity, Node
 from casty.cluster.node.options import JOIN_ONLY
 from casty.errors import HandshakeError, ProtocolError
@@ -145,6 +146,7 @@ class Handshakes:
         found_own: Callable[[Address], None],
     ) -> None:
         self._node = node
+        self._log = LimitedLogger(logger, node.log_limiter)
         self._routes = routes
         self._cluster = cluster
         self._tls = tls
@@ -214,7 +216,7 @@ class Handshakes:
             incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
             incumbent.retire()
             said = f"closing the connections with another process that has the node id {hello.node_id}: {text}"
-            self._node.note(logger, logging.WARNING, ("replaced", hello.node_id), said)
+            self._log.warning(said, key=("replaced", hello.node_id))
 
     def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
         """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""

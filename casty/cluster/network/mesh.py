@@ -9,7 +9,7 @@ A connection passes through these steps:
 - `connection_started`: it exists, and is `pending`. If this node dialled, it sends its hello.
 - `Handshakes` reads the peer's hello: it accepts it, refuses it, or finds out which process owns a node id.
 - `_accept`: it is open. `AddressBook` notes it, and the observers hear of it.
-- `_sweep`: once a second, it pings silent peers; after five silent seconds the connection ends.
+- `_tick`: once a second, it pings silent peers; after five silent seconds the connection ends.
 - `connection_ended`: it is gone. `AddressBook` says when to dial again.
 
 What must never happen:
@@ -40,9 +40,11 @@ from casty.cluster.network.handshake import (
     shown_error,
 )
 from casty.cluster.network.listener import Listener
+from casty.cluster.network.pings import Pings
 from casty.cluster.network.routes import Routes, address_of, remove_connection
 from casty.cluster.network.tls import TLS, Certificates
 from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import JOIN_ONLY, is_loopback, random_from
 from casty.cluster.node.timer import Timer
@@ -62,7 +64,7 @@ HELLO_SECONDS = 5.0
 PENDING_MAX = 64
 """Limit of accepted connections without a hello (spec limit pending_hellos_max)."""
 
-SWEEP_SECONDS = 1.0
+PING_SECONDS = 1.0
 DEAD_SECONDS = 5.0
 """A silent connection is pinged every second, and ended after five (spec PEER-9)."""
 
@@ -104,23 +106,21 @@ class MeshObserver:
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         """A peer has sent its list of peers, and perhaps the revision of its data directory."""
 
-    def pong(self, connection: Connection, number: int) -> None:
-        """The pong with that number has arrived."""
-
-    def swept(self) -> None:
-        """A second has passed."""
-
 
 class Mesh:
     """Owns every connection of one node. All of it runs on the node's event loop."""
 
     address_book: AddressBook
-    """Set by `start`, like `refusals`."""
+    """Set by `start`, like the next three."""
     refusals: Refusals
+    _cluster: ClusterView
+    _handshakes: Handshakes
 
-    def __init__(self, node: Node, cluster: ClusterView, tls: TLS | None) -> None:
+    def __init__(self, node: Node, tls: TLS | None) -> None:
         self.node = node
         self.routes = Routes()
+        self.pings = Pings(node)
+        self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
         self.observers: list[MeshObserver] = []
         self.handlers: dict[int, Callable[[Connection, Any], None]] = {
@@ -129,21 +129,11 @@ class Mesh:
             p.ERROR: self._on_error,
         }
         """The function that handles each frame type, once the peer's hello is accepted."""
-        self._cluster = cluster
         self._tls = tls
-        self._handshakes = Handshakes(
-            node,
-            self.routes,
-            cluster,
-            tls,
-            accept=self._accept,
-            refuse=self.close_with_error,
-            found_own=self._found_own,
-        )
         self._certificates: Certificates | None = None
         self._dialler = Dialler()
         self._dial_timer = Timer(self._dial_due)
-        self._sweep_timer = Timer(self._sweep)
+        node.on_tick(self._tick)
 
     # ------------------------------------------------------------------------------- the start and the end
 
@@ -160,12 +150,22 @@ class Mesh:
             self._has_room_for_pending,
             tls=self._certificates.for_accepting if self._certificates is not None else None,
             tls_seconds=HELLO_SECONDS,
-            note=lambda about, text: self.node.note(logger, logging.WARNING, about, text, state=""),
+            note=lambda about, text: self._log.warning(text, key=about),
         )
         return await self.listener.listen(address)
 
-    def start(self) -> None:
+    def start(self, cluster: ClusterView) -> None:
         """Begins to accept connections and to dial the seeds."""
+        self._cluster = cluster
+        self._handshakes = Handshakes(
+            self.node,
+            self.routes,
+            cluster,
+            self._tls,
+            accept=self._accept,
+            refuse=self.close_with_error,
+            found_own=self._found_own,
+        )
         assert self.listener is not None, "the node listens before it starts"
         me, advertise = self.node.identity, self.node.advertise
         random = random_from(self.node.options.random_seed, me.node_id, "attempts")
@@ -176,23 +176,26 @@ class Mesh:
         self.refusals = Refusals(others, join_only=me.expected_size == JOIN_ONLY)
         self.listener.start()
         self._dial_due()
-        self._sweep()
 
     async def end(self) -> None:
         """Closes all connections after their queued frames have been sent."""
         self._dial_timer.cancel()
-        self._sweep_timer.cancel()
         if self.listener is not None:
             await self.listener.close()
         await self.routes.close()
 
     def _note_certificates(self, text: str, is_trouble: bool) -> None:
         if not is_trouble:
-            self.node.log_limiter.reset("certificates")
+            self._log.reset("certificates")
         level = logging.WARNING if is_trouble else logging.INFO
-        self.node.note(logger, level, ("certificates", is_trouble), f"this node {text}")
+        self._log.log(level, f"this node {text}", key=("certificates", is_trouble), on_change=True)
 
     # -------------------------------------------------------------------------------------------- dialling
+
+    def keep(self, members: frozenset[ServerId]) -> None:
+        """Sets the members of the cluster. Their addresses are dialled for ever."""
+        self.address_book.keep(members)
+        self._dial_due()
 
     def _dial_due(self) -> None:
         """Starts the attempts that are due, and sets the timer for the next."""
@@ -223,7 +226,7 @@ class Mesh:
             level, said = logging.INFO, f"{where} cannot be reached: {_reason(error)}"
         if self.address_book.lasts(where):
             self.refusals.trouble(where, said)
-            self.node.note(logger, level, ("dial", where), said)
+            self._log.log(level, said, key=("dial", where), on_change=True)
         else:
             logger.debug("%s", said)
         self._fail_dial(dial)
@@ -275,7 +278,7 @@ class Mesh:
 
     def _found_own(self, address: Address) -> None:
         text = f"{address} is this node's own address"
-        self.node.note(logger, logging.INFO, ("own", address), text)
+        self._log.info(text, key=("own", address))
         self.address_book.found_self(address)
 
     def _accept(self, connection: Connection, hello: Hello) -> None:
@@ -313,10 +316,10 @@ class Mesh:
             self.await_dial(connection.node_id)
         else:
             self.refusals.forget(connection.dial.address)
-            self.node.log_limiter.reset("dial", connection.dial.address)
+            self._log.reset("dial", connection.dial.address)
             self._announce_route(connection, lane)
         text = f"{'accepted' if connection.dial is None else 'reached'} node {connection.node_id} ({lane} lane)"
-        self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
+        self._log.info(text, key=("open", text), burst=FLAPS_MAX)
         self._dial_due()
 
     def _peers_known(self) -> bytes:
@@ -348,7 +351,7 @@ class Mesh:
             self.routes.reverse[node_id, lane] = connection
             level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
             text = f"node {node_id} cannot be dialled: frames for it go on a connection that it dialled"
-            self.node.note(logger, level, ("reverse", node_id), text)
+            self._log.log(level, text, key=("reverse", node_id))
             self._announce_route(connection, lane)
 
     def await_dial(self, node_id: NodeId) -> None:
@@ -424,7 +427,7 @@ class Mesh:
         if about not in connection.complaints:
             connection.complaints.add(about)
             subject = ("mistake", connection.node_id, fault.code, about)
-            self.node.note(logger, logging.WARNING, subject, f"node {connection.node_id}: {fault}", state="")
+            self._log.warning(f"node {connection.node_id}: {fault}", key=subject)
         else:
             logger.debug("node %s: %s", connection.node_id, fault)
         if not silently:
@@ -451,18 +454,17 @@ class Mesh:
         self._dial_due()
 
     def _on_ping(self, connection: Connection, message: Ping) -> None:
-        if not message.pong:
+        if message.pong:
+            self.pings.hear_pong(connection, message.id)
+        else:
             connection.send(self.node.wire.encode(Ping(message.id, pong=True)))
-            return
-        for observer in self.observers:
-            observer.pong(connection, message.id)
 
     # ------------------------------------------------------------------------------------- faults and losses
 
     def _on_error(self, connection: Connection, message: ErrorFrame) -> None:
         text = f"node {connection.node_id} says: {shown_error(message)}"
         if connection.is_new(text):
-            self.node.note(logger, logging.WARNING, ("said", text), text)
+            self._log.warning(text, key=("said", text))
         else:
             logger.debug("%s", text)
         if message.code == "STALE_DATA" and connection.hello is not None and connection.hello.member:
@@ -476,7 +478,7 @@ class Mesh:
         connection.has_failed = True
         self.refusals.trouble(where, text)
         code = said.code if said is not None else ""
-        self.node.note(logger, level_of(code), ("dial", where, code), text, state="")
+        self._log.log(level_of(code), text, key=("dial", where, code))
         if connection.dial is not None and code == "SELF_CONNECTION":
             self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
         connection.close()
@@ -522,7 +524,7 @@ class Mesh:
         if connection.hello is None:
             self.refusals.trouble(where, f"this node refuses {where}: {shown_error(said)}")
         about = ("dial", where) if connection.dial is not None else ("closing", where)
-        self.node.note(logger, level_of(fault.code), (*about, fault.code), text, state="")
+        self._log.log(level_of(fault.code), text, key=(*about, fault.code))
         connection.send(self.node.wire.encode(said))
         connection.close()
         if connection.hello is None:
@@ -530,12 +532,12 @@ class Mesh:
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
         """Logs a connection that ended in the middle of a frame."""
-        self.node.note(logger, logging.INFO, ("cut", connection.place), f"{connection!r}: {what}", state="")
+        self._log.info(f"{connection!r}: {what}", key=("cut", connection.place))
 
     def peer_stalled(self, connection: Connection) -> None:
         """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
         text = f"{connection!r} does not read: {connection.out.backlog:,} unsent bytes; closing it"
-        self.node.note(logger, logging.WARNING, ("unread", connection.node_id), text, state="")
+        self._log.warning(text, key=("unread", connection.node_id))
 
     def connection_ended(self, connection: Connection) -> None:
         """Removes a connection that has ended. If this node dialled it, it dials again."""
@@ -555,10 +557,11 @@ class Mesh:
         ):
             self.address_book.departed(connection.server, now)
             text = f"lost node {connection.node_id}"
-            self.node.note(logger, logging.INFO, ("open", text), text, burst=FLAPS_MAX)
+            self._log.info(text, key=("open", text), burst=FLAPS_MAX)
         if connection.server is not None:
             self._leave_reverse(connection)
         self._dial_soon()
+        self.pings.connection_ended(connection)
         for observer in self.observers:
             observer.connection_ended(connection)
 
@@ -572,31 +575,28 @@ class Mesh:
             hint = "check that a node listens there, and that it does not use TLS"
         text = f"{dial.address} closes the connection without a hello: {hint}"
         self.refusals.trouble(dial.address, text)
-        self.node.note(logger, logging.WARNING, ("dial", dial.address), text)
+        self._log.warning(text, key=("dial", dial.address), on_change=True)
 
-    def _sweep(self) -> None:
+    def _tick(self) -> None:
         """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
         now = self.node.loop.time()
-        ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Readiness` uses the other numbers
+        ping = self.node.wire.encode(Ping(id=0, pong=False))  # `Pings` uses the other numbers
         for connection in self.routes.all():
             if not connection.is_open:
                 continue
             connection.out.check_progress()
             self.address_book.still_here(connection.node_id, now)
             silent = now - connection.heard_at
-            if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - SWEEP_SECONDS:
+            if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - PING_SECONDS:
                 text = f"node {connection.node_id} has been silent for {silent:.1f} s"
                 about = ("silent", connection.node_id)
-                self.node.note(logger, logging.WARNING, about, text, state="", burst=FLAPS_MAX)
+                self._log.warning(text, key=about, burst=FLAPS_MAX)
                 connection.abort()
-            elif silent >= SWEEP_SECONDS:
+            elif silent >= PING_SECONDS:
                 # The time counts from the ping, because this node itself may have been blocked until now.
                 connection.pinged_at = connection.pinged_at or now
                 connection.send(ping)
-        for observer in self.observers:
-            observer.swept()
-        self._dial_due()  # the members may be others now
-        self._sweep_timer.set(self.node.loop, now + SWEEP_SECONDS)
+        self._dial_due()
 
 
 def _reason(error: Exception) -> str:

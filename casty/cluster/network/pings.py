@@ -1,4 +1,4 @@
-"""`Pings` says when all has arrived that a peer had sent before it heard from this node."""
+"""A ping as a flush barrier: its pong proves that all earlier frames have arrived."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial
 
+from casty.base.futures import resolve
 from casty.cluster.network.connection import Connection
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
@@ -13,7 +14,7 @@ from casty.wire.messages import Ping
 
 
 class Pings:
-    """The pings whose pongs somebody waits for.
+    """The pings whose pongs are awaited.
 
     Frames keep their order. So when the pong arrives, the peer has read all that was sent before the ping, and
     all that it had sent until then has arrived here.
@@ -38,11 +39,11 @@ class Pings:
         for connection in connections:
             if connection.is_open:
                 pongs.append(pong := self._node.loop.create_future())
-                self.send(connection, partial(_settle, pong))
+                self.send(connection, partial(resolve, pong, None))
         await asyncio.gather(*pongs)
 
     def drop(self, connection: Connection, number: int) -> None:
-        """Forgets a ping, because nobody waits for the pong."""
+        """Forgets a ping, because its pong is no longer awaited."""
         self._open.close(connection, number)
 
     def hear_pong(self, connection: Connection, number: int) -> None:
@@ -53,8 +54,3 @@ class Pings:
     def connection_ended(self, connection: Connection) -> None:
         for then in self._open.lost(connection):
             then()
-
-
-def _settle(pong: asyncio.Future[None]) -> None:
-    if not pong.done():
-        pong.set_result(None)

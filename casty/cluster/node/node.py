@@ -11,14 +11,18 @@ from casty.base.containers import OrderedSet
 from casty.base.exceptions import for_log
 from casty.base.text import text_of
 from casty.cluster.node.address import Address
-from casty.cluster.node.log_limiter import Key, LogLimiter
+from casty.cluster.node.log_limiter import LogLimiter
 from casty.cluster.node.options import NodeOptions
+from casty.cluster.node.timer import Timer
 from casty.errors import StorageError, SystemStoppedError
 from casty.raft.types import Boot, NodeId, ServerId, StoreId
 from casty.runtime.registry import Registry
 from casty.wire.messages import MessageCodec
 
 logger = logging.getLogger(__name__)
+
+TICK_SECONDS = 1.0
+"""`Node.tick` runs this often. It drives pings, lease expiry and the other periodic checks."""
 
 
 class Failure:
@@ -128,6 +132,8 @@ class Node:
         self.is_ending = False
         """The node is closing its connections and makes no new ones."""
         self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
+        self._on_tick: list[Callable[[], None]] = []
+        self._tick_timer = Timer(self.tick)
 
     @property
     def server(self) -> ServerId:
@@ -154,23 +160,19 @@ class Node:
             await asyncio.sleep(0)  # a loop of retries must let others run
             raise
 
-    def note(
-        self,
-        log: logging.Logger,
-        level: int,
-        about: Key,
-        text: str,
-        *,
-        state: str | None = None,
-        burst: int = 1,
-    ) -> None:
-        """Writes a log line that may repeat often: `LogLimiter` decides how often. The others have level DEBUG.
+    def on_tick(self, callback: Callable[[], None]) -> None:
+        """Calls the function once a second, from the start of this node to its end, in the order of these
+        calls."""
+        self._on_tick.append(callback)
 
-        `state` is compared instead of the text. It is needed if a peer chooses the text, or if the text always
-        differs.
-        """
-        added = self.log_limiter.allow(about, text if state is None else state, self.loop.time(), burst=burst)
-        log.log(logging.DEBUG if added is None else level, "%s%s", text, added or "", stacklevel=2)
+    def tick(self) -> None:
+        """Calls the functions of `on_tick` now, and again every second."""
+        for callback in self._on_tick:
+            callback()
+        self._tick_timer.set(self.loop, self.loop.time() + TICK_SECONDS)
+
+    def stop_ticking(self) -> None:
+        self._tick_timer.cancel()
 
     def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
         """Runs a coroutine in a task that ends with this node. With `eager`, it begins in this call."""

@@ -1,4 +1,4 @@
-"""`Applier` applies what is committed to the state machines, and takes and restores their snapshots.
+"""`Applier` applies what is committed to the state machines, and restores their snapshots.
 
 The functions of the state machines run in one task of their own, so a slow one does not delay Raft or cause an
 election.
@@ -14,30 +14,27 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from random import Random
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from casty.base.exceptions import (
     ENDS_PROGRAM,
     for_log,
-    is_cancelled,
-    is_torn_down,
     line_of,
     raise_from_loop,
     safe_exception,
     text_of,
 )
+from casty.base.futures import fail, resolve, settle
 from casty.base.threads import run_in_thread
-from casty.cluster.node.log_limiter import LogLimiter
 from casty.cluster.raft_host.reentrancy import CallbackCalls
 from casty.cluster.raft_host.skips import Skips, name_of, unreadable
-from casty.cluster.raft_host.snapshotter import SnapshotSchedule
+from casty.cluster.raft_host.snapshotter import SnapshotSchedule, Snapshotter
 from casty.errors import (
     ApplyError,
     CastyError,
     CommitUncertainError,
     OverloadedError,
     StorageError,
-    SystemStoppedError,
 )
 from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import Entry, EntryKind, Index, Snapshot
@@ -50,7 +47,7 @@ from casty.replication.machines import (
 )
 from casty.replication.requests import ClientRequest, decode_request
 from casty.replication.sessions import Response, Status
-from casty.replication.snapshot_data import SnapshotData, as_failure, read_contents
+from casty.replication.snapshot_data import SnapshotData, read_contents
 from casty.wire._protocol import FRAME_BYTES_MAX
 
 logger = logging.getLogger(__name__)
@@ -153,18 +150,15 @@ class Applier:
         self._decode = decode
         self._encode = encode
         self._read = read
-        self._save = save
         self._read_chunk = read_chunk
         self._fatal = fatal
         self._skips = skips or Skips()
         self._schedule = SnapshotSchedule(snapshot_every, random)
-        self._limiter = LogLimiter()
+        self.snapshotter = Snapshotter(self.machines, self.calls, self._schedule, save, self._wake)
         self._work: deque[Committed | Stored | Restored] = deque()
         self._restoring: Snapshot | None = None
         self._awaited: str | None = None
         """The name of the state machine that the next entry or snapshot needs, if it was not there."""
-        self._wanted: asyncio.Future[bool] | None = None
-        self._saving: asyncio.Task[bool] | None = None
         self._wakeup: asyncio.Future[None] | None = None
         self._ended: CastyError | None = None
         self._waiting: list[tuple[Index, asyncio.Future[None]]] = []
@@ -221,7 +215,7 @@ class Applier:
             for index, proposal in item.proposals.items():
                 entry = item.entries[index - item.first_index]
                 if not self.machines.applies(_machine_of(entry)):
-                    _settle(proposal, Applied(index, NOTHING))
+                    settle(proposal, Applied(index, NOTHING))
         if isinstance(item, Committed) and self._waiting_bytes > AHEAD_BYTES_MAX and not item.proposals:
             item = Stored(item.first_index, Index(item.first_index + len(item.entries) - 1))
         if isinstance(item, Committed):
@@ -249,7 +243,7 @@ class Applier:
     def applied(self, index: Index) -> asyncio.Future[None]:
         """A future that is done when everything up to `index` is applied; at once if there is no state machine.
 
-        It fails with the error that ends this runner. Each call has its own future, so the caller may cancel
+        It fails with the error that ends this applier. Each call has its own future, so the caller may cancel
         it.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -264,68 +258,28 @@ class Applier:
     def _note_applied(self, index: Index) -> None:
         self.last_applied = index
         for wanted, done in self._waiting:
-            if wanted <= index and not done.done():
-                done.set_result(None)
+            if wanted <= index:
+                resolve(done, None)
         self._waiting = [(wanted, done) for wanted, done in self._waiting if not done.done()]
 
-    def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
-        error = snapshot.exception() if not snapshot.cancelled() else None
-        if error is None:
-            self._limiter.reset("snapshot")
-        elif not isinstance(error, SystemStoppedError):
-            text = f"the snapshot failed: {text_of(error, repr)}"
-            added = self._limiter.allow(("snapshot",), text, snapshot.get_loop().time())
-            logger.log(logging.DEBUG if added is None else logging.ERROR, "%s%s", text, added or "")
-
-    def create_snapshot(self) -> asyncio.Future[bool]:
-        """Requests a snapshot of the state between two commands. Calls that overlap share one.
-
-        The future is True when the snapshot is saved, and False if nothing was applied since the last one. It
-        raises the exception of the callback, TypeError if the callback returns no bytes, and the error that
-        ends this runner. The future is shared, so the caller must shield it from its own cancellation.
-        """
-        if self._ended is not None:
-            raise self._ended
-        if not self.machines.saves:
-            msg = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
-            raise RuntimeError(msg)
-        self.calls.refuse_itself("create_snapshot()")
-        return self._want_snapshot()
-
-    def replace_snapshot(self) -> asyncio.Future[bool]:
-        """Like `create_snapshot`, but also if nothing was applied since the last one, whose data is damaged."""
-        self._schedule.last_index = Index(0)
-        return self.create_snapshot()
-
-    def _want_snapshot(self) -> asyncio.Future[bool]:
-        if self._wanted is None:
-            self._wanted = asyncio.get_running_loop().create_future()
-            self._wanted.add_done_callback(_look_at)
-            self._wake()
-        return self._wanted
-
     def end(self, error: CastyError) -> None:
-        """Ends this runner after the current command. All waiting calls get this error."""
+        """Ends this applier after the current command. All waiting calls get this error."""
         self._ended = self._ended or error
         self._work.clear()
         waiting, self._waiting = self._waiting, []
         for _, done in waiting:
-            if not done.done():
-                done.set_exception(self._ended)
-        if self._wanted is not None:
-            self._conclude(self._wanted, error)
-        if self._saving is not None:  # a callback may keep `run` from ending
-            self._saving.cancel()
+            fail(done, self._ended)
+        self.snapshotter.end(error)
         self._wake()
 
     async def run(self) -> None:
         """Applies commands and takes snapshots until ended or cancelled."""
-        self.calls.task = asyncio.current_task()
+        self.calls.task, snapshotter = asyncio.current_task(), self.snapshotter
         try:
             while self._ended is None:
                 if self._work and self._is_ready_for(self._work[0]):
                     await self._do(self._work.popleft())
-                elif self._wanted is None or self._is_saving:
+                elif not snapshotter.is_wanted:
                     if self._in_a_row and self._apply_time.is_slow:
                         self._measure()
                     self._wakeup = asyncio.get_running_loop().create_future()
@@ -334,13 +288,12 @@ class Applier:
                     self.calls.is_idle = False
                     self._wakeup = None
                     self._others_ran()
-                if self._snapshot_is_due():
-                    self._want_snapshot().add_done_callback(self._log_failure)
-                if self._wanted is not None and not self._is_saving:
-                    await self._take_snapshot(self._wanted)
+                if self._schedule.is_due(self.last_applied):
+                    snapshotter.request_if_possible()
+                if snapshotter.is_wanted:
+                    await snapshotter.take(self.last_applied)
         finally:
-            if self._saving is not None:
-                self._saving.cancel()
+            snapshotter.cancel()
 
     # ------------------------------------------------------------------------------------------- applying
 
@@ -389,7 +342,7 @@ class Applier:
         if isinstance(item, Committed):
             self._waiting_bytes -= sum(len(entry.data) for entry in item.entries)
             for proposal in item.proposals.values():
-                _settle(proposal, CommitUncertainError("only a snapshot contains the outcome of the command"))
+                settle(proposal, CommitUncertainError("only a snapshot contains the outcome of the command"))
 
     async def _apply(self, item: Committed) -> None:
         """Applies entries, until one needs a state machine that is not there yet."""
@@ -441,7 +394,7 @@ class Applier:
             self._fail(str(error))
             return False
         if is_skipped:
-            _settle(proposal, ApplyError(f"entry {index} is committed, but was skipped, as skip_entries says"))
+            settle(proposal, ApplyError(f"entry {index} is committed, but was skipped, as skip_entries says"))
         return is_skipped
 
     async def _apply_one(self, index: Index, entry: Entry, proposal: object | None) -> None:
@@ -476,7 +429,7 @@ class Applier:
                     result = await self.calls.run_callback(result)
             except BaseException as raised:
                 error = safe_exception(raised)
-                if self._passes(error):
+                if self.calls.ends_task(error):
                     raise
                 where = f"state machine {request.machine!r}" if request.machine else "the apply callback"
                 response = self._note_error(index, where, error, None if session else proposal)
@@ -486,7 +439,7 @@ class Applier:
                 machines.sessions.executed(request, response)
                 machines.results.note(index, machines.kind_of(request.machine, command), response)
         if proposal is not None:
-            _settle(proposal, Applied(index, response, result))
+            settle(proposal, Applied(index, response, result))
 
     def _response(self, result: object) -> Response:
         """The response for what a state machine returned. Replicated actors return it themselves."""
@@ -507,7 +460,7 @@ class Applier:
         what = text_of(error, repr)
         failure = ApplyError(f"entry {index} is committed, but {where} raised {what}")
         failure.__cause__ = error
-        _settle(proposal, failure)
+        settle(proposal, failure)
         if isinstance(error, StorageError):
             self._fail(f"entry {index} cannot be applied: {what}", error)
         if isinstance(error, ENDS_PROGRAM):
@@ -532,7 +485,7 @@ class Applier:
             await self.machines.restore(read, contents)
         except BaseException as raised:
             error = safe_exception(raised)
-            if self._passes(error):
+            if self.calls.ends_task(error):
                 raise
             self._fail(f"the snapshot that ends at {index} cannot be restored: {text_of(error, repr)}", error)
             return
@@ -541,10 +494,6 @@ class Applier:
         for name in self._skips.up_to(index):
             text = "entry %s is not skipped here: the state is that of a snapshot that ends at %d"
             logger.warning(text, name, index)
-
-    def _passes(self, error: BaseException) -> bool:
-        """Whether this exception ends the task itself, and is not an error of the user's callback."""
-        return is_cancelled(error) or is_torn_down(error, self.calls.task)
 
     def _fail(self, why: str, cause: BaseException | None = None) -> None:
         """Ends Raft on this node, because later commands must not be applied to a wrong state."""
@@ -555,64 +504,6 @@ class Applier:
         if isinstance(cause, ENDS_PROGRAM):
             raise_from_loop(cause)
 
-    # ------------------------------------------------------------------------------------------ snapshots
-
-    @property
-    def _is_saving(self) -> bool:
-        return self._saving is not None and not self._saving.done()
-
-    def _snapshot_is_due(self) -> bool:
-        if not self._schedule.is_due(self.last_applied):
-            return False
-        is_possible = self._ended is None and self._wanted is None and not self._is_saving
-        return is_possible and (self.machines.saves or not self.machines.is_active)
-
-    async def _take_snapshot(self, wanted: asyncio.Future[bool]) -> None:
-        """Gets the state between two commands. Saving it continues beside the next commands, and so does making
-        the bytes if the callback returned a function or an iterator.
-
-        A snapshot that is requested while another is being saved is taken afterwards. Commands do not wait for
-        it.
-        """
-        index = self.last_applied
-        self._schedule.begin(index)
-        try:
-            data = await self.machines.snapshot() if index > self._schedule.last_index else None
-        except BaseException as raised:
-            error = safe_exception(raised)
-            if self._passes(error):
-                raise
-            self._conclude(wanted, as_failure(error))
-            if isinstance(error, ENDS_PROGRAM):
-                raise_from_loop(error)
-            return
-        if data is None:
-            self._conclude(wanted, False)
-            return
-        self._saving = asyncio.ensure_future(self._save_state(index, data))
-        self._saving.add_done_callback(lambda saving: self._saved(wanted, index, saving))
-        self._wanted = None
-
-    async def _save_state(self, index: Index, data: SnapshotData) -> bool:
-        is_saved = await self._save(index, data)
-        self._schedule.last_bytes = data.size
-        return is_saved
-
-    def _saved(self, wanted: asyncio.Future[bool], index: Index, saving: asyncio.Task[bool]) -> None:
-        if saving.cancelled():
-            _settle(wanted, self._ended or SystemStoppedError("the node ended while the snapshot was saved"))
-        elif (error := saving.exception()) is not None:
-            _settle(wanted, error)
-        else:
-            if saving.result():
-                self._schedule.last_index = max(self._schedule.last_index, index)
-            _settle(wanted, saving.result())
-        self._wake()  # another snapshot may be due
-
-    def _conclude(self, wanted: asyncio.Future[bool], outcome: bool | BaseException) -> None:
-        self._wanted = None
-        _settle(wanted, outcome)
-
 
 def _machine_of(entry: Entry) -> str:
     """The name of the state machine that gets this command; empty if it cannot be read."""
@@ -620,23 +511,6 @@ def _machine_of(entry: Entry) -> str:
         return decode_request(entry.data).machine
     except ValueError:
         return ""
-
-
-def _settle(call: object, outcome: object) -> None:
-    """Ends the call, if there is one that still waits: with the outcome, which may be an exception."""
-    future = cast("asyncio.Future[object]", call)
-    if not isinstance(call, asyncio.Future) or future.done():
-        return
-    if isinstance(outcome, BaseException):
-        future.set_exception(outcome)
-    else:
-        future.set_result(outcome)
-
-
-def _look_at(snapshot: asyncio.Future[bool]) -> None:
-    """Marks the error as seen: asyncio must not log it if the caller was cancelled."""
-    if not snapshot.cancelled():
-        snapshot.exception()
 
 
 NOTHING: Final = Response(Status.OK, b"\xc0")

@@ -1,4 +1,4 @@
-"""The store of a node's log: opens it, writes to it in a thread of its own, and closes it.
+"""`LogStore`: opens the store of a node's log, writes to it in a thread of its own, reads it and closes it.
 
 How it works. The event loop must never wait long for a disk. So `open_store` and `close_store` work in a
 thread, and `LogWriter` has a thread that takes all queued writes at once: one write and one fsync serve
@@ -20,22 +20,25 @@ What must never happen:
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from casty.base import platform
 from casty.base.threads import run_in_thread
 from casty.cluster.node.node import Node
+from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import StorageError
-from casty.raft.events import EntriesLoaded, Event, LoadEntries
+from casty.raft.events import EntriesLoaded, LoadEntries
 from casty.raft.log import UNLIMITED
-from casty.raft.node import Raft
-from casty.raft.types import Entry, Index, NodeId, Recovered, Write
+from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, Write
 from casty.storage.api import Store
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
+
+logger = logging.getLogger(__name__)
 
 CLOSE_SECONDS = 5.0
 """How long the disk has to finish its writes when the node ends. None of them was acknowledged."""
@@ -223,43 +226,74 @@ class LogWriter:
             pass
 
 
-class Host(Protocol):
-    """What `LogReader` needs of `RaftHost`."""
+class LogStore:
+    """The store of one node. It writes what the core asks for, and reads entries that have left the memory.
 
-    store: Store | None
-    raft: Raft | None
+    `durable` gets the highest token of the writes that are durable.
+    """
 
-    def post(self, event: Event) -> None: ...
-
-
-class LogReader:
-    """Reads from the store of a `RaftHost`, while the store writes."""
-
-    def __init__(self, host: Host, node: Node) -> None:
-        self._host = host
+    def __init__(self, node: Node, loop: RaftLoop, durable: Callable[[int], None]) -> None:
+        self.store: Store | None = None
+        """None before `open` and after `close`."""
+        self.writer: LogWriter | None = None
+        """None for a store in memory, which writes at once."""
         self._node = node
+        self._loop = loop
+        self._durable = durable
 
-    def load(self, load: LoadEntries) -> None:
-        """Gives the core what it asks for.
+    async def open(self, default: NodeId) -> tuple[NodeId, Recovered]:
+        """See `open_store`."""
+        node, options = self._node, self._node.options
+        memory = options.raft.log_memory_bytes
+        self.store, node_id, recovered = await open_store(options.directory, node.known_as, default, memory)
+        return node_id, recovered
 
-        If that cannot be read, Raft ends here, as after a failed write, and another member can lead.
-        """
-        self._node.create_task(self._load(load))
+    def start(self, damaged: Callable[[Snapshot, str], None]) -> None:
+        """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
+        node = self._node
+        if isinstance(self.store, FileStore):
+            self.writer = LogWriter(self.store, node.loop, self._durable, node.failure.happen)
+            self.writer.start()
+            if node.options.scrub_rate is not None:
+                self.store.scrub(node.options.scrub_rate, damaged)
 
-    async def _load(self, load: LoadEntries) -> None:
-        try:
-            entries = await self.entries(load.first, load.bytes_max)
-        except StorageError as error:
-            if self._host.raft is not None:
-                self._node.failure.happen(error)
-        else:
-            self._host.post(EntriesLoaded(load.first, entries))
+    async def close(self) -> None:
+        """Closes the store after the queued writes."""
+        store, self.store = self.store, None
+        if store is not None and not await close_store(store, self.writer):
+            text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
+            logger.error(text, self._node.known_as, CLOSE_SECONDS)
+
+    def write(self, write: Write) -> None:
+        """Begins a write."""
+        if self.writer is not None:
+            self.writer.submit(write)
+        elif self.store is not None:
+            self.store.write([write])
+            self._durable(write.token)
+
+    def require_open(self) -> Store:
+        """The store. Raises StorageError if it is closed."""
+        if self.store is None:
+            raise StorageError("the store is closed")
+        return self.store
 
     async def entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
         """See `Store.read_entries`. A disk is read in a thread of its own."""
-        store = self._host.store
-        if store is None:
-            raise StorageError("the store is closed")
+        store = self.require_open()
         if isinstance(store, MemoryStore):  # only one thread may use it
             return store.read_entries(first, bytes_max)
         return await run_in_thread(store.read_entries, first, bytes_max)
+
+    async def load(self, load: LoadEntries) -> None:
+        """Gives the core the entries that it asks for.
+
+        If they cannot be read, Raft ends here, as after a failed write, and another member can lead.
+        """
+        try:
+            entries = await self.entries(load.first, load.bytes_max)
+        except StorageError as error:
+            if self._loop.raft is not None:
+                self._node.failure.happen(error)
+        else:
+            self._loop.post(EntriesLoaded(load.first, entries))

@@ -18,44 +18,46 @@ def millis(loop: asyncio.AbstractEventLoop) -> Millis:
 
 
 class RaftLoop:
-    """Steps the core at most once in each turn of the event loop, through all events posted until then.
+    """Steps the core at most once in each loop iteration, through all events posted until then.
 
     So all events that arrived together need one write, one fsync and one request for each peer. `perform`
     carries out the core's effects. If the core or `perform` raises, `failed` gets the exception, and the loop
     ends.
     """
 
-    def __init__(
-        self,
-        raft: Raft,
-        loop: asyncio.AbstractEventLoop,
-        perform: Callable[[Ready], None],
-        failed: Callable[[Exception], None],
-    ) -> None:
-        self._raft = raft
-        self._loop = loop
+    _loop: asyncio.AbstractEventLoop
+    """Set by `open`."""
+
+    def __init__(self, perform: Callable[[Ready], None], failed: Callable[[Exception], None]) -> None:
+        self.raft: Raft | None = None
+        """None if this node takes no part in Raft, before the start, and after Raft has ended."""
         self._perform = perform
         self._failed = failed
         self._inbox: deque[Event] = deque()
         self._timer = Timer(self._ring)
         self._is_due = False
-        """The core is being stepped, or will be in the next turn of the event loop."""
-        self._is_over = False
+        """The core is being stepped, or will be in the next loop iteration."""
+
+    def open(self, raft: Raft) -> None:
+        """Takes the core. Call `run` for its first step."""
+        self.raft, self._loop = raft, asyncio.get_running_loop()
 
     def post(self, event: Event) -> None:
-        """Adds an event for the next step."""
-        self._inbox.append(event)
-        if not self._is_due:
-            self._run_soon()
+        """Adds an event for the next step. Does nothing without a core."""
+        if self.raft is not None:
+            self._inbox.append(event)
+            if not self._is_due:
+                self._run_soon()
 
     def post_now(self, event: Event) -> None:
-        """Steps the core in this call, unless it will be stepped soon in any case.
+        """Like `post`, but steps the core in this call, unless it will be stepped soon in any case.
 
-        For an event that came alone, this saves a turn of the event loop.
+        For an event that came alone, this saves a loop iteration.
         """
-        self._inbox.append(event)
-        if not self._is_due:
-            self.run()
+        if self.raft is not None:
+            self._inbox.append(event)
+            if not self._is_due:
+                self.run()
 
     def run(self) -> None:
         """Steps the core now, and sets the timer to its next deadline."""
@@ -67,17 +69,17 @@ class RaftLoop:
             self._failed(error)
             return
         self._is_due = False
-        if not self._is_over:
+        if self.raft is not None:
             if has_more:
                 self._run_soon()
-            deadline = self._raft.deadline
+            deadline = self.raft.deadline
             self._timer.set(self._loop, None if deadline is None else deadline / 1000)
 
     def _step(self) -> bool:
         """Returns whether the core must be stepped again for the next requests to nodes that are far behind."""
-        raft, inbox, now = self._raft, self._inbox, millis(self._loop)
+        inbox, now = self._inbox, millis(self._loop)
         has_more = False
-        while not self._is_over:
+        while (raft := self.raft) is not None:
             while inbox:
                 raft.step(inbox.popleft(), now)
             ready = raft.ready()
@@ -94,7 +96,7 @@ class RaftLoop:
 
     def end(self) -> None:
         """Ends the loop: the core is not stepped again."""
-        self._is_over = True
+        self.raft = None
         self._inbox.clear()
         self._timer.cancel()
 

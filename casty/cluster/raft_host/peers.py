@@ -1,41 +1,125 @@
-"""What a member tells its peers after the hellos, in PEER_LISTs without peers."""
+"""`RaftPeers`: what the Raft core learns from the mesh, and what the mesh learns from the core.
+
+It reports connections and discovered servers to the core, and sends the core's messages. It answers the
+handshake's questions about the cluster (`ClusterView`), and announces what changes after the hellos.
+"""
 
 from __future__ import annotations
 
-from typing import Protocol
+import logging
+from collections.abc import Callable, Iterable
+from typing import NamedTuple, cast
 
-from casty.cluster.network.mesh import Mesh
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.handshake import cluster_mismatch
+from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
+from casty.cluster.raft_host.log_store import (
+    LogStore,
+)
+from casty.cluster.raft_host.loop import RaftLoop
 from casty.cluster.raft_host.rollback import RollbackDetector
-from casty.raft.types import ClusterId, NodeId
-from casty.wire.messages import Peers
+from casty.errors import (
+    MessageTooLargeError,
+    ProtocolError,
+)
+from casty.raft.events import (
+    Connected,
+    Disconnected,
+    Discovered,
+    LostData,
+    Outgoing,
+)
+from casty.raft.messages import Refusal
+from casty.raft.types import ClusterId, Configuration, NodeId, PeerRevision, ServerId, StoreId, Write
+from casty.replication.compatibility import Compatibility
+from casty.wire.messages import ErrorFrame, Hello, Peers
+
+logger = logging.getLogger(__name__)
 
 
-class Host(Protocol):
-    """The part of `RaftHost` that is used here."""
+class Announced(NamedTuple):
+    """What the other nodes know from this one."""
 
-    mesh: Mesh
-    rollbacks: RollbackDetector
-
-    @property
-    def revision(self) -> int | None: ...
-    @property
-    def cluster_id(self) -> ClusterId | None: ...
-    @property
-    def followed(self) -> NodeId | None: ...
-    @property
-    def readable_commands(self) -> bytes | None: ...
+    cluster_id: ClusterId | None = None
+    leader: NodeId | None = None
+    commands: bytes | None = None
 
 
-class Announcements:
-    """Remembers what the other nodes know from this one, and tells them what has changed."""
+class RaftPeers(MeshObserver):
+    """The other nodes, as far as Raft needs them."""
 
-    def __init__(self, host: Host, node: Node) -> None:
-        self.cluster_id: ClusterId | None = None
-        self.leader: NodeId | None = None
-        self.commands: bytes | None = None
-        self._host = host
+    def __init__(
+        self, node: Node, mesh: Mesh, loop: RaftLoop, log_store: LogStore, compatibility: Compatibility
+    ) -> None:
+        self.leader_observers: list[Callable[[], None]] = []
+        """Called when this node knows another leader, or none."""
         self._node = node
+        self._mesh = mesh
+        self._loop = loop
+        self._log_store = log_store
+        self._compatibility = compatibility
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._rollbacks = RollbackDetector()
+        self._announced = Announced()
+        self._reported_leader: NodeId | None = None
+        """The leader according to other nodes, for a node that does not get the log."""
+        self._request_routes: dict[NodeId, Connection] = {}
+        """The connection for requests to each node, as last reported to the core."""
+        mesh.observers.append(self)
+        node.on_tick(self._tick)
+
+    def start(self, known: Iterable[PeerRevision]) -> None:
+        """Starts the mesh, and dials the peers that the store remembers."""
+        self._rollbacks = RollbackDetector(known)
+        self._announced = Announced(commands=self.readable_commands)  # each connection begins with them
+        self._mesh.start(self)
+        self._mesh.learn(self._rollbacks.addresses)
+
+    def end(self) -> None:
+        """Forgets the leader, because Raft has ended on this node."""
+        self._reported_leader = None
+
+    def _tick(self) -> None:
+        if (configuration := self.configuration) is not None:
+            self._mesh.keep(configuration.servers)
+            self._rollbacks.keep(configuration.servers)
+        self._compatibility.keep([connection.server for connection in self._mesh.routes.all()])
+        self.announce()
+        self._close_other_clusters()
+        self._discover()
+
+    # ---------------------------------------------------------------------------------------------- sending
+
+    def send(self, messages: Iterable[Outgoing]) -> None:
+        """Sends requests on this node's connection to their target, and replies on the connection of their
+        request (PEER-6)."""
+        routes, wire = self._mesh.routes, self._node.wire
+        frames: dict[Connection, list[bytes]] = {}
+        for to, message, via in messages:
+            connection = cast("Connection", via) if via is not None else routes.to(to.node_id, "raft")
+            if (
+                connection is None
+                or not connection.is_open
+                or connection.server != to
+                or (connection.out.is_paused and connection.out.is_congested)
+            ):
+                continue  # Raft tolerates lost messages, and sends them again
+            try:
+                if isinstance(message, Refusal):
+                    if message.code == "NOT_A_MEMBER" and not connection.is_new(message.code):
+                        continue  # once on each connection (spec ERROR-4)
+                    frame = wire.encode(ErrorFrame(message.code, message.rule, message.text))
+                else:
+                    frame = wire.encode_raft(self._node.identity.node_id, message)
+            except MessageTooLargeError as error:  # the limit was higher when the command was appended
+                text = f"node {connection.node_id} cannot be brought up to date: {error}: raise max_frame_size"
+                self._log.error(text, key=("unsendable", connection.node_id))
+                continue
+            frames.setdefault(connection, []).append(frame)
+        for connection, joined in frames.items():
+            connection.send(b"".join(joined), flush=True)
 
     def announce(self) -> None:
         """Sends the revision of this node's data directory (spec PEER-11), the id of its cluster (PEER-20), the
@@ -44,20 +128,211 @@ class Announcements:
         One connection to each node is enough for the revision and the leader. The cluster id and the commands
         go on all, because they must arrive before later frames there.
         """
-        host, revision = self._host, self._host.revision
-        is_new = revision is not None and host.rollbacks.is_new(revision)
-        cluster_id, leader, commands = host.cluster_id, host.followed, host.readable_commands
-        is_for_all = (cluster_id, commands) != (self.cluster_id, self.commands)
-        if not is_for_all and leader == self.leader and not is_new:
+        revision, before = self.revision, self._announced
+        is_new = revision is not None and self._rollbacks.is_new(revision)
+        now = self._announced = Announced(self.cluster_id, self.followed, self.readable_commands)
+        if now == before and not is_new:
             return
-        news = commands if commands != self.commands else None
-        self.cluster_id, self.leader, self.commands = cluster_id, leader, commands
+        is_for_all = (now.cluster_id, now.commands) != (before.cluster_id, before.commands)
+        commands = now.commands if now.commands != before.commands else None
         me = self._node.identity.node_id
-        frame = self._node.wire.encode(Peers(me, (), revision, cluster_id, leader, news))
-        connections = [connection for connection in host.mesh.routes.all() if connection.is_open]
-        for connection in (
-            connections
-            if is_for_all
-            else {connection.node_id: connection for connection in connections}.values()
-        ):
+        frame = self._node.wire.encode(Peers(me, (), revision, now.cluster_id, now.leader, commands))
+        connections = [connection for connection in self._mesh.routes.all() if connection.is_open]
+        for connection in connections if is_for_all else {each.node_id: each for each in connections}.values():
             connection.send(frame)
+
+    def announce_cluster(self) -> NodeId | None:
+        """Announces a new cluster id before the first request of that cluster (spec PEER-20).
+
+        Returns the leader that was announced before, for `announce_leader`.
+        """
+        before = self._announced
+        if before.cluster_id is None and self.cluster_id is not None:
+            self.announce()
+        return before.leader
+
+    def announce_leader(self, before: NodeId | None) -> None:
+        """Tells the peers and the observers if the leader has changed."""
+        if self.followed != before:
+            self.announce()
+            self._notify_leader_observers()
+
+    # ------------------------------------------------------------------------------------------ the cluster
+
+    @property
+    def leader_id(self) -> NodeId | None:
+        """The leader's node id, as far as this node knows.
+
+        A node that does not get the log hears of it from others. They may report a leader that has just died,
+        so it must be one that can be asked now.
+        """
+        if self.gets_log or self._reported_leader is None:
+            return self.followed
+        leader = self._reported_leader
+        return leader if self._mesh.routes.to(leader, "actor") is not None else None
+
+    @property
+    def followed(self) -> NodeId | None:
+        """The leader that this node follows, or this node if it leads."""
+        leader = self._loop.raft.leader if self._loop.raft is not None else None
+        return leader.node_id if leader is not None else None
+
+    @property
+    def gets_log(self) -> bool:
+        """Whether the cluster replicates its log to this node, as far as it knows. It does not before the node
+        is added, and after it was removed."""
+        return self.configuration is not None and self._node.server in self.configuration.servers
+
+    @property
+    def configuration(self) -> Configuration | None:
+        """The cluster's id and servers, as far as this node knows them."""
+        return self._loop.raft.configuration if self._loop.raft is not None else None
+
+    @property
+    def cluster_id(self) -> ClusterId | None:
+        """None until this node has entries or a snapshot."""
+        return self.configuration.cluster_id if self.configuration is not None else None
+
+    def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
+        """Whether the cluster needs the sender more than a connected process with its node id (spec
+        HELLO-12)."""
+        raft = self._loop.raft
+        if raft is None or incumbent.server is None or not hello.member:
+            return False
+        server = ServerId(hello.node_id, StoreId(hello.store_id))
+        if server == incumbent.server:
+            return False  # a restart or a copy: a ping decides (spec HELLO-7)
+        announced = self._mesh.routes.clusters().get(incumbent.server)
+        return raft.need_for(server, hello.cluster_id) > raft.need_for(incumbent.server, announced)
+
+    @property
+    def revision(self) -> int | None:
+        """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
+        store = self._log_store.store
+        return store.revision if store is not None and self._log_store.writer is not None else None
+
+    @property
+    def readable_commands(self) -> bytes | None:
+        """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
+        is_member = self._log_store.store is not None and self._node.identity.member
+        return self._compatibility.readable if is_member else None
+
+    def note_commands(self) -> None:
+        """Tells the others that this node can read other commands than before."""
+        self._compatibility.renew()
+        if self._node.is_started:
+            self._node.loop.call_soon(self.announce)  # several changes together
+
+    def rejection_of_data(self, hello: Hello) -> str | None:
+        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        if not (hello.member and self._node.identity.member):
+            return None
+        server = ServerId(hello.node_id, StoreId(hello.store_id))
+        return self._rollbacks.rejection(server, hello.boot_id, hello.revision, hello.boots)
+
+    # --------------------------------------------------------------------------------- events of the mesh
+
+    def peer_up(self, connection: Connection) -> None:
+        if connection.hello is not None and connection.hello.member:
+            self._note_revision(connection, connection.hello.revision)
+            self._discover()
+        self._update_route(connection.node_id)
+        self.save_revisions()
+
+    def route_opened(self, connection: Connection, lane: str) -> None:
+        if lane == "raft":
+            self._update_route(connection.node_id)
+
+    def route_lost(self, node_id: NodeId) -> None:
+        self._update_route(node_id)
+
+    def _update_route(self, node_id: NodeId) -> None:
+        """Tells the core if the connection for requests to that node has changed (spec LEADER-7)."""
+        connection, before = self._mesh.routes.to(node_id, "raft"), self._request_routes.get(node_id)
+        if connection is before:
+            return
+        if (
+            connection is not None
+            and connection.server is not None
+            and connection.hello is not None
+            and connection.hello.member
+        ):
+            self._request_routes[node_id] = connection
+            self._loop.post(Connected(connection.server, connection.hello.boot_id))
+        elif before is not None and before.server is not None:
+            del self._request_routes[node_id]
+            self._loop.post(Disconnected(before.server))
+
+    def _discover(self) -> None:
+        """Tells the core which servers are connected (spec FORM-4)."""
+        if self._node.identity.member:
+            others = self._mesh.address_book.discovered(self._node.loop.time())
+            self._loop.post(Discovered(others | {self._node.server}, self._mesh.routes.clusters()))
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        self._note_revision(connection, message.revision)
+        if message.cluster_id is not None and connection.cluster_id is None:
+            connection.cluster_id = message.cluster_id
+            self._discover()
+        self._note_commands_of(connection, message.commands)
+        if message.leader is not None and message.leader != self._reported_leader:
+            self._reported_leader = message.leader
+            if not self.gets_log:
+                self._notify_leader_observers()
+
+    def _note_commands_of(self, connection: Connection, commands: bytes | None) -> None:
+        """Notes the commands that a member can read. If its first PEER_LIST names none, it is of an older
+        version."""
+        if connection.server is None or connection.hello is None or not connection.hello.member:
+            return
+        if commands is not None or not connection.has_listed:
+            connection.has_listed = True
+            try:
+                self._compatibility.learn(connection.server, commands)
+            except ValueError as error:
+                raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
+
+    def _note_revision(self, connection: Connection, revision: int | None) -> None:
+        """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
+        PEER-11)."""
+        hello, server = connection.hello, connection.server
+        if hello is None or server is None or revision is None:
+            return
+        if hello.member and self._node.identity.member:
+            address = self._mesh.address_book.address_of(server.node_id)
+            self._rollbacks.note(server, revision, hello.boot_id, hello.boots, str(address or ""))
+
+    def with_revisions(self, write: Write) -> Write:
+        """The write, with the revisions that peers have reported since the last one."""
+        peers = self._rollbacks.to_write() if self._log_store.writer is not None else None
+        return write if peers is None else write._replace(peers=peers)
+
+    def save_revisions(self) -> None:
+        """Writes the revisions that peers reported, if one has changed (spec HELLO-11).
+
+        This does not happen at each report. A write raises this node's own revision, which it reports to its
+        peers; they would write that in turn, and so on without end.
+        """
+        if (write := self.with_revisions(Write(0))).peers is not None:
+            self._log_store.write(write)
+
+    def _notify_leader_observers(self) -> None:
+        for observer in self.leader_observers:
+            observer()
+
+    def _close_other_clusters(self) -> None:
+        """Closes the connections with nodes that have joined another cluster (spec MEMBERS-15)."""
+        clusters = self._mesh.routes.clusters()  # an id that came on one connection counts for all
+        for connection in self._mesh.routes.all():
+            theirs = clusters.get(connection.server) if connection.server is not None else None
+            mismatch = cluster_mismatch(connection.node_id, theirs, self.cluster_id, "MEMBERS-15")
+            if mismatch is not None and connection.is_open:
+                self._mesh.close_with_error(connection, mismatch)
+
+    def exclude(self, lost: LostData) -> None:
+        """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
+        why = self._rollbacks.lose(lost)
+        logger.error("%s", why)
+        for connection in self._mesh.routes.of(lost.server.node_id):
+            if connection.server == lost.server and connection.boot_id == lost.boot_id:
+                self._mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))

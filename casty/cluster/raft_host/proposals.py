@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine, Iterable
-from typing import Any, Protocol, cast
+from collections.abc import Coroutine
+from typing import Any
 
 from casty.base import platform
+from casty.base.futures import fail, settle
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
 from casty.cluster.raft_host.applier import Applied, Applier
+from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import (
     CastyError,
     CommitUncertainError,
@@ -20,9 +22,7 @@ from casty.errors import (
     OverloadedError,
     ReentrancyError,
 )
-from casty.raft.events import Event, Proposed, Ready, Role
-from casty.raft.node import Raft
-from casty.raft.options import Options
+from casty.raft.events import Proposed, Ready, Role
 from casty.raft.types import Millis
 from casty.replication.compatibility import Compatibility
 from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
@@ -34,30 +34,24 @@ COMMAND_OVERHEAD = 1024
 """Bytes that an AppendEntries request with one entry needs besides the command, its header included."""
 
 
-class Host(Protocol):
-    """The part of `RaftHost` that this module uses."""
-
-    options: Options
-    applier: Applier
-    compatibility: Compatibility
-
-    @property
-    def raft(self) -> Raft | None: ...
-    def post(self, event: Event) -> None: ...
-
-
 class Proposals:
-    """Appends commands, and ends their calls with what became of each."""
+    """Appends commands, and ends their calls with their outcomes."""
 
-    def __init__(self, host: Host, node: Node, commands: ValueCodec, frame_bytes_max: int) -> None:
+    def __init__(
+        self, node: Node, loop: RaftLoop, applier: Applier, compatibility: Compatibility, commands: ValueCodec
+    ) -> None:
         """`commands` encodes the commands, with types that every member can read."""
-        self._host = host
         self._node = node
+        self._loop = loop
+        self._applier = applier
+        self._compatibility = compatibility
         self._commands = commands
-        self._bytes_max = frame_bytes_max - COMMAND_OVERHEAD
+        self._bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
         self._open: OpenRequests[asyncio.Future[Applied]] = OpenRequests()
         self._timer = Timer(self._end_overdue)
         """For all deadlines, because a timer for each call would cost as much as its entry in the log."""
+        node.on_tick(self._end_deadlocks)
+        node.on_tick(self._compare_results)
 
     async def append(
         self, command: object, seconds: float | None, *, has_header: bool = True
@@ -70,13 +64,13 @@ class Proposals:
         if not self.leads:
             await asyncio.sleep(0)  # a loop of retries must let others run
             return None
-        machines = self._host.applier.machines
+        machines = self._applier.machines
         if machines.is_active and not machines.applies(""):
             msg = "append_command() needs set_apply_callback(); for other state machines use execute(to=...)"
             raise RuntimeError(msg)
-        await self._host.applier.calls.outlive_callback("append_command()")
+        await self._applier.calls.outlive_callback("append_command()")
         request = ClientRequest(self._downgraded("", self._commands.encode(command)))
-        if has_header and not self._host.compatibility.old_members:
+        if has_header and not self._compatibility.old_members:
             request = request.at(_now())
         self._refuse_load(seconds)
         deadline = self._node.loop.time() + seconds if seconds is not None else None
@@ -103,15 +97,15 @@ class Proposals:
 
         This is no coroutine function, because each command would pay for one more.
         """
-        if request.machine not in self._host.compatibility.checked:
+        if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
         return self._append(request.at(_now()), deadline, is_awaited=is_remote)
 
     def _admitted(self, request: ClientRequest) -> ClientRequest:
         """The request as all members can read it."""
-        machine, compatibility = request.machine, self._host.compatibility
-        if machine != SESSIONS and not self._host.applier.machines.applies(machine):
+        machine, compatibility = request.machine, self._compatibility
+        if machine != SESSIONS and not self._applier.machines.applies(machine):
             what = f"state machine {machine!r}" if machine else "apply callback; see to="
             raise NotExecutedError(f"the leader, {self._node.known_as}, has no {what}")
         if old := compatibility.old_members:
@@ -130,10 +124,10 @@ class Proposals:
     def _not_leading(self) -> NotExecutedError:
         return NotExecutedError(f"node {self._node.known_as} does not lead")
 
-    def compare_results(self) -> None:
+    def _compare_results(self) -> None:
         """If this node leads, lets the members compare their latest results when that is due (REQUEST-7)."""
-        results = self._host.applier.machines.results
-        if not self._host.compatibility.is_uniform:
+        results = self._applier.machines.results
+        if not self._compatibility.is_uniform:
             results.clear()  # results of different versions may differ
         elif self.leads:
             check = results.check_due(self._node.identity.node_id, self._node.loop.time())
@@ -160,32 +154,32 @@ class Proposals:
         self.check_size(data)
         command = self._commands.decode(data)
         self._commands.encode(command)
-        self._host.applier.machines.check(machine, command)
+        self._applier.machines.check(machine, command)
 
     @property
     def leads(self) -> bool:
         """Whether this node leads."""
-        raft = self._host.raft
+        raft = self._loop.raft
         return raft is not None and raft.role is Role.LEADER
 
     def _downgraded(self, machine: str, command: bytes) -> bytes:
         """The command as all members can read it. Raises what `Compatibility` raises, and
         MessageTooLargeError."""
         self.check_size(command)
-        self._host.compatibility.check_machine(machine)
-        return self._host.compatibility.downgrade(command)
+        self._compatibility.check_machine(machine)
+        return self._compatibility.downgrade(command)
 
     async def _append(
         self, request: ClientRequest, deadline: float | None, *, is_awaited: bool = False
     ) -> Applied:
-        loop, calls = self._node.loop, self._host.applier.calls.open
-        proposed = self._host.applier.proposed
+        loop, calls = self._node.loop, self._applier.calls.open
+        proposed = self._applier.proposed
         proposal: asyncio.Future[Applied] = loop.create_future()
         number = self._open.open(None, proposal, deadline)
         calls[proposal], proposed[proposal] = asyncio.current_task(), request
         if deadline is not None and deadline < self._timer.when:
             self._timer.set(loop, deadline)
-        self._host.post(Proposed(proposal, encode_request(request), is_awaited))
+        self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
         try:
             return await proposal
         finally:
@@ -193,38 +187,38 @@ class Proposals:
             self._open.close(None, number)
 
     def _refuse_load(self, seconds: float | None) -> None:
-        raft, applier = self._host.raft, self._host.applier
+        raft, applier = self._loop.raft, self._applier
         last = raft.log.last_index if raft is not None else 0
         applier.refuse_load(max(last - applier.last_applied, len(self._open)), seconds)
 
     # -------------------------------------------------------------------------------------- how the calls end
 
-    def settle(self, ready: Ready) -> None:
+    def end_unsuccessful(self, ready: Ready) -> None:
         """Ends the calls whose commands were not appended, and those whose outcome this node cannot know."""
-        for proposal in _waiting(ready.refused):
-            proposal.set_exception(self._not_leading())
-        for proposal in _waiting(ready.overloaded):
-            most = self._host.options.uncommitted_bytes_max
+        for proposal in ready.refused:
+            settle(proposal, self._not_leading())
+        for proposal in ready.overloaded:
+            most = self._node.options.raft.uncommitted_bytes_max
             text = f"more than {most:,} bytes of commands are not committed yet; nothing was appended"
-            proposal.set_exception(OverloadedError(text))
-        for proposal in _waiting(ready.lost):
+            settle(proposal, OverloadedError(text))
+        for proposal in ready.lost:
             text = "leadership was lost before the command was committed; it may still be committed"
-            proposal.set_exception(CommitUncertainError(text))
+            settle(proposal, CommitUncertainError(text))
 
     def end(self, error: CastyError) -> None:
         """Ends all calls with this error."""
         self._timer.cancel()
-        for proposal in _waiting(self._open.drain()):
-            proposal.set_exception(error)
+        for proposal in self._open.drain():
+            fail(proposal, error)
 
     def _end_overdue(self) -> None:
-        for proposal in _waiting(self._open.overdue(self._node.loop.time())):
-            proposal.set_exception(TimeoutError())
+        for proposal in self._open.overdue(self._node.loop.time()):
+            fail(proposal, TimeoutError())
         self._timer.set(self._node.loop, self._open.next_deadline())
 
-    def end_deadlocks(self) -> None:
+    def _end_deadlocks(self) -> None:
         """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
-        for call in self._host.applier.calls.stuck_calls():
+        for call in self._applier.calls.stuck_calls():
             text = (
                 "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
             )
@@ -237,9 +231,3 @@ class Proposals:
 
 def _now() -> Millis:
     return Millis(int(platform.current().time() * 1000))
-
-
-def _waiting(proposals: Iterable[object]) -> list[asyncio.Future[Applied]]:
-    """The calls among them that still wait."""
-    calls = (cast("asyncio.Future[Applied]", proposal) for proposal in proposals)
-    return [call for call in calls if not call.done()]

@@ -5,32 +5,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable
 from functools import partial
-from typing import Protocol, cast
+from typing import cast
 
 from casty.base.containers import OrderedSet
+from casty.base.futures import fail, resolve
 from casty.cluster.network.connection import Connection
-from casty.cluster.network.mesh import Mesh
-from casty.cluster.network.pings import Pings
+from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import JOIN_ONLY
 from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import CastyError, HandshakeError
-from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed
+from casty.raft.events import BarrierLifted, BarrierSet, Passed
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
 from casty.raft.node import Raft
-from casty.raft.options import Options
 from casty.raft.quorum import quorum_of
 from casty.raft.types import Configuration, Index, Members, ServerId
-
-
-class Host(Protocol):
-    """The part of `RaftHost` that is used here."""
-
-    raft: Raft | None
-    applier: Applier
-    options: Options
-
-    def post(self, event: Event) -> None: ...
 
 
 class ReadyWaiter:
@@ -54,16 +44,6 @@ class ReadyWaiter:
         """Waits for another barrier, because the leader was lost."""
         self.passed = self._loop.create_future()
 
-    def pass_barrier(self, index: Index) -> None:
-        if not self.passed.done():
-            self.passed.set_result(index)
-
-    def fail(self, error: CastyError) -> None:
-        """Ends the call with this error. Has no effect after the barrier is passed."""
-        if not self.passed.done():
-            self.passed.set_exception(error)
-            self.passed.exception()  # marks it as seen: asyncio must not log it if the caller was cancelled
-
     @property
     def index(self) -> Index | None:
         """The index in `passed`; None while there is none."""
@@ -72,22 +52,21 @@ class ReadyWaiter:
         return self.passed.result()
 
 
-class Readiness:
+class Readiness(MeshObserver):
     """Owns the open calls of `wait_ready`."""
 
-    mesh: Mesh
-    """Given when there are some."""
-
-    def __init__(self, host: Host, node: Node, pings: Pings) -> None:
+    def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier) -> None:
         self.waiters: OrderedSet[ReadyWaiter] = OrderedSet()
-        self._host = host
         self._node = node
-        self._pings = pings
+        self._mesh = mesh
+        self._loop = loop
+        self._applier = applier
+        mesh.observers.append(self)
 
     async def wait(self, seconds: float | None) -> None:
         """See `wait_ready`."""
         await self._node.require_running("wait_ready()")
-        await self._host.applier.calls.refuse_callbacks("wait_ready()")
+        await self._applier.calls.refuse_callbacks("wait_ready()")
         waiter = ReadyWaiter(self._node.loop)
         self.waiters.add(waiter)
         try:
@@ -100,42 +79,40 @@ class Readiness:
         finally:
             self.waiters.discard(waiter)
             for connection, number in waiter.pings.items():
-                self._pings.drop(connection, number)
-            self._host.post(BarrierLifted(waiter))
+                self._mesh.pings.drop(connection, number)
+            self._loop.post(BarrierLifted(waiter))
 
     async def _become_ready(self, waiter: ReadyWaiter) -> bool:
         """Waits for the barrier and for the state machine. Returns False if the leader was lost meanwhile."""
         await self._node.require_running("wait_ready()")
-        raft, applier = self._host.raft, self._host.applier
+        raft, applier = self._loop.raft, self._applier
         if raft is None:
             msg = "wait_ready() needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
-        if (fatal_error := self.fatal_error()) is not None:
+        if (error := self.fatal_error()) is not None:
             await asyncio.sleep(0)  # a loop of retries must let others run
-            raise fatal_error
+            raise error
         if raft.would_pass:
-            waiter.pass_barrier(raft.commit_index)
+            resolve(waiter.passed, raft.commit_index)
         else:
             self._set_barrier(waiter, raft)
         await applier.calls.outcome(applier.applied(await waiter.passed))
-        return self._host.raft is not None and self._host.raft.leader is not None
+        return self._loop.raft is not None and self._loop.raft.leader is not None
 
     def _set_barrier(self, waiter: ReadyWaiter, raft: Raft) -> None:
-        self._host.post(BarrierSet(waiter))
+        self._loop.post(BarrierSet(waiter))
         for connection in waiter.answered:
-            self._host.post(BarrierSet(waiter, connection))
-        routes = self.mesh.routes
-        for table in (
-            routes.accepted,
-            routes.dialled,
-        ):  # a leader that cannot dial this node uses this node's connections
+            self._loop.post(BarrierSet(waiter, connection))
+        routes = self._mesh.routes
+        # A leader that cannot dial this node uses the connections that this node dialled.
+        for table in (routes.accepted, routes.dialled):
             for (node_id, lane), connection in table.items():
                 if raft.leader is not None and node_id == raft.leader.node_id and lane != "actor":
                     self._ping_for(waiter, connection)
 
     def _ping_for(self, waiter: ReadyWaiter, connection: Connection) -> None:
         if connection.is_open and connection not in waiter.pings:
-            waiter.pings[connection] = self._pings.send(
+            waiter.pings[connection] = self._mesh.pings.send(
                 connection, partial(self._hear_pong, waiter, connection)
             )
 
@@ -149,31 +126,34 @@ class Readiness:
         """Notes that all that arrives on this connection from now on was sent after the call."""
         waiter.answered.add(connection)
         if not waiter.passed.done():
-            self._host.post(BarrierSet(waiter, connection))
+            self._loop.post(BarrierSet(waiter, connection))
 
     def pass_barriers(self, passed: Iterable[Passed]) -> None:
         """Notes the barriers that the core has passed."""
         for waiter, index in passed:
-            cast("ReadyWaiter", waiter).pass_barrier(index)
+            resolve(cast("ReadyWaiter", waiter).passed, index)
 
-    def fail(self, error: CastyError | None) -> None:
-        """Ends all open calls with this error; None changes nothing."""
-        if error is not None:
-            for waiter in self.waiters:
-                waiter.fail(error)
+    def fail(self, error: CastyError) -> None:
+        """Ends the calls that have not passed their barrier with this error."""
+        for waiter in self.waiters:
+            fail(waiter.passed, error)
+
+    def refused(self) -> None:
+        if (error := self.fatal_error()) is not None:
+            self.fail(error)
 
     def fatal_error(self) -> HandshakeError | None:
-        """Why this node will not find a leader until somebody changes its options or those of others; else
+        """Why this node will not find a leader until an operator changes its options or those of others; else
         None."""
-        raft = self._host.raft
+        raft = self._loop.raft
         if raft is None or raft.leader is not None:
             return None
         is_alone = raft.configuration is not None and raft.configuration.servers == frozenset({raft.me})
-        return None if is_alone else self.mesh.refusals.fatal_error()
+        return None if is_alone else self._mesh.refusals.fatal_error()
 
     def _why_not_ready(self, waiter: ReadyWaiter, seconds: float) -> str:
         """What is missing, for the text of a TimeoutError."""
-        raft = self._host.raft
+        raft = self._loop.raft
         if raft is None:
             return f"this node has not started within {seconds:g} s"
         if raft.configuration is None or raft.leader is None:
@@ -184,7 +164,7 @@ class Readiness:
     def _missing(self, raft: Raft, leader: ServerId, index: Index | None) -> str:
         if leader == raft.me and index is None:
             return f"it leads, but has no answers from a majority; {self.diagnose(raft)[1]}"
-        known, applier = f"leader {leader.node_id} is known", self._host.applier
+        known, applier = f"leader {leader.node_id} is known", self._applier
         if index is not None:
             needs = f"; {applier.lack}" if applier.lack is not None else ""
             return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
@@ -196,11 +176,11 @@ class Readiness:
 
     def diagnose(self, raft: Raft) -> tuple[str, str]:
         """What has not happened, and why, as far as this node can tell."""
-        mesh = self.mesh
+        mesh = self._mesh
         what, why = diagnosis(
             raft.me,
             mesh.address_book.discovered(self._node.loop.time()) | {raft.me},
-            self._host.options.expected_size,
+            self._node.options.raft.expected_size,
             formed=mesh.routes.clusters(),
             bound_to=raft.origin,
             configuration=raft.configuration,

@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from contextvars import ContextVar
 from typing import Any
 
+from casty.base.exceptions import is_cancelled, is_torn_down
 from casty.errors import ReentrancyError
 from casty.runtime.deadlocks import awaited_by, circle_to_caller
 
@@ -37,6 +38,10 @@ class CallbackCalls:
         """The results that depend on the running callback, each with the task that waits for it."""
         self._stuck: set[asyncio.Future[Any]] = set()
         """Those of them whose task the callback seemed to wait for at the last check."""
+
+    def ends_task(self, error: BaseException) -> bool:
+        """Whether this exception ends the task itself, and is not an error of the user's callback."""
+        return is_cancelled(error) or is_torn_down(error, self.task)
 
     async def run_callback(self, awaitable: Awaitable[object]) -> object:
         """Runs a coroutine callback. Its context marks the tasks that it starts."""

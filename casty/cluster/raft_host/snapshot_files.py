@@ -1,4 +1,8 @@
-"""`SnapshotFiles` lets Raft, the state machines and backups read and save the data of snapshots, in threads."""
+"""The data of snapshots: `SnapshotFiles` saves and reads it in threads, `SnapshotLoader` reads it for
+followers.
+
+No method holds the whole data in memory.
+"""
 
 from __future__ import annotations
 
@@ -6,124 +10,48 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Iterator
-from typing import Protocol
 from zlib import crc32
 
+from casty.base.futures import resolve
 from casty.base.text import text_of
 from casty.base.threads import run_in_thread
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
-from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.log_store import LogStore
+from casty.cluster.raft_host.loop import RaftLoop
+from casty.cluster.raft_host.snapshotter import Snapshotter
 from casty.errors import StorageError
-from casty.raft.events import ChunkLoaded, Event, LoadChunk, SnapshotTaken
-from casty.raft.node import Raft
-from casty.raft.options import Options
+from casty.raft.events import ChunkLoaded, LoadChunk, SnapshotTaken
 from casty.raft.types import Index, ServerId, Snapshot
 from casty.replication.snapshot_data import SnapshotData
-from casty.storage.api import Store
 
 logger = logging.getLogger(__name__)
 
 
-class Host(Protocol):
-    """The part of `RaftHost` that is used here."""
-
-    node: Node
-    options: Options
-    raft: Raft | None
-    store: Store | None
-    applier: Applier
-
-    def post(self, event: Event) -> None: ...
-
-
 class SnapshotFiles:
-    """No method holds the whole data in memory. The store keeps a snapshot as long as it is in use."""
+    """Saves and reads the snapshots of a store."""
 
-    def __init__(self, host: Host) -> None:
-        self._host = host
+    def __init__(self, node: Node, loop: RaftLoop, log_store: LogStore) -> None:
+        self._node = node
+        self._loop = loop
+        self._log_store = log_store
         self.backup: Snapshot | None = None
-        """The snapshot that `casty backup` copies."""
-        self._sums: dict[ServerId, tuple[int, int]] = {}
-        """The size and the checksum of what was read for each follower, from offset 0 on."""
+        """The snapshot that `casty backup` copies. The store keeps it meanwhile."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
         """The writes of the log that name a snapshot and are not durable yet, by token."""
         self._waiting: tuple[Snapshot, asyncio.Future[None]] | None = None
         """The snapshot that was saved last, while no durable write names it or a later one."""
 
-    @property
-    def in_use(self) -> tuple[Snapshot, ...]:
-        """The snapshots that are read outside of the core."""
-        backup = () if self.backup is None else (self.backup,)
-        return (*self._host.applier.unrestored, *backup)
-
     def read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
         """A part of the data. Blocks. Raises OSError."""
-        store = self._host.store
-        if store is None:
-            msg = "the store is closed"
-            raise StorageError(msg)
-        return store.read_chunk(snapshot, offset, size)
-
-    def load(self, load: LoadChunk) -> None:
-        """Reads a part that the core wants to send. If the data is damaged, the core begins again with the
-        snapshot that replaces it."""
-        self._host.node.create_task(self._load(load))
-
-    async def _load(self, load: LoadChunk) -> None:
-        data = None
-        try:
-            data = await run_in_thread(self._read_verified, load)
-        except StorageError:
-            return  # the store is closed
-        except (OSError, ValueError) as error:
-            await self.replace(load.snapshot, str(error))
-        self._host.post(ChunkLoaded(load, data))
-
-    def _read_verified(self, load: LoadChunk) -> bytes:
-        """Raises ValueError instead of returning the last part if the checksum of the whole is wrong."""
-        data = self.read(load.snapshot, load.offset, load.size)
-        size, checksum = self._sums.pop(load.to, (0, 0)) if load.offset else (0, 0)
-        if size == load.offset:  # it is not if the follower had the first parts already
-            size, checksum = size + len(data), crc32(data, checksum)
-            if size < load.snapshot.size:
-                self._sums[load.to] = size, checksum
-            elif checksum != load.snapshot.checksum:
-                msg = f"its data has checksum {checksum:08x}; expected {load.snapshot.checksum:08x}"
-                raise ValueError(msg)
-        return data
-
-    def report(self, damaged: Snapshot, why: str) -> None:
-        """Replaces a damaged snapshot. Any thread may call this."""
-        node = self._host.node
-        node.loop.call_soon_threadsafe(lambda: node.create_task(self.replace(damaged, why)))
-
-    async def replace(self, damaged: Snapshot, why: str) -> None:
-        """Takes a new snapshot, because the data of this one is damaged (spec STORE-17).
-
-        Returns when it is saved. If that fails, returns after two election timeouts, so that a caller can try
-        again.
-        """
-        host, raft = self._host, self._host.raft
-        if raft is None or raft.snapshot != damaged:
-            return  # a newer one has replaced it
-        about, name = ("damaged snapshot",), f"the snapshot up to entry {damaged.last_included_index}"
-        text = f"{name} is damaged: {why}; a new one replaces it"
-        host.node.note(logger, logging.ERROR, about, text, state="")
-        try:
-            if await host.applier.replace_snapshot():
-                logger.warning("%s is replaced", name)
-                return
-        except Exception as error:
-            text = f"{name} cannot be replaced yet: {text_of(error, repr)}"
-            host.node.note(logger, logging.ERROR, (*about, "stays"), text, state="")
-        await asyncio.sleep(2 * host.options.election_ms / 1000)
+        return self._log_store.require_open().read_chunk(snapshot, offset, size)
 
     async def save(self, index: Index, data: SnapshotData) -> bool:
         """Saves the state after an entry. The core then drops the log entries that it replaces.
 
         Returns when the snapshot would survive a crash: a start ignores data that the log does not name.
         """
-        raft, store = self._host.raft, self._host.store
+        raft, store = self._loop.raft, self._log_store.store
         if raft is None or store is None or raft.origin is None:
             return False
         term = raft.log.term_at(index)
@@ -134,7 +62,7 @@ class SnapshotFiles:
         latest = raft.snapshot
         if latest is None or (latest != saved and latest.last_included_index <= index):
             self._waiting = saved, asyncio.get_running_loop().create_future()
-            self._host.post(SnapshotTaken(saved))
+            self._loop.post(SnapshotTaken(saved))
             await self._waiting[1]
         return True
 
@@ -151,14 +79,77 @@ class SnapshotFiles:
             saved, done = self._waiting
             if named == saved or named.last_included_index > saved.last_included_index:
                 self._waiting = None
-                if not done.done():
-                    done.set_result(None)
+                resolve(done, None)
 
     def _within_limit(self, data: SnapshotData) -> Iterator[bytes]:
         """Raises ValueError if the snapshot is too large: the log stays, because no member could get it."""
-        most = self._host.options.snapshot_bytes_max
+        most = self._node.options.raft.snapshot_bytes_max
         for chunk in data:
             if data.size > most:
                 msg = f"the snapshot has {data.size:,} bytes or more; the limit is {most:,}"
                 raise ValueError(msg)
             yield chunk
+
+
+class SnapshotLoader:
+    """Reads the parts of a snapshot that the core sends to followers, and replaces a damaged snapshot."""
+
+    def __init__(self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter) -> None:
+        self._node = node
+        self._loop = loop
+        self._files = files
+        self._snapshotter = snapshotter
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._sums: dict[ServerId, tuple[int, int]] = {}
+        """The size and the checksum of what was read for each follower, from offset 0 on."""
+
+    async def load(self, load: LoadChunk) -> None:
+        """Gives the core a part. If the data is damaged, the core begins again with the snapshot that replaces
+        it."""
+        data = None
+        try:
+            data = await run_in_thread(self._read_verified, load)
+        except StorageError:
+            return  # the store is closed
+        except (OSError, ValueError) as error:
+            await self._replace(load.snapshot, str(error))
+        self._loop.post(ChunkLoaded(load, data))
+
+    def _read_verified(self, load: LoadChunk) -> bytes:
+        """Raises ValueError instead of returning the last part if the checksum of the whole is wrong."""
+        data = self._files.read(load.snapshot, load.offset, load.size)
+        size, checksum = self._sums.pop(load.to, (0, 0)) if load.offset else (0, 0)
+        if size == load.offset:  # it is not if the follower had the first parts already
+            size, checksum = size + len(data), crc32(data, checksum)
+            if size < load.snapshot.size:
+                self._sums[load.to] = size, checksum
+            elif checksum != load.snapshot.checksum:
+                msg = f"its data has checksum {checksum:08x}; expected {load.snapshot.checksum:08x}"
+                raise ValueError(msg)
+        return data
+
+    def report(self, damaged: Snapshot, why: str) -> None:
+        """Replaces a damaged snapshot. Any thread may call this."""
+        node = self._node
+        node.loop.call_soon_threadsafe(lambda: node.create_task(self._replace(damaged, why)))
+
+    async def _replace(self, damaged: Snapshot, why: str) -> None:
+        """Takes a new snapshot, because the data of this one is damaged (spec STORE-17).
+
+        Returns when it is saved. If that fails, returns after two election timeouts, so that a caller can try
+        again.
+        """
+        raft = self._loop.raft
+        if raft is None or raft.snapshot != damaged:
+            return  # a newer one has replaced it
+        about, name = ("damaged snapshot",), f"the snapshot up to entry {damaged.last_included_index}"
+        text = f"{name} is damaged: {why}; a new one replaces it"
+        self._log.error(text, key=about)
+        try:
+            if await self._snapshotter.replace():
+                logger.warning("%s is replaced", name)
+                return
+        except Exception as error:
+            text = f"{name} cannot be replaced yet: {text_of(error, repr)}"
+            self._log.error(text, key=(*about, "stays"))
+        await asyncio.sleep(2 * self._node.options.election_timeout)

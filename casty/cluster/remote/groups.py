@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 from casty.base.text import shown
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.watches import ACTOR
 from casty.errors import ActorUnavailableError, CastyError, NodeUnreachableError, SystemStoppedError
@@ -37,6 +38,7 @@ class RemoteGroups(MeshObserver):
     def __init__(self, remote: RemoteMessaging) -> None:
         self._remote = remote
         self._node = remote.node
+        self._log = LimitedLogger(logger, remote.node.log_limiter)
         self._groups = remote.node.registry.groups
         self.followed: set[tuple[str, NodeId]] = set()
         """Groups and nodes for which a task is running."""
@@ -83,7 +85,7 @@ class RemoteGroups(MeshObserver):
             logger.debug("node %s has no members of group %r: %s", node_id, group.name, error)
         except (CastyError, TypeError, ValueError) as error:
             text = f"the members of group {group.name!r} on node {node_id} are not known: {error}"
-            self._node.note(logger, logging.WARNING, ("group", node_id), text, state="")
+            self._log.warning(text, key=("group", node_id))
         finally:
             self.followed.discard((group.name, node_id))
             group.set_members_of(node_id, ())

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from casty.base.containers import OrderedSet
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
@@ -103,6 +104,7 @@ class Lookups(MeshObserver):
         """The class of the replicated actor with that name; None if this node has none."""
         self.node = node
         self.mesh = mesh
+        self._log = LimitedLogger(logger, node.log_limiter)
         mesh.observers.append(self)
         mesh.handlers |= {p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response}
 
@@ -162,7 +164,7 @@ class Lookups(MeshObserver):
         """
         if len(search.holders) > 1 and not search.name.startswith("$"):
             text = f"several nodes have an actor named {search.name!r}: {', '.join(search.holders)}"
-            self.node.note(logger, logging.WARNING, ("several", search.name), text)
+            self._log.warning(text, key=("several", search.name), on_change=True)
 
     def _ask_all(self, search: Search) -> None:
         for connection in self.mesh.routes.to_all("actor"):

@@ -15,8 +15,10 @@ from typing import Any
 
 from casty.actor import ActorRef, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
+from casty.base.futures import fail, resolve
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
@@ -176,7 +178,7 @@ class RemoteAsker:
         who = f"actor {self.actor} on node {self._node.known_as} replied to {asked} of node {asker}"
         about = ("reply", asker, self.actor, type(problem))
         text = f"{who} with a {kind} that cannot be sent: {what}"
-        self._node.note(logger, logging.ERROR, about, text, state="")
+        LimitedLogger(logger, self._node.log_limiter).error(text, key=about)
         code = "REPLY_TOO_LARGE" if isinstance(problem, MessageTooLargeError) else "BAD_REPLY"
         error_type = type(problem).__name__ if is_expected else "SerializationError"
         return _failure(self.number, code, error_type, f"the reply cannot be sent: {what}")
@@ -188,6 +190,7 @@ class RemoteMessaging(MeshObserver):
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self.node = node
         self.mesh = mesh
+        self._log = LimitedLogger(logger, node.log_limiter)
         self.asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
         self.chosen: dict[NodeId, Connection] = {}
         """The connection that `Routes.to` chose for each node. While it is open, the choice stays the same."""
@@ -401,8 +404,7 @@ class RemoteMessaging(MeshObserver):
         """Wakes the callers that wait for a connection, because an attempt has ended."""
         waiters, self.reach_waiters[:] = self.reach_waiters[:], []
         for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            resolve(waiter, None)
 
     def _on_ask_response(self, connection: Connection, message: AskResponse) -> None:
         number, value, code, _, _ = message
@@ -450,9 +452,7 @@ class RemoteMessaging(MeshObserver):
             error = message.message.error
             text = f"a message of node {connection.node_id} for actor {message.actor} was dropped: {error}"
             if connection.is_new(f"message: {error}"):
-                self.node.note(
-                    logger, logging.ERROR, ("dropped", connection.node_id, str(error)), text, state=""
-                )
+                self._log.error(text, key=("dropped", connection.node_id, str(error)))
             else:
                 logger.debug("%s", text)
             letter = DeadLetter(None, message.actor, self.node.known_as, str(error))
@@ -474,9 +474,3 @@ class RemoteMessaging(MeshObserver):
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:
     """The response for a failed ask, short enough for any frame."""
     return AskResponse(number, code=code, error_type=kind[:TYPE_NAME_MAX], text=text[:TEXT_MAX])
-
-
-def fail(ask: asyncio.Future[Any], error: CastyError) -> None:
-    if not ask.done():
-        ask.set_exception(error)
-        ask.exception()  # marks it as seen: asyncio must not log it if the asker was cancelled

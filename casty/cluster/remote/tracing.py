@@ -13,6 +13,7 @@ from typing import Any
 
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.errors import SerializationError
 from casty.runtime.tracing import Tracing
@@ -29,6 +30,7 @@ class RemoteContext(MeshObserver):
         """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
         self._node = node
         self._tracing = tracing
+        self._log = LimitedLogger(logger, node.log_limiter)
         self._values: dict[Connection, dict[object, object]] = {}
         """For the next message of each connection."""
         handlers = mesh.handlers
@@ -71,7 +73,7 @@ class RemoteContext(MeshObserver):
 
     def _left_out(self, whose: str, why: str, what: str = "the context") -> bytes:
         text = f"{what} of a message {whose} was left out: {why}"
-        self._node.note(logger, logging.ERROR, ("context", what, whose), text, state="")
+        self._log.error(text, key=("context", what, whose))
         return b""
 
     def _handle(self, handler: Callable[[Connection, Any], None], connection: Connection, message: Any) -> None:

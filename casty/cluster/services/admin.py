@@ -143,7 +143,7 @@ class LeaderCalls:
 
     def _candidate(self, turn: int) -> NodeId | None:
         """The node to ask: the leader if it is known, then the connected nodes in turn, then all again."""
-        routes, leader = self._mesh.routes, self._host.leader_id
+        routes, leader = self._mesh.routes, self._host.peers.leader_id
         nodes = sorted({node_id for node_id, _ in [*routes.dialled, *routes.accepted]} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[turn % len(candidates)] if candidates else None
@@ -265,12 +265,12 @@ def status(host: RaftHost) -> dict[str, Any]:
         "node": identity.node_id,
         "address": str(node.advertise),
         "cluster": identity.cluster,
-        "cluster_id": host.cluster_id,
-        "disk": host.directory is not None,
+        "cluster_id": host.peers.cluster_id,
+        "disk": node.options.directory is not None,
         "failure": str(node.failure.error) if node.failure.error is not None else None,
         "difference": host.difference,
         "stale": mesh.refusals.stale,
-        "leader": host.leader_id,
+        "leader": host.peers.leader_id,
         "role": "none",
         "store": identity.store_id,
         "servers": sorted(server.node_id for server in mesh.address_book.discovered(node.loop.time())),
@@ -293,6 +293,6 @@ def status(host: RaftHost) -> dict[str, Any]:
             "commit": now.commit_index,
             "applied": machine.last_applied if machine.machines.is_active else now.commit_index,
             "snapshot": now.snapshot_index,
-            "replaces": host.options.replace_lost_disks,
+            "replaces": node.options.raft.replace_lost_disks,
         }
     return answer

@@ -109,7 +109,8 @@ class Events(MeshObserver):
         """The leader with which this node has become ready."""
         self._awaits_readiness = False
         mesh.observers.append(self)
-        host.leader_observers.append(self.changed)
+        host.peers.leader_observers.append(self.changed)
+        host.node.on_tick(self.changed)
 
     async def iterate(self) -> AsyncIterator[ClusterEvent]:
         """The present state as events, then each change, until the node ends."""
@@ -125,7 +126,7 @@ class Events(MeshObserver):
                 await self._changed.wait()
 
     def _view(self) -> View:
-        routes, configuration = self._mesh.routes, self._host.configuration
+        routes, configuration = self._mesh.routes, self._host.peers.configuration
         members = MembersChanged(())
         if configuration is not None:
             lists = configuration.voters, configuration.learners
@@ -136,14 +137,14 @@ class Events(MeshObserver):
         return View(
             frozenset(str(connection.node_id) for connection in here),
             frozenset(str(connection.node_id) for connection in here if connection.boot_id in self._leaving),
-            self._host.leader_id,
+            self._host.peers.leader_id,
             members,
             self._ready_with is not None,
         )
 
     def changed(self) -> None:
         """Something may have changed."""
-        leader = self._host.leader_id
+        leader = self._host.peers.leader_id
         if leader != self._ready_with:
             self._ready_with = None
             if leader is not None and self._host.raft is not None and self._is_read:
@@ -160,7 +161,7 @@ class Events(MeshObserver):
     async def _become_ready(self) -> None:
         try:
             await self._host.readiness.wait(None)
-            self._ready_with = self._host.leader_id
+            self._ready_with = self._host.peers.leader_id
         except CastyError as error:  # Raft has ended here, or the node shuts down
             logger.debug("this node does not become ready: %s", error)
             return
@@ -191,7 +192,4 @@ class Events(MeshObserver):
     def connection_ended(self, connection: Connection) -> None:
         if self._leaving:
             self._leaving &= {other.boot_id for other in self._mesh.routes.all()}
-        self.changed()
-
-    def swept(self) -> None:
         self.changed()

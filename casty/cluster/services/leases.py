@@ -18,7 +18,6 @@ from typing import Final
 from casty.base import platform
 from casty.base.arguments import SECONDS_MAX
 from casty.base.containers import OrderedSet
-from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.services.lease_times import LeaseDeadlines, free_at
@@ -123,10 +122,10 @@ class _Renewer:
             self._timer.cancel()
 
 
-class LeaseClient(MeshObserver):
+class LeaseClient:
     """The leases that this node holds and waits for."""
 
-    def __init__(self, node: Node, mesh: Mesh, host: RaftHost, log: LogClient) -> None:
+    def __init__(self, node: Node, host: RaftHost, log: LogClient) -> None:
         self.node = node
         self.now = platform.current().uptime
         self._host = host
@@ -145,7 +144,7 @@ class LeaseClient(MeshObserver):
         self._unused.set()
         self._forgetting: asyncio.Task[None] | None = None
         self._ended: CastyError | None = None
-        mesh.observers.append(self)
+        node.on_tick(self._free_abandoned)
 
     def _note_change(self, name: str) -> None:
         self._applied_at.pop(name, None)
@@ -279,7 +278,7 @@ class LeaseClient(MeshObserver):
 
     # --------------------------------------------------------------------------------------- abandoned leases
 
-    def swept(self) -> None:
+    def _free_abandoned(self) -> None:
         """If this node leads, frees the lease that was not renewed for the longest time, if nothing wants
         it."""
         is_leader = self._host.raft is not None and self._host.raft.role is Role.LEADER

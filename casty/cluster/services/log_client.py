@@ -189,7 +189,7 @@ class LogClient:
         self._asked: dict[asyncio.Timeout, NodeId] = {}
         """The questions to leaders that have no answer yet."""
         self._ended: CastyError | None = None
-        host.leader_observers.append(self._follow_leader)
+        host.peers.leader_observers.append(self._follow_leader)
 
     def end(self, error: CastyError) -> None:
         """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
@@ -266,7 +266,7 @@ class LogClient:
                     while (applied := await self._attempt(request, attempts)) is None:
                         await self._wait_for_retry(request, attempts, seconds)
                         request = session.again(request)
-                    if applier.last_applied < applied.index and self._host.gets_log:
+                    if applier.last_applied < applied.index and self._host.peers.gets_log:
                         async with asyncio.timeout_at(deadline):
                             await applier.applied(applied.index)
                     is_executed = True
@@ -411,7 +411,7 @@ class LogClient:
 
     def _leader(self) -> NodeId:
         """The leader. Raises NotExecutedError if there is none that can be asked."""
-        leader = self._host.leader_id
+        leader = self._host.peers.leader_id
         if leader is None:
             raise NotExecutedError("no leader is known")
         if leader != self._node.identity.node_id and not self._remote.reaches(leader):
@@ -440,11 +440,7 @@ class LogClient:
 
     async def read_barrier(self, seconds: float) -> None:
         """See `LogReplicationMixin.read_barrier`."""
-        await self._node.require_running("read_barrier()")
-        await self._host.applier.calls.refuse_callbacks("read_barrier()")
-        if self._host.raft is None:
-            msg = "read_barrier() needs a node that takes part in Raft (member=True)"
-            raise RuntimeError(msg)
+        await self._host.require_member("read_barrier()")
         try:
             async with asyncio.timeout(seconds):
                 if self._read is None:
@@ -452,7 +448,7 @@ class LogClient:
                     if not self._is_reading:
                         self._node.create_task(self._read_for_all())
                 index = await asyncio.shield(self._read)
-                await self._host.applier.calls.outcome(self._host.applier.applied(index))
+                await self._host.wait_applied(index)
         except TimeoutError:
             raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
 
@@ -527,7 +523,7 @@ class LogClient:
 
     def _follow_leader(self) -> None:
         """Gives up what a former leader was asked, because it may never answer, and asks the new one."""
-        leader = self._host.leader_id
+        leader = self._host.peers.leader_id
         if leader is None:
             return
         for scope, asked in self._asked.items():

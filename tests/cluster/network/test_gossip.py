@@ -145,7 +145,7 @@ async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
 async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
     """PEER-2: however long they are away."""
     async with cluster(2) as (one, two):
-        one._parts.mesh._sweep()
+        one._parts.node.tick()
         await two.shutdown()
         await until(lambda: not one.peers)
         one._parts.mesh.address_book._forget(one._parts.node.loop.time() + 1e6)

@@ -28,7 +28,7 @@ def test_the_limits_of_the_code_are_those_of_the_specification() -> None:
     assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
     assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
     assert p.PENDING_HELLOS_MAX == mesh.PENDING_MAX
-    assert p.PING_IDLE_SECONDS == mesh.SWEEP_SECONDS
+    assert p.PING_IDLE_SECONDS == mesh.PING_SECONDS
     assert p.PING_DEAD_SECONDS == mesh.DEAD_SECONDS
     assert p.PEERS_MAX == book.PEERS_MAX
     assert Options(expected_size=1).stalled_ms_max == p.STALLED_DISK_SECONDS * 1000

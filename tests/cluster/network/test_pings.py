@@ -23,7 +23,8 @@ async def test_a_ping_is_answered_at_once() -> None:
 
 async def test_a_silent_peer_is_pinged_and_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     """PEER-9: a peer that answers stays connected."""
-    monkeypatch.setattr(mesh_module, "SWEEP_SECONDS", 0.02)
+    monkeypatch.setattr("casty.cluster.node.node.TICK_SECONDS", 0.02)
+    monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.02)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 1.0)
     async with client(node_id="a") as a, peer_of(a, "silent") as silent, peer_of(a, "alive") as alive:
         answering = asyncio.create_task(alive.error())
@@ -41,7 +42,7 @@ async def test_a_node_that_was_blocked_pings_before_it_disconnects() -> None:
     async with client(node_id="a") as a, peer_of(a) as peer:
         connection = accepted(a, "peer")
         connection.heard_at -= 60
-        a._parts.mesh._sweep()
+        a._parts.node.tick()
         assert connection.is_open
         assert connection.pinged_at is not None
         assert await peer.ask("nobody", 1)
@@ -58,13 +59,13 @@ async def test_a_peer_that_reads_a_large_frame_slowly_is_alive() -> None:
     """PEER-9: its pong waits behind the frame."""
     async with clogged() as clog:
         a, connection = clog.node, clog.connection
-        a._parts.mesh._sweep()
+        a._parts.node.tick()
         before = connection.out.backlog
         clog.peer.read_again()
         reading = asyncio.create_task(clog.peer.next())
         await until(lambda: connection.out.backlog < before)
         ping_long_ago(connection)  # when nothing moved for a moment
-        a._parts.mesh._sweep()
+        a._parts.node.tick()
         assert (connection.is_open, connection.pinged_at) == (True, None)
         assert len((await within(reading)).payload) == 15 << 20
         await within(clog.sending)

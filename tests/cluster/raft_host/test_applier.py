@@ -124,7 +124,7 @@ async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
             await within(first)
         assert await within(second)
         with pytest.raises(RuntimeError, match="ClosedError"):
-            await within(b.applier.create_snapshot())
+            await within(b.applier.snapshotter.create())
         assert await within(b.commit(3, "c")[0])
 
 
@@ -161,7 +161,7 @@ async def test_every_exception_of_a_callback_is_reported(error: BaseException, i
             await within(bad)
         assert await within(good)
         with pytest.raises(Exception) as failed:  # noqa: PT011 (it may be the callback's own)
-            await within(b.applier.create_snapshot())
+            await within(b.applier.snapshotter.create())
         assert failed.value is error or isinstance(failed.value, RuntimeError)
         assert await within(b.commit(3, "good")[0])
         assert b.fatal == []
@@ -189,7 +189,7 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
             b.applier.set_snapshot_callbacks(fail, fail)
             if where == "create":
                 assert await within(b.commit(1, "a")[0])
-                waiting.append(b.applier.create_snapshot())
+                waiting.append(b.applier.snapshotter.create())
             elif where == "restore":
                 b.restored(9, b"state")
             else:
@@ -288,9 +288,9 @@ async def test_the_end_fails_all_waiting_callers() -> None:
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
-        saving = b.applier.create_snapshot()
-        await until(lambda: b.applier._wanted is None)
-        waiting = b.applier.create_snapshot()
+        saving = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter._wanted is None)
+        waiting = b.applier.snapshotter.create()
         b.applier.end(SystemStoppedError("over"))
         b.applier.end(SystemStoppedError("twice"))
         for future in (saving, waiting):
@@ -313,8 +313,8 @@ async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied
         b.commit(1, "a")
         await b.applied(1)
         b.may_save.clear()
-        saving = b.applier.create_snapshot()
-        await until(lambda: b.applier._wanted is None)
+        saving = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter._wanted is None)
         b.commit(2, "b")
         await within(is_applying.wait())
         b.applier.end(SystemStoppedError("over"))
@@ -327,7 +327,7 @@ async def test_the_end_during_an_automatic_snapshot_is_not_an_error(caplog: pyte
     async with bench(snapshot_every=1) as b:
         b.may_save.clear()
         await b.ready_for_snapshots()
-        await until(lambda: b.applier._saving)
+        await until(lambda: b.applier.snapshotter._saving)
         b.applier.end(SystemStoppedError("over"))
     await asyncio.sleep(0)
     assert caplog.text == ""
@@ -338,11 +338,11 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error() -> None:
     async with bench() as b:
 
         async def apply(command: Any) -> None:
-            await asyncio.shield(b.applier.create_snapshot())
+            await asyncio.shield(b.applier.snapshotter.create())
 
         b.applier.set_apply_callback(apply)
         b.applier.set_snapshot_callbacks(bytes, lambda data: None)
         (outcome,) = b.commit(1, "a")
         with pytest.raises(ApplyError, match="which waits for the callback"):
             await within(outcome)
-        assert await b.applier.create_snapshot()
+        assert await b.applier.snapshotter.create()

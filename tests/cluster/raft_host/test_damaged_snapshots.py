@@ -64,7 +64,7 @@ async def test_the_new_snapshot_may_have_other_bytes(tmp_path: Path) -> None:
         assert raft is not None
         damaged = raft.snapshot
         assert damaged is not None
-        await alone._parts.raft_host.snapshots.replace(damaged, "its bytes are wrong")
+        await alone._parts.raft_host._snapshot_loader._replace(damaged, "its bytes are wrong")
         await until(lambda: raft.snapshot != damaged)
         await put(alone, "after")
     async with cluster(1, each=durable(tmp_path)) as (alone,):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -17,7 +16,7 @@ from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Sn
 from casty.replication import snapshot_data
 from casty.replication.machines import StateMachines
 from casty.storage.files import FileStore
-from tests.cluster.harness import BOUND, node, until, within
+from tests.cluster.harness import BOUND, node, set_core_options, until, within
 from tests.replication.saving import restore
 
 CHUNK = 1000
@@ -54,7 +53,7 @@ def member(
 ) -> DistributedActorSystem:
     """A node that sends snapshots in small chunks."""
     made = node(*seeds, size=1, persistence_dir=directory, **options)
-    made._parts.raft_host.options = replace(made._parts.raft_host.options, chunk_bytes_max=CHUNK)
+    set_core_options(made, chunk_bytes_max=CHUNK)
     made.replicate("lines", machine)
     return made
 

@@ -126,11 +126,11 @@ async def test_commands_continue_while_a_snapshot_is_saved() -> None:
     async with bench() as b:
         await b.ready_for_snapshots()
         b.may_save.clear()
-        first = b.applier.create_snapshot()
-        await until(lambda: b.applier._is_saving)
+        first = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter.is_saving)
         b.commit(2, "b")
         await b.applied(2)
-        second = b.applier.create_snapshot()
+        second = b.applier.snapshotter.create()
         b.commit(3, "c", "d")
         await b.applied(4)
         b.may_save.set()
@@ -149,7 +149,7 @@ async def test_members_take_their_snapshots_at_different_times() -> None:
             for index in range(1, 121):
                 b.commit(index, "x")
                 await b.applied(index)
-            await until(lambda: not b.applier._is_saving)
+            await until(lambda: not b.applier.snapshotter.is_saving)
             made.append([index for index, _ in b.saved])
     assert len({tuple(each) for each in made}) > 1
     assert all(
@@ -166,7 +166,7 @@ async def test_a_snapshot_is_due_after_so_many_bytes() -> None:
         for index in range(1, 14):
             b.commit(index, bytes(size))
             await b.applied(index)
-            await until(lambda: not b.applier._is_saving)
+            await until(lambda: not b.applier.snapshotter.is_saving)
         assert [index for index, _ in b.saved] == [4, 12]
 
 

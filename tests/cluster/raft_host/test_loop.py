@@ -39,7 +39,9 @@ class Core:
 def turn_of(core: Core, perform: Callable[[Any], None]) -> tuple[RaftLoop, list[Exception]]:
     """A turn, and what it said of a failure."""
     failures: list[Exception] = []
-    return RaftLoop(cast("Any", core), asyncio.get_running_loop(), perform, failures.append), failures
+    loop = RaftLoop(perform, failures.append)
+    loop.open(cast("Any", core))
+    return loop, failures
 
 
 def ignore(ready: Any) -> None:

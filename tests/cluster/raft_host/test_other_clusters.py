@@ -33,11 +33,11 @@ async def test_a_leader_does_not_add_a_server_that_has_joined_another_cluster() 
         node(ours, node_id="new", join_only=True) as new,
     ):
         await until(lambda: ("new", "raft") in ours._parts.mesh.routes.dialled)
-        before = ours._parts.raft_host.configuration
+        before = ours._parts.raft_host.peers.configuration
         new._parts.mesh.learn([("theirs", str(theirs.listen))])
         theirs._parts.mesh.learn([("new", str(new.listen))])
         await theirs.change_members(["new"])
         await until(lambda: all(connection.node_id != "new" for connection in ours._parts.mesh.routes.all()))
         with pytest.raises(ChangeRefusedError, match="new"):
             await ours.change_members(["new"], timeout=0.2)
-        assert ours._parts.raft_host.configuration == before
+        assert ours._parts.raft_host.peers.configuration == before

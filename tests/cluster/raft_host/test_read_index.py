@@ -28,7 +28,7 @@ async def test_an_open_read_ends_with_raft() -> None:
     async with cluster() as nodes:
         host = (await append(nodes, 1))._parts.raft_host
         read = asyncio.ensure_future(host.read_index())
-        while not host.requests:
+        while not host._requests:
             await asyncio.sleep(0)
         host.end(SystemStoppedError("the end"), SystemStoppedError("the end"))
         with pytest.raises(SystemStoppedError, match="the end"):

@@ -281,7 +281,7 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         with pytest.raises(asyncio.CancelledError):
             await leaving
         assert not follower._parts.raft_host.readiness.waiters
-        assert len(follower._parts.raft_host.readiness._pings) == 0
+        assert len(follower._parts.mesh.pings) == 0
         assert follower._parts.raft_host.raft is not None
         raft = follower._parts.raft_host.raft
         await until(lambda: not raft._state.barriers)
@@ -352,7 +352,7 @@ async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
         connection = accepted(follower, str(leader.node_id), "raft")
         connection.heard_at -= 60
         connection.hold()
-        follower._parts.mesh._sweep()
+        follower._parts.node.tick()
         waiting = asyncio.create_task(follower.wait_ready(BOUND))
         await until(
             lambda: (

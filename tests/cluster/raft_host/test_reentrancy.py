@@ -111,7 +111,7 @@ async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
         asking = asyncio.create_task(other.ask("append", timeout=None))
         await until(lambda: len(node._parts.raft_host.applier.calls.open) == 2)
         for _ in range(3):
-            node._parts.mesh._sweep()
+            node._parts.node.tick()
         mute.asked[0].reply(None)
         assert await within(appending)
         assert await within(asking) == "append"

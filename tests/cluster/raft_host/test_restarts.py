@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 from pathlib import Path
 
 import pytest
@@ -21,6 +20,7 @@ from tests.cluster.harness import (
     leader_of,
     node,
     others,
+    set_core_options,
     until,
     within,
 )
@@ -148,7 +148,7 @@ async def test_snapshot_every_compacts_the_log_by_itself(tmp_path: Path) -> None
 async def test_a_snapshot_above_the_limit_is_not_saved() -> None:
     """SNAP-3, limit snapshot_bytes_max: without the log, a follower that is behind could never catch up."""
     alone = node(size=1)
-    alone._parts.raft_host.options = dataclasses.replace(alone._parts.raft_host.options, snapshot_bytes_max=99)
+    set_core_options(alone, snapshot_bytes_max=99)
     sizes = [100, 9]
     alone.set_apply_callback(lambda command: None)
     alone.set_snapshot_callbacks(lambda: bytes(sizes.pop(0)), lambda data: None)

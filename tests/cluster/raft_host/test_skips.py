@@ -95,7 +95,7 @@ async def test_types_are_checked_before_a_callback_is_set() -> None:
 async def propose(leader: DistributedActorSystem, data: bytes) -> None:
     """Appends what `append_command` refuses: as another implementation may, or an earlier version."""
     outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    leader._parts.raft_host.post(Proposed(outcome, data))
+    leader._parts.raft_host.loop.post(Proposed(outcome, data))
     assert await within(outcome)
 
 

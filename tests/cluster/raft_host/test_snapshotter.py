@@ -60,7 +60,7 @@ async def test_a_restore_that_raises_is_fatal() -> None:
         assert "the snapshot that ends at 7 cannot be restored" in str(b.fatal[0])
         assert b.applier.last_applied == 0
         with pytest.raises(StorageError, match="cannot be restored"):
-            b.applier.create_snapshot()
+            b.applier.snapshotter.create()
 
 
 async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> None:
@@ -72,17 +72,17 @@ async def test_a_snapshot_is_of_one_index_and_overlapping_calls_share_it() -> No
         b.commit(1, "a")
         await b.applied(1)
         b.may_save.clear()
-        one, two = b.applier.create_snapshot(), b.applier.create_snapshot()
+        one, two = b.applier.snapshotter.create(), b.applier.snapshotter.create()
         assert one is two
         await asyncio.sleep(0)
         b.commit(2, "b")
         await b.applied(2)
-        three = b.applier.create_snapshot()
+        three = b.applier.snapshotter.create()
         b.may_save.set()
         assert await within(one) is True
         assert await within(three) is True
         assert b.saved == [(1, b"['a']"), (2, b"['a', 'b']")]
-        assert await within(b.applier.create_snapshot()) is False
+        assert await within(b.applier.snapshotter.create()) is False
 
 
 @pytest.mark.parametrize(
@@ -111,14 +111,14 @@ async def test_a_failing_snapshot_callback_does_not_stop_commands(
     async with bench() as b:
         b.applier.set_apply_callback(lambda command: None)
         with pytest.raises(RuntimeError, match="set_snapshot_callbacks"):
-            b.applier.create_snapshot()
+            b.applier.snapshotter.create()
         creators = [create, lambda: bytearray(b"x")]
         b.applier.set_snapshot_callbacks(lambda: creators.pop(0)(), lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
         with pytest.raises(error, match=words):
-            await within(b.applier.create_snapshot())
-        assert await within(b.applier.create_snapshot())
+            await within(b.applier.snapshotter.create())
+        assert await within(b.applier.snapshotter.create())
         assert b.saved == [(1, b"x")]
 
 
@@ -146,7 +146,7 @@ async def test_commands_continue_while_a_thread_makes_the_bytes_of_a_copy(is_asy
         b.applier.set_snapshot_callbacks(create_later if is_async else create, lambda data: None)
         b.commit(1, "a")
         await b.applied(1)
-        saving = b.applier.create_snapshot()
+        saving = b.applier.snapshotter.create()
         await until(lambda: threads)
         b.commit(2, "b", "c")
         await b.applied(3)
@@ -169,7 +169,7 @@ async def test_a_cancelled_error_of_the_snapshot_callback_becomes_a_runtime_erro
         b.commit(1, "a")
         await b.applied(1)
         with pytest.raises(RuntimeError, match="cancelled from within"):
-            await within(b.applier.create_snapshot())
+            await within(b.applier.snapshotter.create())
 
 
 async def test_a_snapshot_that_cannot_be_saved_raises() -> None:
@@ -178,9 +178,9 @@ async def test_a_snapshot_that_cannot_be_saved_raises() -> None:
         await b.ready_for_snapshots()
         b.save_error = StorageError("no room")
         with pytest.raises(StorageError, match="no room"):
-            await within(b.applier.create_snapshot())
+            await within(b.applier.snapshotter.create())
         b.save_error = None
-        assert await within(b.applier.create_snapshot())
+        assert await within(b.applier.snapshotter.create())
 
 
 async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> None:
@@ -190,7 +190,7 @@ async def test_the_cancellation_of_one_caller_does_not_affect_the_others() -> No
         b.may_save.clear()
 
         async def call() -> bool:
-            return await asyncio.shield(b.applier.create_snapshot())
+            return await asyncio.shield(b.applier.snapshotter.create())
 
         one, two = asyncio.create_task(call()), asyncio.create_task(call())
         await asyncio.sleep(0)

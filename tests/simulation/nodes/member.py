@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 from collections.abc import Coroutine, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import batched
 from random import Random
 from typing import Any
@@ -27,6 +27,7 @@ from casty import (
 )
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
+from tests.cluster.harness import set_core_options
 from tests.simulation.nodes.account import Account
 from tests.simulation.nodes.plan import Plan
 
@@ -201,8 +202,8 @@ class Member(Program):
             snapshot_every=plan.snapshot_every,
             kept_entries=plan.kept_entries,
         )
-        system._parts.raft_host.options = replace(
-            system._parts.raft_host.options,
+        set_core_options(
+            system,
             log_memory_bytes=plan.log_memory_bytes,
             chunk_bytes_max=plan.chunk_bytes,
         )
