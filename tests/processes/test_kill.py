@@ -1,6 +1,6 @@
 """Nodes fail under load, all at once or while the members change. Clients on all nodes lose and miss nothing.
 
-`tools/churn.py` does the same for as long as you like.
+`python tools/stress members` does the same for as long as you like.
 """
 
 from __future__ import annotations
@@ -8,9 +8,9 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from churn import run as run_plan
-from churn_plan import FIRST, Fault, Round
 
+from stress.members.plan import FIRST, Fault, Round
+from stress.members.run import run as run_plan
 from tests.support import SEEDS_FACTOR, run
 
 NEW = frozenset({"n1", "n2", "n4"})

@@ -70,9 +70,7 @@ COMMANDS: dict[str, list[str]] = {
     "wire-dump replay": [*DUMP, "replay", str(DATA / "trace.jsonl"), "--from", "→ ☃", "--to", "127.0.0.1:1"],
     "simulate --help": [sys.executable, str(ROOT / "tools" / "simulate.py"), "--help"],
     "bench --help": [sys.executable, str(ROOT / "tools" / "bench"), "--help"],
-    "chaos --help": [sys.executable, str(ROOT / "tools" / "chaos.py"), "--help"],
-    "churn --help": [sys.executable, str(ROOT / "tools" / "churn.py"), "--help"],
-    "soak --help": [sys.executable, str(ROOT / "tools" / "soak.py"), "--help"],
+    "stress --help": [sys.executable, str(ROOT / "tools" / "stress"), "--help"],
     "fuzz": [sys.executable, "-m", "tests.tools.wire_dump.fuzz", "--inputs", "5"],
     "mutants --help": [sys.executable, "-m", "tests.mutants", "--help"],
 }

@@ -1,4 +1,4 @@
-"""The plan of `tools/churn.py`: which members change and which nodes fail in each round. Pure.
+"""The plan: which members change and which nodes fail in each round. Pure.
 
 The same seed always gives the same plan, and the first rounds do not depend on how many follow.
 """
@@ -73,10 +73,10 @@ class Round(NamedTuple):
 
 def draw_plan(seed: int, *, has_disks: bool = True) -> Iterator[Round]:
     """Yields rounds without end. Without disks, no majority dies, because its data would be lost."""
-    random = Random(seed)
+    rng = Random(seed)
     voters, learners = FIRST, frozenset[str]()
     for _ in count():
-        drawn = _draw(random, voters, learners)
+        drawn = _draw(rng, voters, learners)
         if not has_disks and not drawn.has_majority and drawn.fault in (Fault.KILL, Fault.SHUT_DOWN):
             drawn = drawn._replace(down=frozenset(), has_majority=True)
         yield drawn
@@ -89,14 +89,14 @@ def rolling_restart() -> Iterator[Round]:
         yield Round(FIRST, leader=name, fault=Fault.SHUT_DOWN, down=frozenset({name}), after=1.0)
 
 
-def _draw(random: Random, before: frozenset[str], learned: frozenset[str]) -> Round:
-    voters, learners = _new_roles(random, before, learned)
-    wiped = _some(random, NAMES, 0.15)
+def _draw(rng: Random, before: frozenset[str], learned: frozenset[str]) -> Round:
+    voters, learners = _new_roles(rng, before, learned)
+    wiped = _some(rng, NAMES, 0.15)
     if not _is_majority(before - wiped, before):
         wiped -= before
     remove = (before | learned) - voters - learners
     running = (before | learned | voters | learners) - (wiped & remove)
-    down = running if random.random() < 0.2 else _some(random, running, 0.3)
+    down = running if rng.random() < 0.2 else _some(rng, running, 0.3)
     heirs = sorted(voters & before - wiped)
     return Round(
         voters,
@@ -105,30 +105,30 @@ def _draw(random: Random, before: frozenset[str], learned: frozenset[str]) -> Ro
         learn=learners - (learned - wiped),
         remove=remove,
         wiped=wiped,
-        leader=random.choice(heirs) if heirs and random.random() < 0.3 else None,
+        leader=rng.choice(heirs) if heirs and rng.random() < 0.3 else None,
         down=down,
-        fault=random.choice((Fault.KILL, *Fault)),
-        after=random.uniform(0, 0.6),
-        lasts=random.uniform(0, 1.5),
+        fault=rng.choice((Fault.KILL, *Fault)),
+        after=rng.uniform(0, 0.6),
+        lasts=rng.uniform(0, 1.5),
         has_majority=_is_majority(before - wiped - down, before) and _is_majority(voters - down, voters),
     )
 
 
 def _new_roles(
-    random: Random, voters: frozenset[str], learners: frozenset[str]
+    rng: Random, voters: frozenset[str], learners: frozenset[str]
 ) -> tuple[frozenset[str], frozenset[str]]:
     """The voters and learners after up to three nodes have got another role, or none."""
     while True:
-        moved = frozenset(random.sample(NAMES, random.choice((0, 1, 1, 2, 3))))
-        roles = {name: random.choice(("voter", "voter", "learner", "none")) for name in sorted(moved)}
+        moved = frozenset(rng.sample(NAMES, rng.choice((0, 1, 1, 2, 3))))
+        roles = {name: rng.choice(("voter", "voter", "learner", "none")) for name in sorted(moved)}
         of_role = {role: {name for name in moved if roles[name] == role} for role in ("voter", "learner")}
         new_voters = voters - moved | of_role["voter"]
         if 1 <= len(new_voters) <= VOTERS_MAX:
             return new_voters, learners - moved | of_role["learner"]
 
 
-def _some(random: Random, names: Iterable[str], share: float) -> frozenset[str]:
-    return frozenset(name for name in sorted(names) if random.random() < share)
+def _some(rng: Random, names: Iterable[str], share: float) -> frozenset[str]:
+    return frozenset(name for name in sorted(names) if rng.random() < share)
 
 
 def _is_majority(part: frozenset[str], whole: frozenset[str]) -> bool:

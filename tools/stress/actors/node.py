@@ -1,24 +1,16 @@
-"""One node of `tools/chaos.py`: workers that fail on request, and owners that check what becomes of them.
-
-The argument is `Settings` as a JSON object. The node prints its address. It answers each line of standard input
-with a `Report`, and ends when the input is closed.
-"""
+"""What runs in each node: workers that fail on request, and owners that check how they behave."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import logging
-import random
-import sys
 import time
 from collections import Counter
-from dataclasses import asdict, dataclass
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from itertools import count
-from pathlib import Path
+from random import Random
 from typing import Any, Final
-
-from child import read_line
 
 from casty import (
     Actor,
@@ -40,16 +32,15 @@ from casty.errors import (
     CastyError,
     NodeUnreachableError,
 )
-from casty_console import program
+from stress.measures import resident_bytes
+
+NAMES: Final = ("n1", "n2", "n3")
 
 WORKERS: Final = 67
 """The workers of each node."""
 
 TIMEOUT: Final = 1.0
 """Seconds of each ask."""
-
-LATE: Final = 4.0
-"""An ask that takes so many seconds longer has not ended in time, also on a busy machine."""
 
 STRATEGIES: Final[tuple[Supervision, ...]] = (
     Restart(times=3, within=3600.0, pause=0.01),
@@ -58,30 +49,6 @@ STRATEGIES: Final[tuple[Supervision, ...]] = (
     Stop(),
     Escalate(),
 )
-
-
-@dataclass(frozen=True)
-class Settings:
-    name: str
-    folder: str
-    nodes: list[str]
-    seeds: list[str]
-    seed: int
-
-
-@dataclass
-class Report:
-    """What a node tells when it is asked."""
-
-    faults: list[str]
-    """The broken promises."""
-    outcomes: dict[str, int]
-    """How the asks of the owners ended."""
-    ends: dict[str, int]
-    """What the watches reported, by reason."""
-    tasks: int
-    bytes: int
-    """The memory of the process."""
 
 
 # -------------------------------------------------------------------------------------------------- workers
@@ -100,7 +67,7 @@ class Fail:
 
 
 @dataclass(frozen=True)
-class Child:
+class FailChild:
     """Spawns a child that fails and passes its failure on."""
 
 
@@ -130,7 +97,7 @@ class State:
     count: int
 
 
-type Command = Add | Fail | Child | Nested | Poke | Sleep
+type Command = Add | Fail | FailChild | Nested | Poke | Sleep
 
 
 class RequestedError(Exception):
@@ -177,7 +144,7 @@ class Worker(Actor[Command]):
                 if hook == "on_start":
                     NOT_TO_START.add(ctx.self_ref.address)
                 raise RequestedError(hook or "receive")
-            case Child():  # the failure of the child then fails this worker
+            case FailChild():  # the failure of the child then fails this worker
                 await (await ctx.spawn(Worker, supervision=Escalate())).send(Fail())
             case Nested(other):
                 await other.ask(Poke(), timeout=TIMEOUT)
@@ -187,7 +154,7 @@ class Worker(Actor[Command]):
                 await asyncio.sleep(1.5 * TIMEOUT)
 
 
-class Keeper(Actor[int]):
+class Spawner(Actor[int]):
     """Spawns the workers of its node: all at the start, and then those that have ended, by number."""
 
     supervision = Resume()
@@ -210,7 +177,7 @@ class Keeper(Actor[int]):
 
 
 class Watcher(Actor[None]):
-    """Watches one worker, and keeps what it is told."""
+    """Watches one worker, and records its end."""
 
     def __init__(self, worker: ActorRef[Any]) -> None:
         self._worker = worker
@@ -235,14 +202,20 @@ class Watcher(Actor[None]):
 class Owner:
     """Sends commands to one worker, one after the other, and knows how it must behave."""
 
-    def __init__(self, system: DistributedActorSystem, node: str, number: int, dice: random.Random) -> None:
-        self.faults: list[str] = []
+    def __init__(
+        self, system: DistributedActorSystem, node: str, number: int, rng: Random, late: float
+    ) -> None:
+        """An ask or the report of an end may take `late` seconds longer than `TIMEOUT`."""
+        self.replied = 0.0
+        """When the worker last replied with its state."""
+        self._limit = TIMEOUT + late
+        self.violations: list[str] = []
         self.outcomes: Counter[str] = Counter()
         self.ends: Counter[str] = Counter()
         self._system = system
         self._node = node
         self._number = number
-        self._dice = dice
+        self._rng = rng
         self._strategy = STRATEGIES[number % len(STRATEGIES)]
         self._worker: ActorRef[Command] = system.ref(node, f"worker-{number}")
         self._state: State | None = None
@@ -261,8 +234,8 @@ class Owner:
                 await control.ask(None, timeout=None)
             await self._step(watcher)
             if watcher.unexpected:
-                self._blame(f"{watcher.unexpected} reports too many of its end")
-            await asyncio.sleep(self._dice.uniform(0, 0.5))
+                self._violate(f"its end was reported {watcher.unexpected} times too often")
+            await asyncio.sleep(self._rng.uniform(0, 0.5))
 
     async def _step(self, watcher: Watcher) -> None:
         """Sends one command, and works out what follows from it."""
@@ -271,7 +244,7 @@ class Owner:
         match answer:
             case State():
                 self._compare(answer)
-            case ActorFailedError() | ActorStoppedError() if isinstance(command, Fail | Child):
+            case ActorFailedError() | ActorStoppedError() if isinstance(command, Fail | FailChild):
                 fails = 2 if command == Fail("on_start") and isinstance(self._strategy, Restart) else 1
                 await self._follow_failure(watcher, fails)
             case ActorFailedError() if isinstance(command, Poke | Nested):
@@ -284,16 +257,16 @@ class Owner:
             case ActorUnavailableError():  # its end is reported, too, or that of the connection
                 self._state = None
             case _:
-                self._blame(f"{answer!r} after {command}")
+                self._violate(f"{answer!r} after {command}")
 
     def _choose(self) -> Command:
-        if self._state is None or self._dice.random() < 0.5:
+        if self._state is None or self._rng.random() < 0.5:
             return Add()
-        node = self._dice.choice([str(self._system.node_id), *map(str, self._system.peers)])
-        other = self._system.ref(node, f"worker-{self._dice.randrange(WORKERS)}")
+        node = self._rng.choice([str(self._system.node_id), *map(str, self._system.peers)])
+        other = self._system.ref(node, f"worker-{self._rng.randrange(WORKERS)}")
         hooks = ["", "on_stop", "on_start"]
-        choices: list[Command] = [Fail(self._dice.choice(hooks)), Child(), Poke(), Sleep()]
-        return self._dice.choice([*choices, Nested(other)] if other != self._worker else choices)
+        choices: list[Command] = [Fail(self._rng.choice(hooks)), FailChild(), Poke(), Sleep()]
+        return self._rng.choice([*choices, Nested(other)] if other != self._worker else choices)
 
     async def _ask(self, command: Command) -> object:
         """The reply, or the error. Notes an ask that does not end in time."""
@@ -303,20 +276,20 @@ class Owner:
             answer = await self._worker.ask(command, timeout=TIMEOUT)
         except CastyError as error:
             answer = error
-        if (took := time.monotonic() - began) > TIMEOUT + LATE:
-            self._blame(f"an ask took {took:.1f} s")
+        if (took := time.monotonic() - began) > self._limit:
+            self._violate(f"an ask took {took:.1f} s")
         self.outcomes[type(answer).__name__] += 1
         return answer
 
     def _compare(self, state: State) -> None:
         expected = self._state
-        self._state = state
+        self._state, self.replied = state, time.monotonic()
         if expected is None:
             return
         is_same = state == State(expected.object, expected.count + 1)
         is_new = expected.count == 0 and state.object > expected.object and state.count == 1
         if not is_same and not is_new:
-            self._blame(f"{state} after {expected}")
+            self._violate(f"{state} after {expected}")
 
     async def _follow_failure(self, watcher: Watcher, fails: int) -> None:
         """The worker has failed. Its strategy says whether it goes on, restarts or ends."""
@@ -328,24 +301,24 @@ class Owner:
             self._state = State(self._state.object, 0) if self._state and self._failures else None
             return
         try:
-            async with asyncio.timeout(TIMEOUT + LATE):
+            async with asyncio.timeout(self._limit):
                 await asyncio.shield(watcher.event)
         except TimeoutError:
-            self._blame(f"its end was not reported after {self._failures} failures")
+            self._violate(f"its end was not reported after {self._failures} failures")
 
     async def _follow_end(self, event: Terminated) -> None:
         """The worker has ended, or its node is gone. Waits until there is one again."""
         self.ends[event.reason] += 1
         if event.reason == "stopped" or (event.reason == "failed" and not self._may_end):
-            self._blame(f"{event.reason} after {self._failures} failures ({event.text})")
+            self._violate(f"{event.reason} after {self._failures} failures ({event.text})")
         self._forget()
         if event.reason == "unreachable":
             return
         try:
-            await self._system.ref(self._node, "keeper").ask(self._number, timeout=TIMEOUT + LATE)
+            await self._system.ref(self._node, "spawner").ask(self._number, timeout=self._limit)
         except CastyError as error:
             if isinstance(error, ActorFailedError) and event.reason == "failed":
-                self._blame(f"it cannot be spawned again: {error}")
+                self._violate(f"it cannot be spawned again: {error}")
         else:
             self._failures = 0
 
@@ -359,63 +332,37 @@ class Owner:
     def _forget(self) -> None:
         self._state = self._failures = None
 
-    def _blame(self, text: str) -> None:
+    def _violate(self, text: str) -> None:
         strategy = type(self._strategy).__name__
-        self.faults.append(f"{self._worker} ({strategy}), owned by {self._system.node_id}: {text}")
+        self.violations.append(f"{self._worker} ({strategy}), owned by {self._system.node_id}: {text}")
 
 
-# ----------------------------------------------------------------------------------------------------- node
+@asynccontextmanager
+async def serve(
+    system: DistributedActorSystem, seed: int, late: float
+) -> AsyncIterator[Callable[[], dict[str, Any]]]:
+    """Runs the node with its workers, and the owners of a third of the workers of each node."""
 
+    def report() -> dict[str, Any]:
+        return {
+            "violations": [each for owner in owners for each in owner.violations][:20],
+            "outcomes": sum((owner.outcomes for owner in owners), Counter[str]()),
+            "ends": sum((owner.ends for owner in owners), Counter[str]()),
+            "replied": min(owner.replied for owner in owners),
+            "tasks": len(asyncio.all_tasks()),
+            "memory": resident_bytes(),
+        }
 
-def memory() -> int:
-    """The memory of this process in bytes."""
-    pages = int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1])
-    return pages * 4096
-
-
-async def _main(settings: Settings) -> None:
-    async with (
-        DistributedActorSystem(
-            "127.0.0.1",
-            0,
-            settings.seeds,
-            len(settings.nodes),
-            node_id=settings.name,
-            persistence_dir=Path(settings.folder) / settings.name,
-        ) as system,
-        asyncio.TaskGroup() as tasks,
-    ):
-        await system.spawn(Keeper, name="keeper")
-        print(system.listen, flush=True)
-        dice, here = random.Random(settings.seed), settings.nodes.index(settings.name)
+    async with system, asyncio.TaskGroup() as group:
+        await system.spawn(Spawner, name="spawner")
+        rng, here = Random(seed), NAMES.index(str(system.node_id))
         owners = [
-            Owner(system, node, number, random.Random(dice.random()))
-            for place, node in enumerate(settings.nodes)
+            Owner(system, node, number, Random(rng.random()), late)
+            for place, node in enumerate(NAMES)
             for number in range(WORKERS)
-            if (place + number) % len(settings.nodes) == here
+            if (place + number) % len(NAMES) == here
         ]
-        running = [tasks.create_task(owner.run()) for owner in owners]
-        while await read_line():
-            report = Report(
-                [fault for owner in owners for fault in owner.faults],
-                dict(sum((owner.outcomes for owner in owners), Counter())),
-                dict(sum((owner.ends for owner in owners), Counter())),
-                len(asyncio.all_tasks()),
-                memory(),
-            )
-            print(json.dumps(asdict(report)), flush=True)
-        for task in running:
+        tasks = [group.create_task(owner.run()) for owner in owners]
+        yield report
+        for task in tasks:
             task.cancel()
-
-
-@program
-def main() -> int:
-    """Runs the node."""
-    settings = Settings(**json.loads(sys.argv[1]))
-    logging.basicConfig(filename=f"{settings.folder}/{settings.name}.log", level="WARNING")
-    asyncio.run(_main(settings))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Stress tests of real nodes in processes. `python tools/stress --help` describes them."""

@@ -1,0 +1,5 @@
+"""`python tools/stress` and `python -m stress`."""
+
+from stress.cli import main
+
+raise SystemExit(main())

@@ -1,0 +1,1 @@
+"""The workload `actors`: supervised actors and their nodes fail."""

@@ -1,0 +1,88 @@
+"""Stress tests: real nodes in processes work while faults occur, and a workload checks their guarantees.
+
+    tools/dev run python tools/stress members                 60 seconds; prints its seed
+    tools/dev run python tools/stress actors --seed 7         the same faults as in each run with this seed
+    tools/dev run python tools/stress load --state 1000       1 GB of state
+    tools/dev run python tools/stress load --help             what a workload does and checks
+
+The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
+command that repeats the faults. The timing of real processes differs between runs, so you may need several.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import random
+import shlex
+import shutil
+import sys
+import tempfile
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+
+from casty_console import program
+from stress.actors import run as actors
+from stress.load import run as load
+from stress.members import run as members
+from stress.nodes import CheckError
+from stress.rounds import Rounds
+
+WORKLOADS = {"members": members, "actors": actors, "load": load}
+"""Each module has `SECONDS`, `add_options(parser)` and `stress(options, folder, rounds)`."""
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """The options. Exits if they are wrong."""
+    raw = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(prog="tools/stress", description=__doc__, formatter_class=raw)
+    workloads = parser.add_subparsers(dest="workload", required=True)
+    for name, module in WORKLOADS.items():
+        text = module.__doc__ or ""
+        own = workloads.add_parser(
+            name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
+        )
+        add = own.add_argument
+        add("--seconds", type=float, default=module.SECONDS, help="begin no round after this (%(default)s)")
+        add("--rounds", type=int, help="run this many rounds of faults, however long they take")
+        add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
+        add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
+        add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
+        module.add_options(own)
+    options = parser.parse_args(arguments)
+    if options.keep is not None and any(options.keep.glob("*")):
+        parser.error(f"--keep: expected an empty directory; {options.keep} has files")
+    return options
+
+
+def replay_command(arguments: Sequence[str], seed: int, rounds: int) -> str:
+    """The command that causes the same faults, also on a slower machine, in a new directory."""
+    replaced = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    for option in ("--seconds", "--rounds", "--seed", "--keep"):
+        replaced.add_argument(option)
+    _, others = replaced.parse_known_args(arguments)
+    return f"tools/dev run python tools/stress {shlex.join(others)} --seed {seed} --rounds {rounds}"
+
+
+@program
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Runs the command line. Returns 1 if a check failed."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    options = parse(arguments)
+    folder = (options.keep or Path(tempfile.mkdtemp(prefix="casty-stress-"))).resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    logging.basicConfig(filename=folder / "clients.log", level="INFO", format="%(asctime)s %(message)s")
+    print(f"seed {options.seed}, nodes in {folder}", flush=True)
+    rounds = Rounds(options.seconds, options.rounds)
+    try:
+        asyncio.run(WORKLOADS[options.workload].stress(options, folder, rounds))
+    except Exception as error:
+        print(error if isinstance(error, CheckError) else traceback.format_exc())
+        print(f"see {folder}\nreplay it with: {replay_command(arguments, options.seed, rounds.begun)}")
+        return 1
+    if options.keep is None:
+        shutil.rmtree(folder)
+    print("all checks passed")
+    return 0

@@ -1,0 +1,1 @@
+"""The workload `load`: clients overwrite a large state while followers are killed."""

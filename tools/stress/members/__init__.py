@@ -1,0 +1,1 @@
+"""The workload `members`: clients work while the members change and nodes fail."""

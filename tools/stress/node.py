@@ -1,0 +1,77 @@
+"""The program of each node of a stress test. `Nodes.start` gives it its settings in JSON.
+
+The node prints its address, and logs to standard error. It answers each line of standard input with a report,
+and ends when the input is closed. The line is the number of seconds that each sync takes longer from now on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import faulthandler
+import json
+import logging
+import sys
+import time
+from importlib import import_module
+from threading import Lock
+from typing import Any, override
+
+from child import read_line
+
+from casty import DistributedActorSystem
+from casty.base import platform
+from casty.base.disk import Disk
+from casty_console import program
+
+
+class SlowDisk(Disk):
+    """A disk that delays each sync of the log, and limits the writes of all threads together."""
+
+    def __init__(self, rate: float) -> None:
+        """`rate` is in bytes per second; 0 means no limit."""
+        self.sync_delay = 0.0
+        self._rate = rate
+        self._lock = Lock()
+        self._free_at = 0.0
+
+    @override
+    def sync_data(self, fd: int) -> None:
+        if self.sync_delay:
+            time.sleep(self.sync_delay)
+        super().sync_data(fd)
+
+    @override
+    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
+        super().write(fd, data, offset)
+        if self._rate:
+            with self._lock:
+                done = self._free_at = max(self._free_at, time.monotonic()) + len(data) / self._rate
+            time.sleep(max(0.0, done - time.monotonic()))
+
+
+async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any], disk_rate: float) -> None:
+    """Runs the node until its standard input ends.
+
+    The workload's `serve` is a context manager. It starts and stops the node, and gives a function that returns
+    the workload's part of the report.
+    """
+    disk = platform.current().disk = SlowDisk(disk_rate)
+    system = DistributedActorSystem("127.0.0.1", 0, **options)
+    async with import_module(f"stress.{workload}.node").serve(system, **parameters) as report:
+        print(system.listen, flush=True)
+        while line := await read_line():
+            disk.sync_delay = float(line)
+            print(json.dumps({"applied": system.last_applied, **report()}), flush=True)
+
+
+@program
+def main() -> int:
+    """Runs the node."""
+    faulthandler.enable()
+    logging.basicConfig(level="INFO", format="%(created).3f %(levelname)s %(message)s")
+    asyncio.run(run(*json.loads(sys.argv[1])))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,25 @@
+"""`Rounds` decides how much of a plan is carried out. A plan is a pure function of its seed, and has no end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+
+
+class Rounds:
+    """Ends a plan after `count` rounds. Without a count, it ends it after `seconds`."""
+
+    def __init__(self, seconds: float, count: int | None) -> None:
+        self.begun = 0
+        self._seconds = seconds
+        self._count = count
+
+    def take[Round](self, plan: Iterable[Round]) -> Iterator[Round]:
+        """Prints and yields each round. The time counts from the first."""
+        end = time.monotonic() + self._seconds
+        for planned in plan:
+            if time.monotonic() >= end if self._count is None else self.begun >= self._count:
+                return
+            self.begun += 1
+            print(f"round {self.begun}: {planned}", flush=True)
+            yield planned
