@@ -3,7 +3,6 @@
 
     tools/simulate.py --seeds 0..1000             run these seeds and print a summary
     tools/simulate.py --seeds 0..1000000 --minutes 10 --jobs 2
-    tools/simulate.py --seeds 0..200000 --compiled --keep-going   compile first; this needs a C compiler
     tools/simulate.py --guided --minutes 10       prefer variations of seeds that reached new situations
     tools/simulate.py --seed 230 --trace          replay one seed and print all events
     tools/simulate.py --mutants                   plant bugs in the core and see whether it finds them
@@ -28,7 +27,6 @@ sys.path.append(str(Path(__file__).resolve().parent.parent))
 
 from collections.abc import Callable
 
-from compiled_simulator import build, run_compiled
 from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
 
 from casty_console import program
@@ -62,7 +60,6 @@ def _parse() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, help="only this seed")
     parser.add_argument("--trace", action="store_true", help="with --seed: print all events")
     parser.add_argument("--guided", action="store_true", help="vary seeds that reach new situations")
-    parser.add_argument("--compiled", action="store_true", help="with --seeds: compile with mypyc first")
     add_options(parser, jobs=2)
     return parser.parse_args()
 
@@ -95,11 +92,10 @@ def _outcome_of(run: Callable[[int], Outcome], seed: int) -> Outcome:
 
 
 def _run_many(arguments: argparse.Namespace) -> int:
-    run = partial(run_compiled, build()) if arguments.compiled else run_seed
     began = time.monotonic()
     total = Summary()
     seeds = Guided(arguments.seeds) if arguments.guided else Plain(arguments.seeds)
-    for outcome in run_seeds(partial(_outcome_of, run), seeds.take, arguments.jobs, arguments.minutes):
+    for outcome in run_seeds(partial(_outcome_of, run_seed), seeds.take, arguments.jobs, arguments.minutes):
         seeds.learn(outcome)
         total.add(outcome)
         if outcome.failure is not None:
