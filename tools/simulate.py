@@ -1,11 +1,14 @@
 #!/usr/bin/env python3
-"""Simulates Raft clusters with all kinds of faults in virtual time. Each seed is one cluster.
+"""Simulates clusters with all kinds of faults in virtual time. Each seed is one cluster.
 
-    tools/simulate.py --seeds 0..1000             run these seeds and print a summary
-    tools/simulate.py --seeds 0..1000000 --minutes 10 --jobs 2
-    tools/simulate.py --guided --minutes 10       prefer variations of seeds that reached new situations
-    tools/simulate.py --seed 230 --trace          replay one seed and print all events
-    tools/simulate.py --mutants                   plant bugs in the core and see whether it finds them
+`core` simulates only the core of Raft. `nodes` simulates whole nodes with connections, threads and disks, and
+is many times slower. Both have the same options, except `--guided`.
+
+    tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
+    tools/simulate.py nodes 230                   replay one seed and print all events
+    tools/simulate.py nodes 0..1000000 --minutes 10 --keep-going
+    tools/simulate.py core 0..1000000 --guided    prefer variations of seeds that reached new situations
+    tools/simulate.py core --mutants              check that the simulator finds the mutants
 
 Exit status: 0 if every seed kept every rule; 1 if one did not. The output then has the command that replays it.
 """
@@ -17,17 +20,15 @@ import sys
 import time
 import traceback
 from collections import Counter, deque
+from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import islice
+from multiprocessing import Pool
 from pathlib import Path
 from typing import override
 
-# At the end, so that `PYTHONPATH` can select another core, as the planted bugs do.
+# At the end, so that `PYTHONPATH` can select another library, as the mutants do.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
-
-from collections.abc import Callable
-
-from seeds import add_options, print_counts, run_seeds, run_until_failure, seed_range
 
 from casty_console import program
 from tests.simulation.core.plan import VARIATION
@@ -42,68 +43,124 @@ VARIATIONS = 4
 @program
 def main() -> int:
     """Runs the command line. Returns 1 if a seed broke a rule."""
-    arguments = _parse()
-    if arguments.mutants:
-        from tests.mutants.simulator import run_mutants
+    options = _parse()
+    if options.mutants:
+        from tests.mutants.simulator import TOOLS, run_mutants
 
-        return run_mutants(arguments.jobs, arguments.only)
-    if arguments.until_failure is not None:
-        return run_until_failure(_failure_of, arguments.until_failure)
-    if arguments.seed is not None:
-        return _replay(arguments.seed, traced=arguments.trace)
-    return _run_many(arguments)
+        [table] = (table for table, simulator in TOOLS.items() if simulator == options.simulator)
+        return run_mutants(options.jobs, options.only, table)
+    if options.until_failure:
+        return _run_until_failure(options.simulator, options.seeds)
+    if len(options.seeds) == 1:
+        return _replay(options.simulator, options.seeds[0])
+    return _run_many(options)
 
 
 def _parse() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seeds", type=seed_range, default=range(100), metavar="A..B", help="without B")
-    parser.add_argument("--seed", type=int, help="only this seed")
-    parser.add_argument("--trace", action="store_true", help="with --seed: print all events")
-    parser.add_argument("--guided", action="store_true", help="vary seeds that reach new situations")
-    add_options(parser, jobs=2)
-    return parser.parse_args()
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
+    add = parser.add_argument
+    add("simulator", choices=("core", "nodes"))
+    add("seeds", type=_seeds, nargs="?", default=range(100), help="one seed, or A..B without B (0..100)")
+    add("--jobs", type=_jobs, default=2, help="number of processes (2)")
+    add("--minutes", type=_minutes, help="start no more seeds after this time")
+    add("--keep-going", action="store_true", help="do not stop at the first failure")
+    add("--until-failure", action="store_true", help="print only the first failure, in one line")
+    add("--guided", action="store_true", help="core: vary seeds that reach new situations")
+    add("--mutants", action="store_true", help="check that the simulator finds the mutants")
+    add("--only", metavar="PATTERN", help="with --mutants: only those whose name matches")
+    options = parser.parse_intermixed_args()
+    if options.guided and options.simulator != "core":
+        parser.error("--guided: only the simulator of the core records situations")
+    return options
 
 
-def _replay(seed: int, *, traced: bool) -> int:
-    outcome = run_seed(seed, traced=traced)
-    if traced:
-        print("   time  node role          term  event")
-        print("\n".join(outcome.trace))
-    print(f"seed {seed}: {outcome.verdict}, {outcome.virtual_ms / 1000:.1f} s of virtual time")
-    print_counts(outcome.counts)
-    if outcome.failure is None:
-        return 0
-    print(f"{outcome.verdict}: {outcome.failure}")
-    return 1
+def _seeds(text: str) -> range:
+    """The seeds `A..B`, without B, or one seed."""
+    first, dots, end = text.partition("..")
+    return range(int(first), int(end) if dots else int(first) + 1)
 
 
-def _failure_of(seed: int) -> str | None:
-    outcome = run_seed(seed)
-    return None if outcome.failure is None else outcome.verdict
+def _jobs(text: str) -> int:
+    jobs = int(text)
+    if not 1 <= jobs <= 1024:
+        raise argparse.ArgumentTypeError(f"expected 1 to 1024 processes; got {jobs}")
+    return jobs
 
 
-def _outcome_of(run: Callable[[int], Outcome], seed: int) -> Outcome:
+def _minutes(text: str) -> float:
+    minutes = float(text)
+    if not 0 < minutes <= 1e6:  # also refuses NaN
+        raise argparse.ArgumentTypeError(f"expected more than 0 minutes; got {text!r:.80}")
+    return minutes
+
+
+def _run(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
+    if simulator == "core":
+        return run_seed(seed, traced=traced)
+    from tests.simulation.nodes import run as nodes  # it imports the whole library, and `core` must start fast
+
+    found = nodes.run_seed(seed)
+    return Outcome(
+        seed,
+        verdict="no failure" if found.failure is None else found.failure[:200],
+        failure=found.failure,
+        virtual_ms=round(found.virtual_seconds * 1000),
+        counts=found.counts,
+        below_floor=False,
+        situations=frozenset(),
+        trace=found.trace if traced else [],
+    )
+
+
+def _try(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
     """An exception of the simulator fails this seed only, so that a long run can go on."""
     try:
-        return run(seed)
+        return _run(simulator, seed, traced=traced)
     except Exception as error:
         verdict = f"the simulator raises {type(error).__name__}"
         return Outcome(seed, verdict, traceback.format_exc(), 0, Counter(), False, frozenset())
 
 
-def _run_many(arguments: argparse.Namespace) -> int:
-    began = time.monotonic()
-    total = Summary()
-    seeds = Guided(arguments.seeds) if arguments.guided else Plain(arguments.seeds)
-    for outcome in run_seeds(partial(_outcome_of, run_seed), seeds.take, arguments.jobs, arguments.minutes):
+def _replay(simulator: str, seed: int) -> int:
+    outcome = _run(simulator, seed, traced=True)
+    _print_events(simulator, outcome.trace)
+    _print_counts(outcome.counts)
+    print(f"seed {seed}, {outcome.virtual_ms / 1000:.1f} s of virtual time: {_result(outcome)}")
+    return 0 if outcome.failure is None else 1
+
+
+def _run_until_failure(simulator: str, seeds: range) -> int:
+    for seed in seeds:
+        if (outcome := _run(simulator, seed)).failure is not None:
+            print(seed, outcome.verdict)
+            return 1
+    return 0
+
+
+def _run_many(options: argparse.Namespace) -> int:
+    began, total = time.monotonic(), Summary()
+    seeds = Guided(options.seeds) if options.guided else Plain(options.seeds)
+    for outcome in _in_parallel(options, seeds):
         seeds.learn(outcome)
         total.add(outcome)
         if outcome.failure is not None:
-            _explain(outcome.seed)
-            if not arguments.keep_going:
+            _explain(options.simulator, outcome)
+            if not options.keep_going:
                 break
     total.print(time.monotonic() - began)
     return 1 if total.failed else 0
+
+
+def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]:
+    """Yields the outcomes in the order of the seeds, for any number of jobs."""
+    until = time.monotonic() + 60 * (options.minutes or float("inf"))
+    # A process that simulates nodes ends after 50 seeds, to release its memory.
+    batch, seeds_per_process = (20, None) if options.simulator == "core" else (10, 50)
+    with Pool(options.jobs, maxtasksperchild=seeds_per_process) as pool:
+        while time.monotonic() < until and (taken := seeds.take(batch * options.jobs)):
+            yield from pool.imap(partial(_try, options.simulator), taken)
 
 
 class Plain:
@@ -145,14 +202,30 @@ class Guided(Plain):
                 self._promising.append(base + VARIATION * self._varied)
 
 
-def _explain(seed: int) -> None:
+def _explain(simulator: str, failed: Outcome) -> None:
     """Runs a failed seed again to print its last events. The first run does not record them."""
-    outcome = _outcome_of(partial(run_seed, traced=True), seed)
-    print(f"seed {seed} broke an invariant: {outcome.verdict}")
-    print(f"  {outcome.failure}")
-    print("   time  node role          term  event")
-    print("\n".join(line[:200] for line in outcome.trace[-LAST_LINES:]))
-    print(f"replay it with: tools/simulate.py --seed {seed} --trace\n")
+    print(f"seed {failed.seed}: {_result(failed)}")
+    _print_events(
+        simulator, [line[:200] for line in _try(simulator, failed.seed, traced=True).trace[-LAST_LINES:]]
+    )
+    print(f"replay it with: tools/simulate.py {simulator} {failed.seed}\n", flush=True)
+
+
+def _result(outcome: Outcome) -> str:
+    if outcome.failure is None or outcome.failure.startswith(outcome.verdict):
+        return outcome.failure or outcome.verdict
+    return f"{outcome.verdict}: {outcome.failure}"
+
+
+def _print_events(simulator: str, lines: list[str]) -> None:
+    if simulator == "core":
+        print("   time  node role          term  event")
+    print("\n".join(lines))
+
+
+def _print_counts(counts: Mapping[str, int]) -> None:
+    for name, count in sorted(counts.items()):
+        print(f"  {name}: {count}")
 
 
 class Summary:
@@ -181,11 +254,12 @@ class Summary:
         print(f"{seeds} seeds in {seconds:.0f} s ({seeds / max(seconds, 0.001):.1f}/s)")
         print(f"{self.virtual_ms / 3_600_000:.2f} hours of virtual time")
         print("verdicts: " + ", ".join(f"{count} {name}" for name, count in self.verdicts.most_common()))
-        print_counts(self.counts)
-        print(f"situations reached: {len(self.situations)} of {POSSIBLE} combinations, some of them impossible")
-        for name, values in zip(Situation._fields, zip(*self.situations, strict=True), strict=True):
-            found = sorted(Counter(map(str, values)).items())
-            print(f"  {name}: " + ", ".join(f"{value} in {number}" for value, number in found))
+        _print_counts(self.counts)
+        if self.situations:
+            print(f"situations reached: {len(self.situations)} of {POSSIBLE} combinations, some impossible")
+            for name, values in zip(Situation._fields, zip(*self.situations, strict=True), strict=True):
+                found = sorted(Counter(map(str, values)).items())
+                print(f"  {name}: " + ", ".join(f"{value} in {number}" for value, number in found))
         if self.below_floor:
             print(f"below the expected progress because of their faults: {self.below_floor}")
         if self.failed:

@@ -1,6 +1,6 @@
 """Plants the bugs of a table and sees that a simulator finds them.
 
-`tools/simulate.py --mutants` does so for the core, `tools/simulate_nodes.py --mutants` for what is around it.
+`tools/simulate.py core --mutants` does so for the core, and `nodes --mutants` for what is around it.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import NamedTuple
 from tests.mutants.planting import LIBRARY
 from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
 
-TOOLS = {SIMULATOR: "simulate.py", NODES: "simulate_nodes.py"}
+TOOLS = {SIMULATOR: "core", NODES: "nodes"}
 """What runs the seeds that find the bugs of each table."""
 
 SEEDS_MAX = 800
@@ -57,9 +57,9 @@ def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOL
     """Plants the bug in a copy of the library, and runs seeds on that until one fails."""
     with TemporaryDirectory() as folder:
         mutant.plant(Path(folder))
-        simulate = LIBRARY.parent / "tools" / tool
+        simulate = LIBRARY.parent / "tools" / "simulate.py"
         run = subprocess.run(
-            [sys.executable, simulate, "--until-failure", f"{seeds.start}..{seeds.stop}"],
+            [sys.executable, simulate, tool, f"{seeds.start}..{seeds.stop}", "--until-failure"],
             env=os.environ | {"PYTHONPATH": folder, "PYTHONDONTWRITEBYTECODE": "1"},
             capture_output=True,
             text=True,

@@ -1,4 +1,4 @@
-"""The simulation of whole nodes finds bugs: a few here, all with `tools/simulate_nodes.py --mutants`."""
+"""The simulation of whole nodes finds bugs: a few here, all with `tools/simulate.py nodes --mutants`."""
 
 from __future__ import annotations
 

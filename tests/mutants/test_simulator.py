@@ -1,4 +1,4 @@
-"""The simulator finds bugs: a few that it finds at once; `tools/simulate.py --mutants` plants them all."""
+"""The simulator finds bugs: a few that it finds at once; `tools/simulate.py core --mutants` plants them all."""
 
 from __future__ import annotations
 

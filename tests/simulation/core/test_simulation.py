@@ -29,7 +29,7 @@ def run_or_fail(chosen: range) -> Counter[str]:
         if outcome.failure is not None:
             pytest.fail(
                 f"seed {seed}: {outcome.verdict}: {outcome.failure}\n"
-                f"replay it with: tools/simulate.py --seed {seed} --trace",
+                f"replay it with: tools/simulate.py core {seed}",
                 pytrace=False,
             )
         counts += outcome.counts
@@ -91,7 +91,7 @@ def test_a_seed_has_one_history(seed: int) -> None:
     """Twice in this process, and in another whose hashes differ: the transcripts are equal to the byte."""
     here = run_seed(seed, traced=True).trace
     assert run_seed(seed, traced=True).trace == here
-    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "--seed", str(seed), "--trace"]
+    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "core", str(seed)]
     hashes = os.environ | {"PYTHONHASHSEED": "1"}
     printed = subprocess.run(command, env=hashes, capture_output=True, text=True, check=True).stdout
     assert "\n".join(here) in printed

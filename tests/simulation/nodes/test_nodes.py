@@ -23,7 +23,7 @@ MORE_SEEDS = (1, 2, 10, 13, 14, 16) if SEEDS_FACTOR > 1 else ()
 def test_nodes_keep_their_promises(seed: int) -> None:
     outcome = run_seed(seed)
     if outcome.failure is not None:
-        replay = f"replay it with: tools/simulate_nodes.py {seed}"
+        replay = f"replay it with: tools/simulate.py nodes {seed}"
         pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
     assert outcome.counts["commands committed"] > 0
 
@@ -32,7 +32,7 @@ def test_nodes_keep_their_promises(seed: int) -> None:
 @pytest.mark.timeout(300)
 def test_a_seed_has_one_history() -> None:
     """In two processes whose hashes, and places in memory, differ."""
-    command = [sys.executable, str(ROOT / "tools" / "simulate_nodes.py"), "2"]
+    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "nodes", "2"]
     first, second = (
         subprocess.run(
             command, env=os.environ | {"PYTHONHASHSEED": seed}, capture_output=True, text=True, check=True
