@@ -29,7 +29,8 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
     yield root / "casty" / "wire" / "_protocol.py", constants.protocol_module(source)
     yield root / "conformance" / "_protocol.py", constants.suite_module(source)
     yield root / "conformance" / "_rules.py", constants.rules_module(source)
-    yield root / "tools" / "wire_dump" / "casty.lua", dissector.dissector(source)
+    script = root / "tools" / "wire_dump" / "casty.lua"
+    yield script, dissector.fill_in(script.read_text(encoding="utf-8"), source)
     yield spec / "schemas" / "casty.cddl", schemas.cddl(source)
     yield spec / "schemas" / "vectors.json", schemas.vectors(source)
     yield from ((spec / "vectors" / name, text) for name, text in vectors.files())

@@ -1,13 +1,12 @@
-"""Writes `tools/wire_dump/casty.lua`: the dissector for Wireshark and tshark."""
+"""Writes the tables of `tools/wire_dump/casty.lua`, the dissector for Wireshark and tshark."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 
 from spec.tools.protocol import Field, Protocol
 
-_SCRIPT = Path(__file__).with_name("dissector.lua")
+_BEGIN, _END = "-- generated: tables\n", "-- end of generated tables\n"
 _TYPES = {
     "u63": "uint64",
     "u64": "uint64",
@@ -19,10 +18,13 @@ _TYPES = {
 """Wireshark's names of the scalar types. All other types are shown as text."""
 
 
-def dissector(protocol: Protocol) -> str:
-    """The text of the script: `dissector.lua` with the tables of the specification."""
-    tables = "\n".join(_tables(protocol))
-    return _SCRIPT.read_text(encoding="utf-8").replace("--@TABLES@", tables)
+def fill_in(script: str, protocol: Protocol) -> str:
+    """The script with the tables of the specification. Raises `ValueError` if its markers are wrong."""
+    head, _, rest = script.partition(_BEGIN)
+    if script.count(_BEGIN) != 1 or rest.count(_END) != 1:
+        raise ValueError(f"casty.lua: expected one line {_BEGIN.strip()!r}, and then one {_END.strip()!r}")
+    tables = "".join(f"{line}\n" for line in _tables(protocol))
+    return head + _BEGIN + tables + rest[rest.index(_END) :]
 
 
 def _tables(protocol: Protocol) -> Iterator[str]:

@@ -53,6 +53,7 @@ def test_a_stale_file_is_named_with_the_difference(tmp_path: Path, capsys: pytes
     for name in (
         "casty/wire/_protocol.py",
         "spec/vectors/kv.json",
+        "tools/wire_dump/casty.lua",
         "casty/docs/internals/pitfalls.md",
         "conformance/RULES.md",
     ):
@@ -74,6 +75,7 @@ def copy_of_spec(folder: Path) -> Path:
         shutil.copy(SPEC / name, ensured(folder / "spec"))
     shutil.copy(SPEC.parent / "casty" / "wire" / "_protocol.py", ensured(folder / "casty" / "wire"))
     shutil.copy(DOCS / "internals" / "pitfalls.toml", ensured(folder / "casty" / "docs" / "internals"))
+    shutil.copy(SPEC.parent / "tools" / "wire_dump" / "casty.lua", ensured(folder / "tools" / "wire_dump"))
     return folder / "spec"
 
 
