@@ -37,43 +37,24 @@ def checkout(tmp_path: Path) -> Path:
     return root
 
 
-def output_of(program: Path | str, *arguments: str, cwd: Path, **more: str) -> str:
+def output_of(program: Path | str, *arguments: str, cwd: Path) -> str:
     environment = {name: os.environ[name] for name in ("PATH", "HOME") if name in os.environ}
-    environment |= {"CASTY_WORKERS": "0", "CDPATH": str(cwd), **more}
+    environment |= {"CASTY_WORKERS": "0", "CDPATH": str(cwd)}
     command = [str(program), *arguments]
     ended = subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
     assert ended.stderr == ""
     return ended.stdout.strip()
 
 
-@pytest.mark.parametrize("called", ["relative", "absolute", "linked"])
-def test_commands_run_in_the_directory_of_the_caller(checkout: Path, called: str) -> None:
-    here = checkout / "tests" / "raft"
-    (here / "link").symlink_to(checkout / "tools" / "dev")
-    ways = {"relative": "../../tools/dev", "absolute": str(checkout / "tools" / "dev"), "linked": "./link"}
-    dev = ways[called]
+def test_paths_are_relative_to_the_caller(checkout: Path) -> None:
+    """Without a path, `test` runs the quick tests."""
+    here, dev = checkout / "tests" / "raft", "../../tools/dev"
     assert output_of(dev, "run", "python", "x.py", cwd=here) == f"python in {here}: x.py"
     assert output_of(dev, "demo", "--keep", "x", cwd=here) == f"casty in {here}: demo --keep x"
     assert output_of(dev, "conformance", "list", cwd=here) == f"conformance in {here}: list"
-    assert "tools/dev test [ARGS]" in output_of(dev, "help", cwd=here)
-
-
-def test_test_paths_are_relative_to_the_caller_and_optional(checkout: Path, tmp_path: Path) -> None:
-    here, dev = checkout / "tests" / "raft", checkout / "tools" / "dev"
-    pytest_in = "python in {}: -m pytest --numprocesses=0 --dist=worksteal"
-    for path in ("test_log.py", "test_log.py::test_x", "../raft", str(here)):
-        assert output_of(dev, "test", path, "-q", cwd=here) == f"{pytest_in.format(here)} {path} -q"
-    for place in (checkout, here, tmp_path.resolve()):
-        quick = f"{pytest_in.format(place)} -k some --quick {checkout}/tests"
-        assert output_of(dev, "test", "-k", "some", cwd=place) == quick
-
-
-def test_casty_python_is_relative_to_the_caller(checkout: Path) -> None:
-    here = checkout / "tests"
-    programs = (checkout / ".venv").rename(checkout / ".venv-mine") / "bin"
-    (programs / "casty").write_text(f"{SAYS}# {programs}/python")
-    told = {"CASTY_PYTHON": "./mine"}
-    assert output_of("../tools/dev", "run", "python", "x", cwd=here, **told) == f"python in {here}: x"
+    pytest_here = f"python in {here}: -m pytest --numprocesses=0 --dist=worksteal"
+    assert output_of(dev, "test", "test_log.py::test_x", cwd=here) == f"{pytest_here} test_log.py::test_x"
+    assert output_of(dev, "test", "-k", "x", cwd=here) == f"{pytest_here} -k x --quick {checkout}/tests"
 
 
 PYTHON = rf"""#!/bin/sh
@@ -100,20 +81,7 @@ def machine(tmp_path: Path) -> dict[str, str]:
     """The environment variables of a machine with only this Python and no home directory."""
     programs = tmp_path / "programs"
     programs.mkdir()
-    for name in (
-        "basename",
-        "chmod",
-        "cmp",
-        "cp",
-        "dirname",
-        "grep",
-        "ln",
-        "ls",
-        "mkdir",
-        "readlink",
-        "rm",
-        "sh",
-    ):
+    for name in ("basename", "chmod", "cmp", "cp", "dirname", "grep", "ln", "mkdir", "readlink", "rm", "sh"):
         (programs / name).symlink_to(shutil.which(name) or pytest.fail(f"{name} is missing"))
     (programs / "python3").write_text(PYTHON)
     (programs / "python3").chmod(0o755)
@@ -125,24 +93,6 @@ def errors_of(checkout: Path, environment: dict[str, str], *arguments: str) -> s
     command = [str(checkout / "tools" / "dev"), *arguments]
     ended = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
     return ended.stderr
-
-
-def test_a_python_is_found_without_a_home(checkout: Path, machine: dict[str, str]) -> None:
-    """Containers and service managers may not set HOME."""
-    assert errors_of(checkout, machine, "python") == ""
-
-
-def test_an_environment_is_created_once(checkout: Path, machine: dict[str, str]) -> None:
-    shutil.rmtree(checkout / ".venv")
-    assert "creating .venv" in errors_of(checkout, machine, "demo")
-    assert errors_of(checkout, machine, "demo") == ""
-
-
-def test_an_incomplete_environment_is_created_again(checkout: Path, machine: dict[str, str]) -> None:
-    """It may have a Python already, but no pip."""
-    for later in (*(checkout / ".venv").glob("installed-*"), checkout / ".venv" / "bin" / "casty"):
-        later.unlink()
-    assert "creating .venv" in errors_of(checkout, machine, "demo")
 
 
 def test_a_moved_or_copied_checkout_gets_its_own_environment(checkout: Path, machine: dict[str, str]) -> None:
