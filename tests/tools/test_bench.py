@@ -103,6 +103,7 @@ def test_each_system_has_a_module_with_its_groups() -> None:
     """Their packages are not installed here, so their text is read."""
     for system in (systems.CASTY, systems.LEAST, *systems.PEERS):
         text = (ROOT / "tools" / "bench" / "peers" / f"{system.module}.py").read_text(encoding="utf-8")
+        assert system.groups
         for group in system.groups:
             assert f"async def {group}(options: Options)" in text
             for operation in compare.GROUPS[group]:

@@ -248,7 +248,7 @@ def test_compressed_captures_can_be_read(pack: Callable[[bytes], bytes]) -> None
     for number in range(1000):
         talk.say(heartbeat("n1", number))
     data = talk.file()
-    assert frames(events(pack(data))) == frames(events(data))
+    assert frames(events(pack(data))) == frames(events(data)) != []
     assert frames(events(pack(data[:1000]) + pack(data[1000:]))) == frames(events(data))
     packed = pack(data)
     found = events(packed[: len(packed) // 2])

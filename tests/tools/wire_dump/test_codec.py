@@ -52,6 +52,7 @@ def test_invalid_vectors_keep_their_error_or_their_bytes(id: str) -> None:
     found = [
         event for event in source_of(Input(io.BytesIO(wire)), kind=Kind.RAW).events if isinstance(event, Seen)
     ]
+    assert found or INVALID[id]["stage"] == "frame"
     for event in found:
         again = frame_of(json.loads(json.dumps(frame_object(event.frame))))
         assert bool(check(again)) == bool(check(event.frame))

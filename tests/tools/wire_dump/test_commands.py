@@ -99,7 +99,11 @@ def coloured_on_terminal(environment: dict[str, str]) -> bool:
     ours, theirs = os.openpty()
     plain = {name: value for name, value in os.environ.items() if name != "NO_COLOR"} | {"TERM": "xterm"}
     done = subprocess.run(
-        [sys.executable, TOOL, TRACE, "-c", "3"], stdout=theirs, check=True, env=plain | environment, timeout=30
+        [sys.executable, TOOL, TRACE, "-c", "3"],
+        stdout=theirs,
+        check=True,
+        env=plain | environment,
+        timeout=200,
     )
     os.close(theirs)
     shown = os.read(ours, 4096)
@@ -143,7 +147,7 @@ def test_json_lines_can_be_encoded_again(
 
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(told.out.encode())))
     assert Told(capsys, "encode", "-").out == hexed
-    assert len(hexed.splitlines()) == sum('"type"' in line for line in told.lines)
+    assert len(hexed.splitlines()) == sum('"type"' in line for line in told.lines) > 0
 
 
 def test_integers_of_very_many_digits_are_written(capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
@@ -192,7 +196,7 @@ def test_redaction_hides_values_in_all_frames(capsys: pytest.CaptureFixture[str]
     sizes = [
         re.findall(r"<(\d+) B", text) for text in (plain, Told(capsys, TRACE, "--redact", "*.value", "-d3").out)
     ]
-    assert sizes[0] == sizes[1]
+    assert sizes[0] == sizes[1] != []
     assert "«redacted»" in Told(capsys, TRACE, "--redact", "$kv.*").out
     assert Told(capsys, TRACE, "--redact", "value").status == 64
 
@@ -341,7 +345,7 @@ def test_the_tool_ends_quietly_when_its_reader_ends() -> None:
         process.stdout.readline()
         process.stdout.close()
         assert process.stderr.read() == b""
-        assert process.wait(timeout=30) == 0
+        assert process.wait(timeout=200) == 0
 
 
 def test_it_runs_without_casty_and_pytest() -> None:
@@ -353,7 +357,7 @@ def test_it_runs_without_casty_and_pytest() -> None:
         "except SystemExit as end: raise SystemExit(end.code)\n"
     )
     done = subprocess.run(
-        [sys.executable, "-c", code, TRACE], capture_output=True, text=True, check=False, timeout=30
+        [sys.executable, "-c", code, TRACE], capture_output=True, text=True, check=False, timeout=200
     )
     assert (done.returncode, done.stderr) == (0, "")
 

@@ -189,7 +189,7 @@ def test_standard_input_can_be_read() -> None:
         input=SAID,
         capture_output=True,
         check=False,
-        timeout=30,
+        timeout=200,
     )
     assert done.stdout.decode() == "PEER_LIST\t\nAPPEND_ENTRIES_REQ\t1\n"
     assert (done.returncode, done.stderr) == (0, b"")

@@ -62,6 +62,7 @@ def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
     assert not traced - captured
     assert sum(traced.values()) >= 15
     assert sum(len(frames) for each in traced for _, frames in each) >= 200
+    assert captured - traced
     for [(_, frames)] in captured - traced:
         assert len(frames) == 1 and TYPE_NAMES[frames[0][0]] == "PEER_LIST"
 
@@ -70,7 +71,7 @@ def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
 def test_the_capture_of_the_relay_has_them_too(form: str, tmp_path: Path) -> None:
     """Written with headers that no network ever saw."""
     convert(TRACE, tmp_path / f"relay.{form}")
-    assert conversations(tmp_path / f"relay.{form}") == conversations(TRACE)
+    assert conversations(tmp_path / f"relay.{form}") == conversations(TRACE) != Counter()
 
 
 def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
@@ -101,7 +102,7 @@ def test_the_dissector_finds_the_same_frames() -> None:
         for types, payloads in dissected(CAPTURE, "casty.type", "casty.payload")
         for pair in zip(types.split(","), payloads.split(","), strict=True)
     ]
-    assert Counter(theirs) == Counter(ours)
+    assert ours and Counter(theirs) == Counter(ours)
 
 
 @pytest.mark.slow
@@ -112,7 +113,7 @@ def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
     messages = [event.decoded for event in source.events if isinstance(event, Seen)]
     source.data.close()
     granted = sum(getattr(each, "fields", {}).get("vote_granted") is True for each in messages)
-    assert sum(map(len, dissected(CAPTURE, "casty.term", only="casty.vote_granted == 1"))) == granted
+    assert sum(map(len, dissected(CAPTURE, "casty.term", only="casty.vote_granted == 1"))) == granted > 0
     assert dissected(CAPTURE, "casty.kind", only='casty.kind == "noop"') == [["noop"], ["noop,command"]]
     assert dissected(CAPTURE, "frame.number", only="casty.malformed") == []
     hellos = dissected(CAPTURE, "casty.store_id", only='casty.lane == "raft"')
@@ -205,4 +206,4 @@ def test_tshark_reads_the_same_times_and_lengths_of_packets(form: str, tmp_path:
         for time, length in dissected(path, "frame.time_epoch", "frame.cap_len", only="frame")
         for seconds, rest in [time.split(".")]
     ]
-    assert ours == theirs
+    assert ours and ours == theirs

@@ -19,7 +19,8 @@ from wire_dump.read.events import Seen
 from wire_dump.read.sources import open_source
 
 TOOL = str(ROOT / "tools" / "wire-dump")
-BOUND = 30.0
+BOUND = 100.0
+"""Seconds. Only a hang reaches this, also on a busy machine."""
 
 
 async def node(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, term: int = 1) -> None:
@@ -110,7 +111,8 @@ async def test_a_full_disk_ends_live_with_a_message() -> None:
     async with await asyncio.start_server(node, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         live = await asyncio.to_thread(Live, port, "--save", "/dev/full")
-        await talked(live.port, hello("n1"), heartbeat("n1", 1))
+        with suppress(ConnectionError):  # it may end while they talk
+            await talked(live.port, hello("n1"), heartbeat("n1", 1))
         _, status = await asyncio.to_thread(live.wait)
     assert status == 74
 
@@ -129,7 +131,7 @@ async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
         port = server.sockets[0].getsockname()[1]
         command = [TOOL, "replay", str(tmp_path / "talk.pcap"), "--from", "n1", "--to", f"127.0.0.1:{port}"]
         process = await asyncio.create_subprocess_exec(
-            sys.executable, *command, *options, stdout=asyncio.subprocess.PIPE
+            sys.executable, *command, "--wait", str(BOUND), *options, stdout=asyncio.subprocess.PIPE
         )
         out, _ = await asyncio.wait_for(process.communicate(), BOUND)
     assert process.returncode is not None

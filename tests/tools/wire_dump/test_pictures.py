@@ -65,7 +65,7 @@ def test_a_part_of_the_story_knows_what_was_before() -> None:
     killed = next(record.time for record in records if isinstance(record, Marked) and record.event == "kill")
     part = build_timeline(records, since=killed + 0.01, until=killed + 0.5)
     assert "down" in part.roles.values() and "follower" in part.roles.values()
-    assert all(killed < row.time <= killed + 0.5 for row in part.rows)
+    assert part.rows and all(killed < row.time <= killed + 0.5 for row in part.rows)
 
 
 def test_what_is_not_drawn_counts_for_what_is_known(tmp_path: Path) -> None:

@@ -107,7 +107,9 @@ def test_json_has_no_remarks(tmp_path: Path, capsys: pytest.CaptureFixture[str])
 
 def test_the_captures_that_are_kept_are_read_in_full(capsys: pytest.CaptureFixture[str]) -> None:
     """Else the counts would be of no use."""
-    for path in DATA.glob("*.pcap"):
+    paths = sorted(DATA.glob("*.pcap"))
+    assert paths
+    for path in paths:
         assert Told(capsys, "stats", path).err == ""
 
 
