@@ -43,7 +43,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "tools/bench", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(GROUPS)}; all if there is none")
+    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(GROUPS)}; default: all")
     add(
         "--peers",
         nargs="?",
@@ -127,7 +127,7 @@ class Run:
         return [system for system in self.systems if system.name in names]
 
     def as_json(self) -> dict[str, Any]:
-        """The results, and what one needs to judge them."""
+        """The results, and the conditions of the measurement."""
         return {
             "python": platform.python_version(),
             "machine": f"{platform.system()} {platform.machine()}",

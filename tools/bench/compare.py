@@ -13,7 +13,7 @@ from child import Child, start
 
 from bench.results import Result
 from bench.systems import MissingError, System, python_of
-from bench.worker import PATIENCE, Options, Request, Sample, ask
+from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
 
 
 class Operation(NamedTuple):
@@ -48,7 +48,7 @@ class Running(NamedTuple):
         name, in_flight, batch, seconds = operation
         request = Request(work=name, in_flight=in_flight, batch=batch, seconds=seconds)
         try:
-            async with asyncio.timeout(PATIENCE + 5):
+            async with asyncio.timeout(TIMEOUT_SECONDS + 5):
                 return cast("Sample", await ask(self.child, request))
         except RuntimeError as error:
             raise MissingError(str(error)) from error

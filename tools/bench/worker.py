@@ -21,8 +21,8 @@ from typing import Any, Final, Protocol, TypedDict, cast
 
 from child import Child, read_line, start
 
-PATIENCE: Final = 60
-"""The seconds after which a process ends that still does the same measurement."""
+TIMEOUT_SECONDS: Final = 60
+"""A process ends if one measurement takes this long."""
 
 type Work = Callable[[int], Awaitable[object]]
 """Does an operation this many times, one after the other."""
@@ -174,7 +174,7 @@ async def serve(opened: AbstractAsyncContextManager[Measured]) -> None:
     async with opened as measured:
         print(measured.ready, flush=True)
         while line := await read_line():
-            signal.alarm(PATIENCE)  # also ends a process that hangs in a call
+            signal.alarm(TIMEOUT_SECONDS)  # also ends a process that hangs in a call
             try:
                 answer: object = await measured.measure(json.loads(line))
             except Exception as error:

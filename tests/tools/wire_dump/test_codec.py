@@ -1,4 +1,4 @@
-"""Frames to JSON and back: the golden vectors both ways, and what is said of JSON that stands for none."""
+"""Frames to JSON and back: the golden vectors both ways, and the errors for JSON that is not a frame."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_the_vectors_have_every_type() -> None:
 
 @for_each("id", INVALID)
 def test_invalid_vectors_keep_their_error_or_their_bytes(id: str) -> None:
-    """A payload that is no msgpack goes as its bytes; one that is keeps what is wrong with it."""
+    """A payload that is not msgpack keeps its bytes. Any other payload keeps its error."""
     wire = wire_of(INVALID[id])
     found = [
         event for event in source_of(Input(io.BytesIO(wire)), kind=Kind.RAW).events if isinstance(event, Seen)

@@ -37,11 +37,11 @@ def test_a_failure_is_reported_with_its_seed_and_number(
     """Seed and number make the same input; a fuzzer that cannot fail finds nothing."""
 
     def broken(*_: object) -> int:
-        raise RuntimeError("planted")
+        raise RuntimeError("injected")
 
     monkeypatch.setattr(fuzz, "read", broken)
     assert fuzz.main(["--inputs", "5", "--first", "3"]) == 1
-    assert capsys.readouterr().out == "seed 1, input 3: RuntimeError: planted\n"
+    assert capsys.readouterr().out == "seed 1, input 3: RuntimeError: injected\n"
     monkeypatch.setattr(fuzz, "SECONDS_MAX", 0.05)
     monkeypatch.setattr(fuzz, "read", lambda *_: [None for _ in iter(int, 1)])
     assert "longer than" in fuzz.try_one(1, 1, Counter())

@@ -123,7 +123,7 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     ],
 )
 def test_an_input_of_another_format_than_the_option_is_reported(kind: Kind, expected: str, got: str) -> None:
-    """`--input pcap` for what is none ends with what it is, and no traceback."""
+    """The error names the real format, without a traceback."""
     data = b"\xaf\xa5Be\x87\xb6w\x196\xb6\xbf\xc2\n"
     [trouble] = troubles(source_of(Input(io.BytesIO(data)), kind=kind).events)
     assert trouble.expected == expected and got in trouble.got

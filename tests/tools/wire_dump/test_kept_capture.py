@@ -57,7 +57,7 @@ def test_live_has_the_same_frames_as_tcpdump() -> None:
 
 
 def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
-    """But for hellos that the relay had nobody to give to: the capture saw them leave and be reset."""
+    """Except hellos to a node that was down: only the capture has them."""
     captured, traced = conversations(CAPTURE), conversations(TRACE)
     assert not traced - captured
     assert sum(traced.values()) >= 15

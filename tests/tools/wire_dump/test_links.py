@@ -359,7 +359,7 @@ def test_no_link_type_has_two_meanings() -> None:
 
 @pytest.mark.needs("tshark")
 @pytest.mark.parametrize("form", ["pcap", "nsecpcap", "pcapng", "modpcap"])
-def test_editcap_writes_what_is_read(form: str, tmp_path: Path) -> None:
+def test_files_from_editcap_can_be_read(form: str, tmp_path: Path) -> None:
     """Each format of files that says what it is."""
     path = tmp_path / "again"
     subprocess.run(["editcap", "-F", form, DATA / "cluster.pcap", path], check=True, timeout=200)
@@ -368,7 +368,7 @@ def test_editcap_writes_what_is_read(form: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("tshark")
-def test_text2pcap_makes_packets_that_are_read(tmp_path: Path) -> None:
+def test_files_from_text2pcap_can_be_read(tmp_path: Path) -> None:
     """Of hex, with headers of its own, for IPv4 and for IPv6."""
     rows = [(at, said[at : at + 16]) for said in SAID for at in range(0, len(said), 16)]
     text = "".join(f"{at:06x} {row.hex(' ')}\n" for at, row in rows)

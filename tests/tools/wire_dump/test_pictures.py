@@ -27,7 +27,7 @@ def turns(records: list[Record]) -> list[tuple[str, str]]:
     return [(row.node, row.text) for row in build_timeline(records).rows if isinstance(row, NodeEvent)]
 
 
-def test_the_story_of_a_failover_names_leaders_deaths_and_commits() -> None:
+def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
     """In the order in which they happened."""
     records = list(read_trace(TRACE))
     told = turns(records)
@@ -50,7 +50,7 @@ def test_the_story_of_a_failover_names_leaders_deaths_and_commits() -> None:
     assert build_timeline(records).nodes == ["n1", "n2", "n3", "client"]
 
 
-def test_heartbeats_and_gossip_are_told_together_unless_all_is_asked_for() -> None:
+def test_heartbeats_and_gossip_are_grouped_by_default() -> None:
     """A picture of 250 frames has some sixty rows."""
     records = list(read_trace(TRACE))
     few, all_of_them = build_timeline(records), build_timeline(records, everything=True)
@@ -59,7 +59,7 @@ def test_heartbeats_and_gossip_are_told_together_unless_all_is_asked_for() -> No
     assert not any(isinstance(row, Band) for row in all_of_them.rows)
 
 
-def test_a_part_of_the_story_knows_what_was_before() -> None:
+def test_a_part_of_a_timeline_begins_with_the_earlier_roles() -> None:
     """Who leads, who is dead."""
     records = list(read_trace(TRACE))
     killed = next(record.time for record in records if isinstance(record, Marked) and record.event == "kill")
@@ -68,7 +68,7 @@ def test_a_part_of_the_story_knows_what_was_before() -> None:
     assert part.rows and all(killed < row.time <= killed + 0.5 for row in part.rows)
 
 
-def test_what_is_not_drawn_counts_for_what_is_known(tmp_path: Path) -> None:
+def test_frames_that_are_not_drawn_still_change_the_roles(tmp_path: Path) -> None:
     """A picture of votes alone says who won them; and a count begins where the picture does."""
 
     def drawn(*options: str) -> str:
@@ -83,7 +83,7 @@ def test_what_is_not_drawn_counts_for_what_is_known(tmp_path: Path) -> None:
     assert later.count("vote granted") == 1 and "leader of term 1" not in later
 
 
-def test_rows_are_bounded_and_what_is_left_out_is_said() -> None:
+def test_rows_are_bounded_and_omissions_are_reported() -> None:
     """A trace of a day is no picture."""
     timeline = build_timeline(read_trace(TRACE), rows_max=10)
     assert len(timeline.rows) == 10 and timeline.left_out > 20
@@ -118,7 +118,7 @@ def strange() -> list[Record]:
     ]
 
 
-def test_whatever_is_in_a_trace_the_picture_is_well_formed_and_harmless() -> None:
+def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
     """XML that parses, with a stranger's text as text."""
     for records in (list(read_trace(TRACE)), strange(), []):
         for everything in (False, True):
@@ -131,7 +131,7 @@ def test_whatever_is_in_a_trace_the_picture_is_well_formed_and_harmless() -> Non
     assert not re.search(r'(?:src|href)\s*=\s*"|url\(|@import', text)
 
 
-def test_faults_are_drawn_as_what_they_did() -> None:
+def test_faults_are_drawn_by_their_effects() -> None:
     """A dropped frame ends on the way, a corrupted one is red, a partition is a line."""
     timeline = build_timeline(strange())
     fates = [row.fate for row in timeline.rows if isinstance(row, Arrow)]
@@ -148,7 +148,7 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
     sent = Sent(0.1, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat))
     records: list[Record] = [Opened(0.0, 1, "n1", "n2", None), sent, Closed(0.2, 1, "n1", "reset")]
     assert turns(records) == [("n1", "leader of term 2"), ("n1", "ended all its connections")]
-    live = Marked(0.0, None, "live", "what was before, nobody saw")
+    live = Marked(0.0, None, "live", "earlier frames were not seen")
     assert turns([live, *records])[-1] == ("n1", "ended all its connections")
     peers = Sent(0.4, 2, "n1", "n2", frame("PEER_LIST.peers", "n1", peers=[]))
     timeline = build_timeline(
@@ -163,7 +163,7 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
 
 
 def test_the_command_writes_both_forms(tmp_path: Path) -> None:
-    """By the name of the file; legible in light and dark."""
+    """By the name of the file; readable in light and dark."""
     for name in ("a.svg", "a.html"):
         assert main(["graph", str(TRACE), "-o", str(tmp_path / name), "--title", "T"]) == 0
         assert "prefers-color-scheme:dark" in (tmp_path / name).read_text()

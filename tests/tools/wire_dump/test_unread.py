@@ -98,14 +98,14 @@ def test_decode_without_digits_fails(capsys: pytest.CaptureFixture[str]) -> None
 
 
 def test_json_has_no_remarks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The line about the rest is none of JSON's."""
+    """The line about skipped packets is not in the JSON output."""
     path = tmp_path / "some.pcap"
     path.write_bytes(pcap([*SAID.packets, *UDP]))
     told = Told(capsys, path, "-o", "json")
     assert [json.loads(line)["type"] for line in told.lines] == ["PEER_LIST", "APPEND_ENTRIES_REQ"]
 
 
-def test_the_captures_that_are_kept_are_read_in_full(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_stored_captures_are_read_in_full(capsys: pytest.CaptureFixture[str]) -> None:
     """Else the counts would be of no use."""
     paths = sorted(DATA.glob("*.pcap"))
     assert paths

@@ -12,7 +12,7 @@ from typing import Any
 from thespian.actors import Actor, ActorExitRequest, ActorSystem
 from thespian.system.transport.IPBase import IPActorAddress
 
-from bench.worker import PATIENCE, Options, Worker, free_ports
+from bench.worker import TIMEOUT_SECONDS, Options, Worker, free_ports
 
 
 class Counter(Actor):
@@ -68,7 +68,7 @@ async def remote(options: Options) -> AsyncIterator[Worker]:
 
         def listen() -> None:
             """Receives the next answer. The answers of one actor come in the order of the questions."""
-            waiting.popleft().set_result(system.listen(PATIENCE))
+            waiting.popleft().set_result(system.listen(TIMEOUT_SECONDS))
             if waiting:
                 loop.call_soon(listen)
 
