@@ -1,5 +1,6 @@
 // Reads the golden vectors of the specification, for the tests.
 
+import assert from 'node:assert/strict';
 import { readdirSync, readFileSync } from 'node:fs';
 import { decode, holdsMsgpack, Dict, Ext } from './msgpack.mjs';
 import { Registry } from './values.mjs';
@@ -8,16 +9,22 @@ const ROOT = new URL('../../spec/vectors/', import.meta.url);
 
 const read = (path) => JSON.parse(readFileSync(new URL(path, ROOT), 'utf8')).vectors;
 
+/** A test that loops over no vectors would check nothing. */
+function nonEmpty(list) {
+  assert.ok(list.length > 0, 'no vectors were found');
+  return list;
+}
+
 /** The frames, `valid` or `invalid`. */
 export function vectors(kind) {
-  return readdirSync(new URL(`${kind}/`, ROOT)).sort().flatMap((file) => read(`${kind}/${file}`));
+  return nonEmpty(readdirSync(new URL(`${kind}/`, ROOT)).sort().flatMap((file) => read(`${kind}/${file}`)));
 }
 
 /** What replicas make of commands. */
-export const kvVectors = () => read('kv.json');
+export const kvVectors = () => nonEmpty(read('kv.json'));
 
 /** What the commands of clients do to the sessions, `valid` or `invalid`. */
-export const requestVectors = (kind) => read('requests.json').filter(({ result }) => result === kind);
+export const requestVectors = (kind) => nonEmpty(read('requests.json').filter(({ result }) => result === kind));
 
 /** The types of the module shop.orders, as vectors/README.md describes them. */
 export function shop() {

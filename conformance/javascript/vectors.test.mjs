@@ -2,11 +2,16 @@
 
 import test from 'node:test';
 import assert from 'node:assert/strict';
+import { createHash } from 'node:crypto';
 import { decode, encode, Dict, Ext } from './msgpack.mjs';
 import { FrameReader, encodeFrame } from './frames.mjs';
+import { BadRequest, Dictionary, Unreadable } from './kv.mjs';
 import { readHello, readMessage } from './messages.mjs';
+import { Replica } from './replica.mjs';
 import { readValue } from './values.mjs';
-import { fromJson, opened, shop, vectors } from './vectors.mjs';
+import { fromJson, kvVectors, opened, requestVectors, shop, vectors } from './vectors.mjs';
+
+const fromHex = (hex) => Buffer.from(hex, 'hex');
 
 /** What a node makes of the bytes of a vector: frame and message, or the Fault. An end of the stream is null. */
 function receive(vector) {
@@ -56,6 +61,43 @@ test('invalid vectors fail at their stage with one of their codes', () => {
 
 // ------------------------------------------------------------------------------------------------------ msgpack
 
+test('the golden commands come to the golden results, snapshots and digests', () => {
+  for (const { id, commands, snapshot, sha256 } of kvVectors()) {
+    const dictionary = new Dictionary();
+    for (const { command, data: hex, value, error } of commands) {
+      const bytes = Buffer.from(hex, 'hex');
+      assert.deepEqual(opened(decode(bytes, { valueField: '*' })), fromJson(command), `${id} ${hex}`);
+      if (error) assert.throws(() => dictionary.apply(bytes), BadRequest, `${id} ${hex}`);
+      else assert.deepEqual(dictionary.apply(bytes), fromJson(value), `${id} ${hex}`);
+    }
+    assert.equal(dictionary.encoded().toString('hex'), snapshot, id);
+    assert.equal(createHash('sha256').update(dictionary.encoded()).digest('hex'), sha256, id);
+    assert.equal(Dictionary.of(Buffer.from(snapshot, 'hex')).encoded().toString('hex'), snapshot, id);
+  }
+});
+
+test('the golden requests come to the golden responses and snapshots, with a restart after each', () => {
+  for (const { id, entries, snapshot } of requestVectors('valid')) {
+    let replica = new Replica();
+    for (const { index, data, status, value, error } of entries) {
+      const response = replica.apply(BigInt(index), fromHex(data));
+      if (status) assert.equal(response.status, status, `${id} ${index}`);
+      const result = response?.data?.length ? opened(decode(response.data)) : undefined;
+      if (value !== undefined) assert.deepEqual(result, fromJson(value), `${id} ${index}`);
+      if (error) assert.equal(result.get('code'), error, `${id} ${index}`);
+      replica = Replica.of(replica.encoded());
+    }
+    assert.equal(replica.encoded().toString('hex'), snapshot, id);
+  }
+});
+
+test('invalid commands and snapshots are refused', () => {
+  for (const { id, command, snapshot } of requestVectors('invalid')) {
+    const read = () => (command ? new Replica().apply(2n, fromHex(command)) : Replica.of(fromHex(snapshot)));
+    assert.throws(read, Unreadable, id);
+  }
+});
+
 test('every integer takes its shortest form and comes back exactly', () => {
   const edges = [0n, 127n, 128n, 255n, 256n, 65535n, 65536n, 2n ** 32n - 1n, 2n ** 32n, 2n ** 53n + 1n, 2n ** 63n - 1n, 2n ** 64n - 1n];
   const lengths = [1, 1, 2, 2, 3, 3, 5, 5, 9, 9, 9, 9];
@@ -74,7 +116,7 @@ test('kinds stay apart', () => {
   assert.throws(() => encode(undefined), TypeError);
 });
 
-test('nothing is reserved for what is only announced, and nobody recurses deeper than 256', () => {
+test('nothing is reserved for what is only announced, and the depth is at most 256', () => {
   assert.throws(() => decode(Buffer.from('ddffffffff', 'hex')), { code: 'BAD_PAYLOAD' });
   assert.throws(() => decode(Buffer.alloc(100_000, 0x91)), { code: 'BAD_PAYLOAD', rule: 'PAYLOAD-6' });
   let deep = new Ext(3, []);

@@ -1,4 +1,4 @@
-"""The node in JavaScript: its own tests, and a handful of cases that it shares with every other node."""
+"""The node in JavaScript: its tests of vectors and simulation, and some conformance cases."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.conformance.nodes import case_runner
 
 FOLDER = Path(conformance.__file__).parent / "javascript"
 OWN_SECONDS = 300
-"""Its own tests take ten on two idle cores; a bound, not a wait."""
+"""The timeout of its own tests, which take a few seconds on an idle machine."""
 
 
 pytestmark = [pytest.mark.processes, pytest.mark.needs("node.js")]
@@ -35,16 +35,15 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 @pytest.mark.timeout(OWN_SECONDS + 20)
 def test_its_own_tests_pass() -> None:
     done = subprocess.run(
-        ["node", "--test", "--test-reporter=tap", "--test-concurrency=4"],
+        ["node", "--test", "--test-reporter=tap"],
         cwd=FOLDER,
         capture_output=True,
         text=True,
         timeout=OWN_SECONDS,
     )
     assert done.returncode == 0, done.stdout[-10_000:] + done.stderr
-    passed = re.search(r"^# pass (\d+)$", done.stdout, re.MULTILINE)
-    assert passed is not None, done.stdout
-    assert int(passed[1]) >= len([*FOLDER.glob("*.test.mjs")]), "some of its tests were not found"
+    for title in ("valid vectors decode as they say", "3 servers, crashes and broken connections"):
+        assert re.search(rf"^\s*ok \d+ - {title}", done.stdout, re.MULTILINE), f"{title!r} did not run"
     left_out = re.findall(r"^# (?:cancelled|skipped|todo) [1-9].*$", done.stdout, re.MULTILINE)
     assert left_out == [], "every one of its tests is to run"
 
@@ -52,6 +51,15 @@ def test_its_own_tests_pass() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("id", ["F-01", "E-06", "R-22", "P-03", "K-06"])
 def test_it_passes_what_every_node_must(run: Callable[[str], str], id: str) -> None:
+    assert run(id) == "PASS"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "id", [pytest.param("P-11", marks=pytest.mark.needs("strace")), "P-14", "P-15", "P-19", "C-28"]
+)
+def test_it_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str) -> None:
+    """CI runs only the scripted layer of the suite against this node. These cases are of other layers."""
     assert run(id) == "PASS"
 
 
