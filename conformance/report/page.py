@@ -169,7 +169,9 @@ def _norm(id: str) -> str:
     source = f", {text(rule.source)}" if rule.source else ""
     why = f'<p class="reason">{text(rule.why)}</p>' if rule.why else ""
     head = f"<b>{rule.id}</b> ({rule.level}, {text(rule.place)}{source})"
-    return f'<div class="norm"><p>{head}: {text(rule.text)}</p>{why}</div>'
+    items = "".join(f"<li>{text(clause)}</li>" for clause in rule.clauses)
+    clauses = f"<ol>{items}</ol>" if items else ""
+    return f'<div class="norm"><p>{head}: {text(rule.text)}</p>{clauses}{why}</div>'
 
 
 def _foot(results: Json) -> str:

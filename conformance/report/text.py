@@ -34,13 +34,22 @@ def explanation(case: Case, width: int = WIDTH) -> str:
 
 def rule_text(rule: Rule, width: int = WIDTH) -> str:
     """A rule with its level, place and reason."""
-    lines = [f"  {rule.id} ({rule.level}, {_place(rule)})"]
-    lines += [
-        fill(text, width, initial_indent="    ", subsequent_indent="    ")
-        for text in (rule.text, rule.why)
-        if text
+    indent = " " * 4
+    lines = [
+        f"  {rule.id} ({rule.level}, {_place(rule)})",
+        fill(rule.text, width, initial_indent=indent, subsequent_indent=indent),
+        *_clauses(rule, indent, width),
     ]
+    if rule.why:
+        lines.append(fill(rule.why, width, initial_indent=indent, subsequent_indent=indent))
     return "\n".join(lines)
+
+
+def _clauses(rule: Rule, indent: str, width: int) -> Iterator[str]:
+    """One numbered paragraph for each clause."""
+    for number, clause in enumerate(rule.clauses, 1):
+        label = f"{indent}{number}. "
+        yield fill(clause, width, initial_indent=label, subsequent_indent=" " * len(label))
 
 
 def failure(case: Case, outcome: Outcome, width: int = WIDTH) -> str:
@@ -73,6 +82,7 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
     for id in rules:
         rule = RULES[id]
         yield _part("rule", f"{id} ({_place(rule)}): {rule.text}", width)
+        yield from _clauses(rule, " " * _INDENT, width)
     if rules != [*case.rules]:
         yield _part("note", f"{case.id} is about {', '.join(case.rules)}. {_BEFORE}", width)
     for name in ("given", "when", "expect"):

@@ -43,7 +43,7 @@ from typing import Final, NamedTuple
 
 
 class Rule(NamedTuple):
-    """One sentence that binds an implementation, and where it stands: ``spec/raft.md#vote-3``."""
+    """A rule that binds an implementation, and its place: ``spec/raft.md#vote-3``."""
 
     id: str
     level: str
@@ -51,6 +51,8 @@ class Rule(NamedTuple):
     source: str
     text: str
     why: str = ""
+    clauses: tuple[str, ...] = ()
+    """The rest of a long rule, after `text`. They are numbered from 1."""
 
 '''
 
@@ -149,7 +151,10 @@ def _field(field: Field) -> str:
 
 def _rule(rule: Rule) -> str:
     parts = [rule.id, rule.level, f"spec/{rule.page}.md#{rule.anchor}", rule.source, rule.text]
-    return f"Rule({', '.join(map(_text, parts + [rule.why] * bool(rule.why)))})"
+    arguments = [*map(_text, parts + [rule.why] * bool(rule.why))]
+    if rule.clauses:
+        arguments.append(f"clauses=({' '.join(f'{_text(clause)},' for clause in rule.clauses)})")
+    return f"Rule({', '.join(arguments)})"
 
 
 def _text(text: str) -> str:

@@ -129,6 +129,8 @@ class Rule:
     text: str
     why: str = ""
     source: str = ""
+    clauses: tuple[str, ...] = ()
+    """The rest of a long rule, after `text`. They are numbered from 1."""
 
     @property
     def anchor(self) -> str:
@@ -183,7 +185,7 @@ def _protocol(raw: Mapping[str, Any]) -> Protocol:
         extensions=tuple(Extension(**entry) for entry in raw["extensions"]),
         errors=tuple(Error(**entry) for entry in raw["errors"]),
         ask_errors=tuple(AskError(**entry) for entry in raw["ask_errors"]),
-        rules=tuple(Rule(**entry) for entry in raw["rules"]),
+        rules=tuple(_rule(entry) for entry in raw["rules"]),
     )
 
 
@@ -196,6 +198,11 @@ def _type(entry: Mapping[str, Any]) -> Type:
     if unknown := plain.keys() - known:
         raise KeyError(f"type {entry['name']}: unknown keys {sorted(unknown)}")
     return Type(**plain, fields=_fields(entry), forms=forms)
+
+
+def _rule(entry: Mapping[str, Any]) -> Rule:
+    plain: dict[str, Any] = {**entry, "clauses": tuple(entry.get("clauses", ()))}
+    return Rule(**plain)
 
 
 def _with_fields(entry: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,6 +18,9 @@ from spec.tools.protocol import (
     Protocol,
 )
 
+WORDS_MAX = 100
+"""The limit for the text of a rule, and for each of its clauses."""
+
 _NAME = re.compile(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)*")
 _FIELD = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")
 _RULE = re.compile(r"[A-Z]+[0-9]?-[1-9][0-9]*")
@@ -129,15 +132,26 @@ def _rules(protocol: Protocol) -> Iterator[str]:
         yield from _expect(place, _RULE.fullmatch(rule.id), "an id like VOTE-3")
         yield from _expect(place, rule.level in LEVELS, f"level one of {', '.join(LEVELS)}")
         yield from _expect(place, rule.page in PAGES, f"page one of {', '.join(PAGES)}")
-        yield from _expect(place, rule.text.endswith("."), "a text that ends in a full stop")
+        yield from _wording(place, rule.text)
+        for number, clause in enumerate(rule.clauses, 1):
+            yield from _wording(f"{place}, clause {number}", clause)
+        text = " ".join((rule.text, *rule.clauses))
         yield from _expect(place, rule.page != "raft" or rule.source, "a source, as every rule of Raft has")
-        for named in re.findall(r"\b[A-Z]+-[0-9]+\b", f"{rule.text} {rule.why}"):
+        for named in re.findall(r"\b[A-Z]+-[0-9]+\b", f"{text} {rule.why}"):
             yield from _expect(
                 place, named in ids or named.startswith(("RFC-", "CRC-", "UTF-")), f"no rule {named}"
             )
-        for code in re.findall(r"\b[A-Z]+_[A-Z_]+[A-Z]\b", rule.text):
+        for code in re.findall(r"\b[A-Z]+_[A-Z_]+[A-Z]\b", text):
             known = code in codes or any(code == type.name for type in protocol.types) or code.startswith("CF_")
             yield from _expect(place, known, f"only names of codes and types, not {code}")
+
+
+def _wording(place: str, text: str) -> Iterator[str]:
+    words = len(text.split())
+    yield from _expect(place, text.endswith("."), "a text that ends in a full stop")
+    yield from _expect(
+        place, words <= WORDS_MAX, f"at most {WORDS_MAX} words, not {words}; split it into clauses"
+    )
 
 
 def _expect(place: str, condition: object, expectation: str) -> Iterator[str]:

@@ -135,7 +135,9 @@ def _rules(protocol: Protocol, page: str) -> str:
 def _rule(rule: Rule) -> str:
     about = f"{rule.level} · {rule.source}" if rule.source else rule.level
     why = f"\n\n*Why:* {rule.why}" if rule.why else ""
-    return f"### {rule.id}\n\n{about}\n\n{rule.text}{why}"
+    clauses = "".join(f"\n{number}. {clause}" for number, clause in enumerate(rule.clauses, 1))
+    text = f"{rule.text}\n{clauses}" if clauses else rule.text
+    return f"### {rule.id}\n\n{about}\n\n{text}{why}"
 
 
 _WHOLE: dict[str, Callable[[Protocol], str]] = {

@@ -196,6 +196,20 @@ def test_a_failure_is_played_again_by_the_program_that_showed_it(monkeypatch: py
     assert "  again  ./tools/dev conformance replay cases/E-06" in failure(load()["E-06"], outcome)
 
 
+def test_the_clauses_of_a_rule_are_numbered_paragraphs(capsys: pytest.CaptureFixture[str]) -> None:
+    case = load()["K-20"]
+    assert main(["explain", "KV-6"]) == 0
+    for shown in (capsys.readouterr().out, failure(case, Outcome(case.id, State.FAIL, 0.1, "5eed"))):
+        numbered = re.findall(r"^ +(\d)\. (\w+)", shown, re.MULTILINE)
+        assert numbered == [("1", "cas"), ("2", "incr"), ("3", "append"), ("4", "delete")]
+
+
+@pytest.mark.slow
+def test_the_page_lists_the_clauses_of_a_rule(folder: Path, found: dict[str, Any]) -> None:
+    found["cases"]["E-06"]["rules"] = ["KV-6"]
+    assert "<ol><li>cas compares kind and value" in page(found, folder)
+
+
 def test_a_failure_names_the_rules_that_were_broken() -> None:
     """These are the rules of its case, unless the expectation cites only others."""
     assert broken(["VOTE-2"], "VOTE_RESPONSE with vote_granted=False") == ["VOTE-2"]

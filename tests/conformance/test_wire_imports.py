@@ -79,3 +79,5 @@ def test_a_rule_says_where_it_stands(rule: Rule) -> None:
     below = re.search(rf"^### {re.escape(rule.id)}\n\n(.*?)\n\n(.*?)$", prose, re.MULTILINE)
     assert below is not None
     assert below.groups() == (f"{rule.level} · {rule.source}" if rule.source else rule.level, rule.text)
+    clauses = "".join(f"{number}. {clause}\n" for number, clause in enumerate(rule.clauses, 1))
+    assert prose[below.end() :].startswith(f"\n\n{clauses}")
