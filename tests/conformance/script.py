@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
@@ -284,14 +284,3 @@ class Script:
 
     def _now(self) -> float:
         return len(self.records) / 1000
-
-
-def reordered(script: Script, first: int, second: int) -> Script:
-    """The same trace with two records in the other order, as for frames of two connections."""
-    records = list(script.records)
-    records[first], records[second] = (
-        replace(records[second], time=records[first].time),
-        replace(records[first], time=records[second].time),
-    )
-    script.records = records
-    return script

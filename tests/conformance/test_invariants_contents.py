@@ -24,13 +24,7 @@ from conformance.trace.invariants.leader_term import Run, Terms
 from conformance.trace.record import Sent
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Server, encode, message
-from tests.conformance.script import Script
-
-
-def formed(size: int = 3, scripted: tuple[str, ...] = ()) -> Script:
-    script = Script(size, scripted=scripted)
-    script.form()
-    return script
+from tests.conformance.traces import formed
 
 
 def digest(applied: int, letter: str) -> str:
@@ -65,7 +59,7 @@ def test_one_node_that_comes_to_another_state_after_a_restart_is_one_too() -> No
 def test_equal_states_and_states_that_somebody_made_up_are_not(
     scripted: tuple[str, ...], tampered: str | None
 ) -> None:
-    script = formed(scripted=scripted)
+    script = formed(3, *scripted)
     if tampered is not None:
         script.mark(tampered, "tampered", "a bit was flipped")
     script.mark("n1", "digest", digest(5, "a"))
@@ -131,7 +125,7 @@ def test_a_frame_that_breaks_its_schema_is_its_sender_s_fault() -> None:
 
 
 def test_one_of_the_suite_is_the_suite_s_unless_it_was_meant() -> None:
-    script = formed(scripted=("n2",))
+    script = formed(3, "n2")
     script.frame("n2", "n1", odd_frame(), detail="malformed on purpose")
     assert script.violations() == []
     script.frame("n2", "n1", odd_frame())
