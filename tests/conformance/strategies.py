@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-from collections.abc import Sequence
 from typing import Any
 
 from hypothesis import settings
@@ -140,10 +139,12 @@ def _entries(draw: st.DrawFn, prev_index: int, prev_term: int, term: int) -> tup
     return tuple(entries)
 
 
+KINDS = ("ACTOR_MSG", *SHAPES)
+
+
 @st.composite
-def messages(draw: st.DrawFn, kinds: Sequence[str] = ("ACTOR_MSG", *SHAPES)) -> Message:
-    """Messages with which nothing is wrong."""
-    kind = draw(st.sampled_from(kinds))
+def messages(draw: st.DrawFn, kind: str) -> Message:
+    """Valid messages of one kind. Tests go through `KINDS`, because a random choice misses some."""
     if kind == "ACTOR_MSG":
         return message(kind, draw(TEXTS), message=draw(VALUES))
     fields: dict[str, Any] = {}

@@ -146,8 +146,8 @@ def test_a_leader_whose_log_is_too_short(script: Script) -> None:
 def test_an_announced_entry_is_there_and_an_unannounced_one_is_not(script: Script) -> None:
     script.replicate("n1", 1, (1, 1), [1], "n2", "n3", commit=1)
     script.replicate("n1", 1, (2, 1), [1], "n2", commit=2)
-    script.elect("n3", 2, "n2", last=(2, 1), formation=False)
-    script.records.pop()
+    script.elect("n3", 2, "n1", last=(2, 1))
+    script.append("n3", "n1", 2, (2, 1), [2], commit=1)
 
 
 @breaks_nothing()

@@ -131,6 +131,7 @@ def test_a_made_up_history_below_a_snapshot(script: Script) -> None:
 @breaks_nothing(acknowledged)
 def test_a_denied_vote_and_a_pre_vote(script: Script) -> None:
     script.deny(script.ask_vote("n3", "n2", 2, (1, 1)))
+    script.grant(script.ask_vote("n3", "n2", 2, (1, 1), pre=True))
 
 
 # --------------------------------------------------------------------------------------------------------- W9

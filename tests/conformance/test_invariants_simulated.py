@@ -29,6 +29,7 @@ def test_a_cluster_that_keeps_the_rules_raises_no_alarm(number: int) -> None:
     arrived: list[Record] = []
     simulate(seed, sent.append, arrived.append)
     assert sent
+    assert arrived
     for name, records in (("sent", sent), ("arrived", arrived)):
         cut = random.Random(seed).randrange(len(records) + 1)
         for checker, part in ((Checker(), records), (Checker(complete=False), records[cut:])):

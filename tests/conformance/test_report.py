@@ -143,6 +143,7 @@ def read(text: str) -> _Reader:
 def test_the_page_needs_nothing_else_and_leads_to_what_is_there(folder: Path) -> None:
     text = (folder / "report.html").read_text(encoding="utf-8")
     reader = read(text)
+    assert {reference.startswith("#") for reference in reader.references} == {True, False}
     for reference in reader.references:
         if reference.startswith("#"):
             assert reference[1:] in reader.ids

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from hypothesis import given
+from hypothesis import strategies as st
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.describe import details, hexdump, said, summary, tree
@@ -16,7 +17,7 @@ from conformance.wire.message import Entry, Message, Peer, Server, decode, encod
 from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, pack
 from tests.conformance.mistakes import built
-from tests.conformance.strategies import VALUES, examples, messages
+from tests.conformance.strategies import KINDS, VALUES, examples, messages
 
 MEMBERS = (Server("n1", bytes(16)), Server("n2", bytes(16)))
 CHANGE = encode_configuration(
@@ -321,10 +322,11 @@ def test_what_can_be_read_of_a_broken_frame_is_in_its_tree() -> None:
     assert [line.path for line in lines[3:]] == ["", "id", "x", "x[0]"]
 
 
-@examples()
-@given(messages())
-def test_every_field_is_in_the_tree_with_its_bytes(sent: Message) -> None:
-    frame = encode(sent)
+@pytest.mark.parametrize("kind", KINDS)
+@examples(12)
+@given(st.data())
+def test_every_field_is_in_the_tree_with_its_bytes(kind: str, drawn: st.DataObject) -> None:
+    frame = encode(drawn.draw(messages(kind)))
     data = frame.encode()
     places = {line.path: data[line.start : line.end] for line in reversed(tree(frame))}
     for name, value in decode(frame).fields.items():

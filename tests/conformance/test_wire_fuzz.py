@@ -15,7 +15,15 @@ from hypothesis import strategies as st
 from conformance._protocol import TYPE_NAMES
 from conformance.wire.describe import hexdump, summary, tree
 from conformance.wire.frame import Frame, FrameError, FrameReader
-from conformance.wire.message import PayloadError, check, decode, decode_configuration, encode
+from conformance.wire.message import (
+    PayloadError,
+    Server,
+    check,
+    decode,
+    decode_configuration,
+    encode,
+    encode_configuration,
+)
 from conformance.wire.msgpack_reader import PackedError, TooDeep, read
 from conformance.wire.value import pack
 from tests.conformance.golden import INVALID, VALID, wire_of
@@ -79,7 +87,10 @@ def test_any_change_to_a_vector_is_answered(
 
 
 @given(PAYLOADS)
+@example(encode_configuration(bytes(16), [Server("n1", bytes(16))]))
+@example(pack({"cluster_id": bytes(16), "voters": [], "outgoing": [], "learners": [], "newcomers": []}))
 def test_any_configuration_is_answered(data: bytes) -> None:
+    """Random bytes are never a configuration, so the examples are one with a voter and one without."""
     try:
         configuration = decode_configuration(data)
     except PayloadError:

@@ -12,11 +12,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from conformance._protocol import EXT_DATE, EXT_TUPLE, EXT_UUID
 from conformance.wire.extension import built, lowered
 from conformance.wire.frame import Frame
 from conformance.wire.message import (
     Configuration,
-    Message,
     PayloadError,
     Server,
     check,
@@ -30,7 +30,7 @@ from conformance.wire.msgpack_writer import Ext, Pairs, Raw
 from conformance.wire.problem import Misfit
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time, pack
 from tests.conformance.golden import exact, exact_fields
-from tests.conformance.strategies import CONFIGURATIONS, TEXTS, VALUES, examples, messages
+from tests.conformance.strategies import CONFIGURATIONS, KINDS, TEXTS, VALUES, examples, messages
 
 PLAIN = st.recursive(
     st.none()
@@ -61,9 +61,11 @@ def test_a_value_comes_back_as_it_was(value: Any) -> None:
     assert exact(through_the_wire(value)) == exact(value)
 
 
-@examples()
-@given(messages())
-def test_a_message_comes_back_as_it_was(sent: Message) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+@examples(24)
+@given(st.data())
+def test_a_message_comes_back_as_it_was(kind: str, data: st.DataObject) -> None:
+    sent = data.draw(messages(kind))
     frame = encode(sent)
     assert check(frame, first=sent.kind == "PEER_LIST.hello") == []
     got = decode(frame)
@@ -144,8 +146,11 @@ def test_nesting_costs_no_stack_in_writing() -> None:
 
 @examples()
 @given(st.integers(-20, 140), VALUES | st.binary(max_size=20))
+@example(EXT_TUPLE, [1, "x"])
+@example(EXT_UUID, bytes(16))
+@example(EXT_DATE, "2024-02-29")
 def test_any_body_of_any_code_is_built_or_refused(code: int, body: Any) -> None:
-    """And what is built is written as that body again."""
+    """A value that is built is written as the same body. Random bodies rarely fit, but the examples do."""
     try:
         value = built(code, body)
     except Misfit:

@@ -185,11 +185,10 @@ def test_a_row_of_pitfalls_names_only_what_exists(tmp_path: Path) -> None:
 
 
 def test_every_rule_has_an_anchor_on_its_page() -> None:
-    """spec/raft.md#vote-3 leads to VOTE-3, on every page that is written."""
+    """spec/raft.md#vote-3 leads to VOTE-3."""
     for rule in RULES.values():
         page = SPEC / f"{rule['page']}.md"
-        if page.exists() and "<!-- generated: rules" in page.read_text():
-            assert f"\n### {rule['id']}\n" in page.read_text()
+        assert f"\n### {rule['id']}\n" in page.read_text()
 
 
 # Schemas.
@@ -209,6 +208,7 @@ def test_every_rule_that_a_file_cites_exists() -> None:
         for id in citation.findall(path.read_text(encoding="latin-1"))
         if id not in known
     }
+    assert {id for _, id in unknown} >= INVENTED, "the search does not find what this file cites"
     assert {(name, id) for name, id in unknown if not (name.startswith("tests/") and id in INVENTED)} == set()
 
 
@@ -290,6 +290,7 @@ def test_the_vectors_of_kv_are_consistent() -> None:
     """KV-4 to KV-6: each command is the bytes of its JSON, with a value or an error; the digest is the hash."""
     vectors = json.loads((SPEC / "vectors" / "kv.json").read_text())["vectors"]
     assert [id for id, times in Counter(map(id_of, vectors)).items() if times > 1] == []
+    assert any(vector["commands"] for vector in vectors)
     for vector in vectors:
         assert set(vector["rules"]) <= RULES.keys()
         assert hashlib.sha256(bytes.fromhex(vector["snapshot"])).hexdigest() == vector["sha256"]
@@ -302,6 +303,7 @@ def test_every_wire_rule_has_a_vector() -> None:
     """FRAME-*, PAYLOAD-*, VALUE-*: each is shown by bytes."""
     shown = {rule for vector in VALID + INVALID for rule in vector["rules"]}
     wanted = {id for id in RULES if id.startswith(("FRAME-", "PAYLOAD-", "VALUE-"))}
+    assert "FRAME-1" in wanted
     assert wanted - shown == set()
 
 
@@ -319,6 +321,7 @@ def test_every_type_and_extension_and_error_has_a_vector() -> None:
 )
 def test_vectors_with_valid_fields_match_the_tables(vectors: list[Vector]) -> None:
     """The stages are told apart by the tables alone, read anew here."""
+    assert vectors
     for vector in vectors:
         if vector["wire"].startswith("09") or vector["id"] == "BAD-FIRST-VERSION-ALONE":
             continue  # the legacy type has any payload; and nobody knows the hellos of version 2
@@ -327,9 +330,10 @@ def test_vectors_with_valid_fields_match_the_tables(vectors: list[Vector]) -> No
 
 def test_vectors_with_invalid_fields_do_not_match_the_tables() -> None:
     """Otherwise a vector would show something else than it says."""
-    for vector in INVALID:
-        if vector["stage"] == "schema" and vector["error"] == ["BAD_PAYLOAD"]:
-            assert misfits(vector) != [], vector["id"]
+    vectors = [each for each in INVALID if each["stage"] == "schema" and each["error"] == ["BAD_PAYLOAD"]]
+    assert vectors
+    for vector in vectors:
+        assert misfits(vector) != [], vector["id"]
 
 
 def misfits(vector: Vector) -> list[str]:

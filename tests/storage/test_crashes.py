@@ -278,6 +278,7 @@ def calls_of(history: History) -> int:
     disk = SimulatedDisk()
     disk.before_call = calls.append
     perform(history, disk, Progress())
+    assert calls
     return len(calls)
 
 

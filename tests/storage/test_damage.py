@@ -85,7 +85,9 @@ def test_a_segment_without_a_header_is_refused(tmp_path: Path, content: bytes) -
 def test_every_flipped_byte_is_refused_and_named(tmp_path: Path) -> None:
     """STORE-7: in all segments and in the snapshot, with the offset of the record it is in."""
     path = store_with(tmp_path / "store", *ROLLED, compact(3))
-    for name, content in contents_of(path).items():
+    files = contents_of(path)
+    assert {bool(SNAPSHOT.fullmatch(name)) for name in files} == {True, False}
+    for name, content in files.items():
         used = content.rstrip(b"\0")
         offsets = [record.offset for record in scan(content).records]
         for at in Random(name).sample(range(len(used)), 60):

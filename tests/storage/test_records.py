@@ -126,6 +126,7 @@ def test_a_last_record_without_some_of_its_sectors_is_torn(room: int) -> None:
     """STORE-6: whichever of its sectors are missing, the one of its header included."""
     start = offsets_in(LARGE)[-2]
     sectors = sectors_of(LARGE, start)
+    assert len(sectors) > 1
     for choice in range(1, 2 ** len(sectors)):
         data = LARGE
         for number, (first, last) in enumerate(sectors):
@@ -144,7 +145,9 @@ def test_an_older_record_without_some_of_its_sectors_is_corrupt() -> None:
     """STORE-7: what is followed by a record was durable, for each was synced before the next was written."""
     data = LARGE + scan(LARGE).chain.append(RecordType.CHANGES, b"later" * 200)
     start = offsets_in(LARGE)[-2]
-    for first, last in sectors_of(LARGE, start)[:-1]:  # the last one would take the next header along
+    sectors = sectors_of(LARGE, start)[:-1]  # the last one would take the next header along
+    assert sectors
+    for first, last in sectors:
         damage = damage_in(zeroed(data, first, last))
         assert (damage.offset, damage.torn) == (start, False)
 

@@ -108,5 +108,6 @@ def test_what_is_whole_is_passed_over(
 def test_a_store_that_is_closed_is_not_read_any_more(store: FileStore) -> None:
     """STORE-17: however slowly it was being read."""
     store.scrub(1, unexpected, pause_seconds=0.001)
+    [scrubber] = [thread for thread in threading.enumerate() if thread.name == "casty-scrubber"]
     store.close()
-    assert all(thread.name != "casty-scrubber" for thread in threading.enumerate())
+    assert not scrubber.is_alive()

@@ -122,6 +122,7 @@ def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) ->
 def test_random_bytes_are_values_or_errors() -> None:
     """VALUE-1, VALUE-4: also without any frame around them."""
     codec = new_node(orders_registry()).values
+    decoded = 0
     for seed in range(3000):
         dice = random.Random(seed)
         data = bytes(
@@ -134,6 +135,8 @@ def test_random_bytes_are_values_or_errors() -> None:
             continue
         again = codec.decode(codec.encode(value))
         assert again == value or repr(again) == repr(value), seed
+        decoded += 1
+    assert decoded > 10
 
 
 def main() -> None:

@@ -293,6 +293,7 @@ def test_every_number_ends_where_its_kind_does() -> None:
     """PAYLOAD-3, X-05: u63 at 2^63-1, and nothing overflows on the way there."""
     for message in MESSAGES:
         _, fields = fields_of(message)
-        for name, value in fields.items():
-            if type(value) is int and name != "seq":
-                assert fault(message, **{name: LARGEST + 1}).startswith("PAYLOAD-3"), name
+        numbers = [name for name, value in fields.items() if type(value) is int and name != "seq"]
+        assert "term" in numbers
+        for name in numbers:
+            assert fault(message, **{name: LARGEST + 1}).startswith("PAYLOAD-3"), name

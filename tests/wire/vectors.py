@@ -16,6 +16,7 @@ type Vector = dict[str, Any]
 def load(folder: str) -> list[Vector]:
     """The vectors below `spec/vectors/<folder>`, in the order of their files."""
     paths = sorted((SPEC / "vectors" / folder).glob("*.json"))
+    assert paths, f"no vectors in {SPEC / 'vectors' / folder}"
     return [vector for path in paths for vector in json.loads(path.read_text())["vectors"]]
 
 
