@@ -17,6 +17,7 @@ from uuid import uuid4
 import pytest
 
 from conformance.case import load
+from conformance.suite.lag import LagMeter
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 
@@ -116,7 +117,16 @@ def _marked(mark: Mark) -> list[tuple[int, str]]:
     return found
 
 
-def until(condition: Callable[[], object], what: str, seconds: float = 30.0) -> None:
+def ignore_lag(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For a case that must run into a timeout: on a busy machine, the suite would call that inconclusive."""
+
+    def lost(_meter: LagMeter, _seconds: float) -> float:
+        return 0.0
+
+    monkeypatch.setattr(LagMeter, "lost", lost)
+
+
+def until(condition: Callable[[], object], what: str, seconds: float = 100.0) -> None:
     """Returns when the condition holds."""
     deadline = time.monotonic() + seconds
     while not condition():

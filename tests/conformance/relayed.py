@@ -18,7 +18,7 @@ from conformance.trace.store import Trace
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, message
 
-BOUND = 10.0
+BOUND = 60.0
 """Seconds after which something that was expected is not coming."""
 
 

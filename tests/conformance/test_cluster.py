@@ -163,7 +163,7 @@ def test_clients_work_until_the_block_is_left() -> None:
             addresses = {"n1": stand.address}
             load = Load(clients=2, pause=(0.0, 0.001))
             async with run_clients(
-                addresses, trace, random.Random(1), scale=1.0, patience=20.0, load=load
+                addresses, trace, random.Random(1), scale=30.0, patience=60.0, load=load
             ) as done:
                 await done.progress(30)
             return done

@@ -14,8 +14,9 @@ from typing import Any, Final
 import pytest
 
 from conformance.cli import main
-from tests.conformance.nodes import conformance_run, fake_node, marked, strays_of, suite, until
-from tests.conformance.test_golden_failures import FAKE_NODES, IMPATIENT, golden, played, told
+from conformance.suite.probe import time_scale
+from tests.conformance.nodes import conformance_run, fake_node, ignore_lag, marked, strays_of, suite, until
+from tests.conformance.test_golden_failures import FAKE_NODES, IMPATIENT, SILENT, golden, played, told
 
 pytestmark = pytest.mark.processes
 
@@ -43,6 +44,9 @@ def test_each_mistake_is_told_and_nothing_is_left(
     tmp_path: Path, name: str, case: str, got: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To the letter, where there is a golden text."""
+    ignore_lag(monkeypatch)
+    if name != "never_ready":
+        monkeypatch.setattr("conformance.harness.env.READY_SECONDS", 200.0)
     with marked(monkeypatch) as mark:
         outcome = played(name, case, tmp_path)
         assert strays_of(mark) == []
@@ -79,6 +83,11 @@ def test_a_run_ends_with_the_status_of_its_worst_case(
         assert (f"FAIL {id} core" in ended.out) == (state == "FAIL")
 
 
+def scale_for(node: list[str]) -> str:
+    """Long timeouts, unless the test must wait for one to end. Then they follow the load of the machine."""
+    return str(IMPATIENT * time_scale() if node[-1] in SILENT else 10.0)
+
+
 def outcome_of(out: Path, case: str) -> dict[str, Any]:
     """What `results.json` says of a case."""
     found: list[dict[str, Any]] = json.loads((out / "results.json").read_text())["outcomes"]
@@ -110,7 +119,7 @@ def test_a_command_that_cannot_be_tested_is_told_at_once(
     out = tmp_path / "out"
     with marked(monkeypatch) as mark:
         try:
-            ended = main(["run", "E-01", "--scale", str(IMPATIENT), f"--out={out}", "--", *node])
+            ended = main(["run", "E-01", "--scale", scale_for(node), f"--out={out}", "--", *node])
         except SystemExit as stop:
             ended = stop.code  # type: ignore[assignment] # an int: the suite's own
         assert strays_of(mark) == []
@@ -132,7 +141,7 @@ def test_a_node_that_does_not_start_is_not_waited_for_in_every_case(
     out.mkdir()
     (out / "results.json").write_text("of a run before this one")
     with marked(monkeypatch) as mark:
-        assert main(["run", "--scale", "0.1", f"--out={out}", "--", *fake_node(name)]) == 1
+        assert main(["run", "--scale", scale_for([name]), f"--out={out}", "--", *fake_node(name)]) == 1
         assert strays_of(mark) == []
     printed = capfd.readouterr()
     assert printed.out == ""

@@ -23,6 +23,7 @@ from conformance.suite.runner import run_case
 from conformance.suite.selection import SelectionError, select
 from conformance.suite.settings import Settings
 from conformance.trace.invariants import INVARIANTS
+from tests.conformance.nodes import ignore_lag
 
 FULL = Settings(
     command=("node", "--id", "{node_id}"),
@@ -118,8 +119,12 @@ def played(case: Case, run: Callable[[CaseEnv], Awaitable[None]], folder: Path, 
 
 
 @pytest.mark.parametrize(("blocked", "state"), [(0.25, State.INCONCLUSIVE), (0.0, State.FAIL)])
-def test_a_late_suite_does_not_blame_the_node(tmp_path: Path, blocked: float, state: State) -> None:
+def test_a_late_suite_does_not_blame_the_node(
+    tmp_path: Path, blocked: float, state: State, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A time limit proves nothing if the suite itself did not run for a part of that time."""
+    if not blocked:
+        ignore_lag(monkeypatch)
 
     async def wait_in_vain(_: CaseEnv) -> None:
         inbox = Inbox("a connection", 0.5)
@@ -154,7 +159,9 @@ def test_how_a_play_ends_is_the_state(
     assert bool(outcome.artifacts) == (tmp_path / "cases" / "E-01").exists() == state.has_evidence
 
 
-def test_a_case_that_does_not_end_fails(tmp_path: Path) -> None:
+def test_a_case_that_does_not_end_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    ignore_lag(monkeypatch)
+
     async def run(_: CaseEnv) -> None:
         await asyncio.Event().wait()
 

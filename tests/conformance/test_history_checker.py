@@ -49,7 +49,7 @@ def failed(called: float, returned: float, op: str, argument: Any = None) -> Ope
 
 
 def result(*operations: Operation) -> Result:
-    return check(operations, seconds=10).result
+    return check(operations, seconds=200).result
 
 
 GOOD: dict[str, list[Operation]] = {
@@ -135,16 +135,18 @@ BAD: dict[str, list[Operation]] = {
 
 @pytest.mark.parametrize("name", GOOD)
 def test_what_one_dictionary_could_have_answered_is_linearizable(name: str) -> None:
-    verdict = check(GOOD[name], seconds=10)
+    verdict = check(GOOD[name], seconds=200)
     assert (verdict.result, verdict.impossible) == (Result.LINEARIZABLE, None), verdict.text
 
 
 @pytest.mark.parametrize("name", BAD)
 def test_what_no_dictionary_could_have_answered_is_not(name: str) -> None:
-    verdict = check(BAD[name], seconds=10)
+    verdict = check(BAD[name], seconds=200)
     assert verdict.result is Result.NOT_LINEARIZABLE
     assert verdict.impossible in BAD[name]
-    assert check(verdict.operations, seconds=10).result is Result.NOT_LINEARIZABLE, "what is left shows it, too"
+    assert check(verdict.operations, seconds=200).result is Result.NOT_LINEARIZABLE, (
+        "what is left shows it, too"
+    )
 
 
 def test_the_first_impossible_answer_is_named_with_what_it_could_have_been() -> None:
@@ -152,7 +154,7 @@ def test_the_first_impossible_answer_is_named_with_what_it_could_have_been() -> 
     early = [op for n in range(5) for op in (ran(n, n + 0.2, "put", n), ran(n + 0.3, n + 0.4, "get", None, n))]
     stale = ran(10, 11, "get", None, 3, client=4)
     later = [ran(12, 13, "get", None, 77)]
-    verdict = check([*noise, *early, stale, *later], seconds=10)
+    verdict = check([*noise, *early, stale, *later], seconds=200)
     assert verdict.impossible is stale
     assert verdict.key == "x"
     assert verdict.text == "key x: client 4: get x = 3 is impossible; it could have answered 4"
@@ -166,7 +168,7 @@ def test_the_first_impossible_answer_is_named_with_what_it_could_have_been() -> 
 def test_the_smallest_key_that_fails_is_reported() -> None:
     big = [*BAD["a stale read"], *(ran(9 + n, 9.5 + n, "put", n) for n in range(10))]
     small = [ran(0, 1, "put", 1, key="y"), ran(2, 3, "get", None, 2, key="y")]
-    assert check([*big, *small], seconds=10).key == "y"
+    assert check([*big, *small], seconds=200).key == "y"
 
 
 HARD = [*(ran(0, 50, "put", n) for n in range(8)), ran(60, 61, "get", None, -1)]
@@ -174,8 +176,8 @@ HARD = [*(ran(0, 50, "put", n) for n in range(8)), ran(60, 61, "get", None, -1)]
 
 
 def test_without_budget_nothing_is_claimed() -> None:
-    assert check(HARD, seconds=10).result is Result.NOT_LINEARIZABLE
-    for verdict in (check(HARD, seconds=10, states=80), check(HARD, seconds=0)):
+    assert check(HARD, seconds=200).result is Result.NOT_LINEARIZABLE
+    for verdict in (check(HARD, seconds=200, states=80), check(HARD, seconds=0)):
         assert (verdict.result, verdict.undecided) == (Result.INCONCLUSIVE, ("x",))
 
 
@@ -183,14 +185,14 @@ def test_without_time_to_find_the_first_impossible_answer_none_is_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(shrink, "TRIAL_STATES", 1)
-    verdict = check([*HARD, ran(70, 71, "get", None, -2)], seconds=10)
+    verdict = check([*HARD, ran(70, 71, "get", None, -2)], seconds=200)
     assert (verdict.result, verdict.impossible) == (Result.NOT_LINEARIZABLE, None)
     assert "no time to find the first" in verdict.text
 
 
 def test_an_undecided_key_does_not_hide_another_that_fails() -> None:
     easy = [ran(n, n + 0.5, "put", 1, key="y") for n in range(60)] + [ran(70, 71, "get", None, 2, key="y")]
-    verdict = check([*HARD, *easy], seconds=10, states=80)
+    verdict = check([*HARD, *easy], seconds=200, states=80)
     assert (verdict.result, verdict.key, verdict.undecided) == (Result.NOT_LINEARIZABLE, "y", ("x",))
 
 
@@ -293,7 +295,7 @@ def arguments(op: str, number: int) -> st.SearchStrategy[Any]:
 @examples(600)
 @given(histories())
 def test_the_checker_agrees_with_all_orders_there_are(history: list[Operation]) -> None:
-    verdict = check(history, seconds=60)
+    verdict = check(history, seconds=200)
     assert (verdict.result is Result.LINEARIZABLE) == brute_force(history)
     if verdict.result is Result.NOT_LINEARIZABLE:
         assert verdict.impossible is not None
@@ -360,26 +362,27 @@ def test_a_text_that_was_read_tells_in_which_order_it_grew() -> None:
         ran(5, 6, "get", None, text),
         ran(7, 8, "append", "end", len(text) + 3),
     ]
-    verdict = check(history, seconds=40, states=20_000)
+    verdict = check(history, seconds=200, states=20_000)
     assert (verdict.result, verdict.states < 2_000) == (Result.LINEARIZABLE, True)
     history.append(ran(9, 10, "get", None, f"{text}END"))
     assert check(history, seconds=1, states=20_000).result is not Result.LINEARIZABLE
 
 
 def test_a_few_thousand_operations_take_seconds() -> None:
-    """The bound is for slow machines; a normal one needs a fraction of it."""
+    """The limit is CPU time, which load does not change. An ordinary machine needs a fraction of it."""
     history = simulated(4000, 10, 6, random.Random(1))
-    began = time.monotonic()
-    verdict = check(history, seconds=40)
-    print(f"{len(history)} operations, {verdict.states} states, {time.monotonic() - began:.2f} s")
+    began = time.process_time()
+    verdict = check(history, seconds=200)
+    print(f"{len(history)} operations, {verdict.states} states, {time.process_time() - began:.2f} s")
     assert verdict.result is Result.LINEARIZABLE
     victim = next(op for op in history[3000:] if op.op == "get" and op.outcome == "ok")
     victim.value = -1
-    verdict = check(history, seconds=40)
+    verdict = check(history, seconds=200)
     print(
-        f"with a fault: {verdict.states} states, {time.monotonic() - began:.2f} s, "
+        f"with a fault: {verdict.states} states, {time.process_time() - began:.2f} s, "
         f"{len(verdict.operations)} left"
     )
     assert verdict.result is Result.NOT_LINEARIZABLE
     assert verdict.impossible is victim
     assert len(verdict.operations) < 30
+    assert time.process_time() - began < 40

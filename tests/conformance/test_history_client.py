@@ -61,6 +61,10 @@ def test_requests_are_those_of_the_contract() -> None:
     assert request_of("incr", "k", 1) == {"op": "incr", "key": "k", "value": 1}
 
 
+LONG = 30.0
+"""A timeout in seconds that a busy machine does not reach."""
+
+
 class Stand:
     """A stand-in for a node: says hello, and answers asks as the test says."""
 
@@ -119,14 +123,14 @@ class Stand:
                 raise AssertionError(f"a client says {kind}")
 
 
-def do(stands: list[Stand], act: Callable[[Client], Awaitable[Operation]], **options: Any) -> Operation:
+def do(stands: list[Stand], act: Callable[[Client], Awaitable[Operation]]) -> Operation:
     """Runs one client against these nodes; it tries the first one first."""
 
     async def main() -> Operation:
         for stand in stands:
             await stand.__aenter__()
         addresses = {stand.name: stand.address for stand in stands}
-        client = Client(1, addresses, time.monotonic, random.Random(1), **options)
+        client = Client(1, addresses, time.monotonic, random.Random(1), attempt_seconds=LONG, patience=LONG)
         client._favourite = stands[0].name  # pyright: ignore[reportPrivateUsage] -- so that the first try is known
         try:
             return await act(client)
@@ -158,9 +162,14 @@ def test_a_follower_s_refusal_leads_to_the_leader_within_one_operation() -> None
     assert [len(stand.asked) for stand in (follower, leader)] == [1, 1]
 
 
-def test_what_is_not_answered_in_time_is_unknown_and_not_asked_again() -> None:
-    silent, other = Stand("n1", lambda _, said: None), Stand("n2", lambda _, said: ok(7))
-    operation = do([silent, other], lambda client: client.run("incr", "x", 1), attempt_seconds=0.05)
+def test_what_is_not_answered_in_time_is_unknown_and_not_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    def let_the_time_pass(_stand: Stand, _said: Message) -> None:
+        loop = asyncio.get_running_loop()
+        clock = loop.time
+        monkeypatch.setattr(loop, "time", lambda: clock() + LONG)
+
+    silent, other = Stand("n1", let_the_time_pass), Stand("n2", lambda _, said: ok(7))
+    operation = do([silent, other], lambda client: client.run("incr", "x", 1))
     assert (operation.outcome, operation.returned, operation.value) == ("unknown", None, None)
     assert (len(silent.asked), len(other.asked)) == (1, 0)
 
@@ -238,7 +247,11 @@ def test_a_workload_ends_when_it_has_enough_and_finishes_what_it_began() -> None
     async def main() -> list[Operation]:
         async with Stand("n1", lambda _, said: ok(None)) as stand:
             return await run_workload(
-                {"n1": stand.address}, random.Random(1), time.monotonic, lambda history: len(history) >= 40
+                {"n1": stand.address},
+                random.Random(1),
+                time.monotonic,
+                lambda history: len(history) >= 40,
+                attempt_seconds=LONG,
             )
 
     history = run(main())

@@ -39,7 +39,7 @@ def test_bands_last_from_a_fault_to_its_end_or_to_the_last() -> None:
 
 
 def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> None:
-    lines = text(STALE, MARKS, check(STALE, seconds=5)).splitlines()
+    lines = text(STALE, MARKS, check(STALE, seconds=200)).splitlines()
     assert lines[0] == "key x: client 1: get x = '<1>' is impossible; it could have answered '<2>'"
     assert len(lines) == 3 + len(STALE) + 5
     [marked] = [line for line in lines if "<<<" in line]
@@ -80,7 +80,7 @@ class Outline(HTMLParser):
 
 def test_the_page_is_whole_and_needs_nothing_else() -> None:
     outline = Outline()
-    html = page(STALE, MARKS, check(STALE, seconds=5), title="C-12 <stale>")
+    html = page(STALE, MARKS, check(STALE, seconds=200), title="C-12 <stale>")
     outline.feed(html)
     assert (outline.open, outline.links) == ([], [])
     assert outline.classes.count("impossible") == 2, "in the few and in the whole"

@@ -31,9 +31,9 @@ async def test_a_failure_is_excused_if_the_suite_may_have_caused_it(
     failure: ExpectationFailed, late: float, is_excused: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The event loop did not run for `late` seconds before the failure."""
-    loop = asyncio.get_running_loop()
+    now = 0.0
+    monkeypatch.setattr("conformance.suite.lag._now", lambda: now)
     async with LagMeter() as lag:
         await asyncio.sleep(0)
-        now = loop.time()
-        monkeypatch.setattr("conformance.suite.lag._now", lambda: now + late)
+        now += late
         assert bool(lag.excuse(failure, patience=10.0)) is is_excused

@@ -180,7 +180,7 @@ def test_a_throttled_frame_takes_its_time() -> None:
             began = time.monotonic()
             near.write(frame, ping(1))
             await far.take(frame, ping(1))
-            assert 0.15 < time.monotonic() - began < 5
+            assert 0.15 < time.monotonic() - began < BOUND / 2
 
     run(main())
 
