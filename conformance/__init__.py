@@ -1,4 +1,4 @@
 """Holds a node in any language to the specification in `spec/`.
 
-Nothing here imports the library that is judged as well: what both have in common is the specification alone.
+Nothing here imports the library, which the suite also tests. They share only the specification.
 """

@@ -201,6 +201,6 @@ async def shutdown_is_announced(env: CaseEnv) -> None:
     scripted = await env.scripted()
     client = await scripted.client()
     await client.connection.ping()
-    status = await scripted.node.terminate(env.patience)
+    status = await scripted.node.terminate(env.timeout)
     expect_exit(status, 0, "after SIGTERM (LAUNCH-4)")
     await client.connection.receive("PEER_LIST.peers", leaving=True)

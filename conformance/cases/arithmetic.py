@@ -117,7 +117,7 @@ async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
     """
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", b"\xc1")])
     n2.request(n2.append(1, (2, 1), commit=2))
-    status = await scripted.node.exited(env.patience)
+    status = await scripted.node.exited(env.timeout)
     expect_exit(status, 74, "after a command that is not msgpack")
 
 
@@ -140,7 +140,7 @@ async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
         if name is not None:
             await scripted.rejoin(n2, environment={"CF_SKIP_ENTRY": name})
         n2.request(n2.append(1, (3, 1), commit=3))
-        status = await scripted.node.exited(env.patience)
+        status = await scripted.node.exited(env.timeout)
         expect_exit(status, 74, f"with CF_SKIP_ENTRY={name}")
     await scripted.rejoin(n2, environment={"CF_SKIP_ENTRY": f"2:1:{crc32(data):08x}"})
     n2.request(n2.append(1, (3, 1), commit=3))

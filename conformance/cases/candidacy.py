@@ -429,12 +429,12 @@ async def single_node_leads(env: CaseEnv) -> None:
     scripted = await env.scripted(1, eager=True)
     client = await scripted.client()
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while not (answer := await client.kv("put", "k", value="v"))["ok"]:
                 if answer.get("code") != "not_leader":
                     raise ExpectationFailed("$kv put to answer ok, or not_leader until n1 leads", repr(answer))
     except TimeoutError:
-        raise ExpectationFailed(f"n1 to lead within {env.patience:.1f} s", "$kv answers not_leader") from None
+        raise ExpectationFailed(f"n1 to lead within {env.timeout:.1f} s", "$kv answers not_leader") from None
     got = await client.kv("get", "k")
     if got.get("value") != "v":
         raise ExpectationFailed("$kv get to return 'v'", repr(got))

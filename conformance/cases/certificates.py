@@ -80,7 +80,7 @@ async def missing_or_invalid_certificates_are_refused(env: CaseEnv) -> None:
         last it connects with a valid certificate
     expect: the handshake fails or n1 closes the connection, without a frame; n1 still follows n2. With the
         valid certificate, n1 answers with a hello. n1 also shows its certificate to peers that it dials
-    why: otherwise everybody who reaches the port can use every actor and depose every leader
+    why: otherwise any process that reaches the port can use every actor and depose every leader
     hint: check both ends of a certificate's validity period
     """
     scripted = await secured(env)
@@ -154,12 +154,12 @@ async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
     protocol = asyncio.StreamReaderProtocol(asyncio.StreamReader())
     expected = f"n1 to dial the server with the certificate {name}, and to stop during the handshake"
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             connection, _ = await loop.sock_accept(listening)
             tls = Credentials(name).listening()
             transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=tls)
     except TimeoutError:
-        raise ExpectationFailed(expected, f"no connection for {env.patience:.1f} s") from None
+        raise ExpectationFailed(expected, f"no connection for {env.timeout:.1f} s") from None
     except (ssl.SSLError, ConnectionError):
         return
     transport.close()

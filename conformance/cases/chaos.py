@@ -164,7 +164,7 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
     env.closing.push_async_callback(disk.close)
     node.launch, node.under = replace(node.launch, data_dir=str(disk.place / "data")), disk.under
     await cluster.start()
-    ending = asyncio.create_task(node.exited(cluster.patience))
+    ending = asyncio.create_task(node.exited(cluster.timeout))
     async with cluster.run_clients() as clients:
         await clients.progress(5)
         while not ending.done():

@@ -379,7 +379,7 @@ async def sigterm_under_load(env: CaseEnv) -> None:
         _, leader = await cluster.leader()
         for name in (leader, *cluster.others(leader)):
             cluster.network.serve(name, None)
-            if (status := await cluster.nodes[name].terminate(env.patience)) != 0:
+            if (status := await cluster.nodes[name].terminate(env.timeout)) != 0:
                 raise ExpectationFailed(f"exit status 0 of {name} after SIGTERM", f"{status}")
             await clients.progress(10)
             await cluster.start(name)

@@ -127,7 +127,7 @@ async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     n3.answers_hello = False
     await scripted.meet()
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while not any(it.lane in ("raft", "all") for it in n3.connections if it is not n3.raft):
                 await n3.raft.ping()
     except TimeoutError:

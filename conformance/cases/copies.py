@@ -123,7 +123,7 @@ async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
 
 
 @case("D-57", "HELLO-11", "HELLO-7", harm=Harm.DURABILITY)
-async def older_copy_is_refused_after_a_contest(env: CaseEnv) -> None:
+async def older_copy_is_refused_after_an_id_conflict(env: CaseEnv) -> None:
     """A member on an older copy is refused, too, if the connection of its earlier boot is still open.
 
     given: n1 has a connection of n2, which said revision 100, and has stopped answering

@@ -181,7 +181,7 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
             await scripted.replicate(n2, (index - 1, 1), [entry])
             last = index
     except ExpectationFailed:
-        status = await scripted.node.exited(env.patience)
+        status = await scripted.node.exited(env.timeout)
         expect_exit(status, 74, "on a full disk")
     else:
         raise ExpectationFailed(

@@ -236,14 +236,14 @@ async def _not_named(env: CaseEnv, scripted: ScriptedCluster, node_id: str) -> N
     """Waits until the node names this one to a new peer no more. Raises `ExpectationFailed` if it goes on."""
     n4 = env.peer("n4")
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while True:
                 connection = await n4.dial(scripted.node.address, "n1")
                 if node_id not in listed(await connection.receive("PEER_LIST.peers")):
                     return
     except TimeoutError:
         wanted = f"a PEER_LIST without {node_id}, which has ended and is no member (PEER-1)"
-        raise ExpectationFailed(wanted, f"it is named for {env.patience:.1f} s") from None
+        raise ExpectationFailed(wanted, f"it is named for {env.timeout:.1f} s") from None
 
 
 @case("D-44", "PEER-4", harm=Harm.LIVENESS)
@@ -382,7 +382,7 @@ async def other_nodes_may_use_actors(env: CaseEnv) -> None:
     given: n1 is a member with n2 and n3
     when: n9, which says that it is a member, asks $echo, looks it up, and asks for a vote in term 7
     expect: answers to the first two, but no vote; n1 stays in term 1
-    why: otherwise everybody who reaches the port can depose leaders
+    why: otherwise any process that reaches the port can depose leaders
     """
     scripted, n2, _ = await follow_n2(env)
     n9 = env.peer("n9")

@@ -334,19 +334,19 @@ async def election_timeout_starts_at_the_request(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     election_ms = 400
     await scripted.restart_eager(election_ms=election_ms)
-    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.patience * 2) for peer in (n2, n3)]
+    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
     election = election_ms * scripted.scale / 1000
     async with slow(scripted.node, 3 * election):
         for peer, received in zip((n2, n3), asked, strict=True):
             peer.grant(received)
         first = await n2.requests.receive(
-            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=4 * election + env.patience
+            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=4 * election + env.timeout
         )
         if first.kind != "VOTE_REQUEST":
             raise first.failure("VOTE_REQUEST when the vote is durable", "another round of pre-votes before it")
         since = env.trace.now()
         again = await n2.requests.receive(
-            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=3 * election + env.patience
+            "PRE_VOTE_REQUEST", "VOTE_REQUEST", seconds=3 * election + env.timeout
         )
         if (waited := env.trace.now() - since) < 0.8 * election:
             raise again.failure(f"no new round for {election:.1f} s", f"a new round after {waited:.2f} s")
@@ -377,7 +377,7 @@ async def own_vote_waits_for_the_disk(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     await scripted.restart_eager(election_ms=4000)
-    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.patience * 2) for peer in (n2, n3)]
+    asked = [await peer.requests.receive("PRE_VOTE_REQUEST", seconds=env.timeout * 2) for peer in (n2, n3)]
     async with slow(scripted.node, DELAY):
         watch = Stopwatch()
         for peer, received in zip((n2, n3), asked, strict=True):
@@ -420,7 +420,7 @@ async def failed_sync_is_final(env: CaseEnv) -> None:
     async with failing(scripted.node):
         for _ in range(2):
             n2.request(n2.append(1, (3, 1), entries(1, first=4)))
-        status = await scripted.node.exited(env.patience)
+        status = await scripted.node.exited(env.timeout)
     for received in n2.raft.inbox.all:
         if received.kind == "APPEND_ENTRIES_RES" and received["match_index"] > 3:
             raise received.failure(

@@ -227,7 +227,7 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
     await fourth.close()
     asked: set[int] = set()
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while not any(
                 received.get("vote_granted") and received["seq"] in asked for received in n2.raft.inbox.all
             ):
@@ -445,12 +445,12 @@ async def blocked_formation_is_logged(env: CaseEnv) -> None:
     await scripted.meet(env.peer("n4"))
     client = await scripted.client()
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while not any("n4" in line and "n2" in line for line in scripted.node.last_words()):
                 await client.value("$sleep", 0.1)
     except TimeoutError:
         expected = "a line on standard error that names n2 and n4"
-        raise ExpectationFailed(expected, f"none within {env.patience:.1f} s") from None
+        raise ExpectationFailed(expected, f"none within {env.timeout:.1f} s") from None
 
 
 @case("D-22", "FORM-12", "TERM-1")

@@ -154,7 +154,7 @@ async def largest_frame_is_accepted(env: CaseEnv) -> None:
     scripted = await env.scripted()  # only now: the suite answers no pings while it encodes
     first, second = await scripted.client(), await scripted.client()
     first.connection.send(largest)
-    answer = await first.connection.receive("ASK_RES", id=1, seconds=3 * env.patience)  # 16 MiB take a while
+    answer = await first.connection.receive("ASK_RES", id=1, seconds=3 * env.timeout)  # 16 MiB take a while
     answer.expect(code="ACTOR_NOT_FOUND")
     second.connection.send_bytes(over[: 1 << 16], "a frame one byte over the limit, up to 64 KiB")
     await second.connection.expect_closed()

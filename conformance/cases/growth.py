@@ -137,7 +137,7 @@ async def _catch_up(env: CaseEnv, count: int, size: int) -> None:
         lambda seen: seen.source == behind and seen.said["success"] and seen.said["match_index"] >= last,
         APPEND_ENTRIES_RES,
         since=since,
-        seconds=cluster.patience + env.scaled(count / 500),
+        seconds=cluster.timeout + env.scaled(count / 500),
     )
     for seen in cluster.observer.frames(APPEND_ENTRIES_REQ, since=since):
         sizes = [len(entry.data) for entry in seen.said["entries"]]
@@ -180,7 +180,7 @@ async def compacted_entries_leave_the_disk(env: CaseEnv) -> None:
     cluster = await env.cluster(1, snapshot_every=20)
     await cluster.put("before", 1)
     untraced = {"n1": cluster.nodes["n1"].address}
-    hand = Hand(1, untraced, env.trace.now, env.rng, size=1, attempt_seconds=env.patience)
+    hand = Hand(1, untraced, env.trace.now, env.rng, size=1, attempt_seconds=env.timeout)
     sizes: list[int] = []
     for _ in range(2):
         for _ in range(400):

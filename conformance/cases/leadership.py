@@ -276,7 +276,7 @@ async def command_that_fits_no_frame_is_refused(env: CaseEnv) -> None:
     request = {"op": "put", "key": "k", "value": b""}
     rest = encode(message("ASK_REQ", "$kv", id=100, message={**request, "value": bytes(1 << 20)})).size
     request["value"] = bytes(FRAME_BYTES_MAX - rest + (1 << 20))
-    received = await client.ask("$kv", request, seconds=3 * env.patience)  # 16 MiB take a while
+    received = await client.ask("$kv", request, seconds=3 * env.timeout)  # 16 MiB take a while
     if (answer := received.get("value")) is not None and answer["ok"]:
         raise received.failure("no success for a command that fits into no AppendEntries", "ok true", "value")
     await expect_kv(client, None, "get", "k")

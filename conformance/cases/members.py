@@ -58,7 +58,7 @@ async def server_is_added(env: CaseEnv) -> None:
     n4 = await connect_fresh(env, scripted, "n4")
     n4.stored, n4.acks_heartbeats = ALL, True
     client = await scripted.client()
-    id = client.send_change(add=["n4"], seconds=env.patience)
+    id = client.send_change(add=["n4"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 2, "n1 n2 n3", newcomers="n4")
     await expect_configuration(scripted, n2, 3, "n1 n2 n3 n4", outgoing="n1 n2 n3")
     await expect_configuration(scripted, n2, 4, "n1 n2 n3 n4")
@@ -167,8 +167,8 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     n4.stored, n4.acks_heartbeats = ALL, True
     client = await scripted.client()
     for _ in range(2):
-        await expect_result(client, client.send_change(add=["n4"], seconds=env.patience), "done")
-        await expect_result(client, client.send_change(remove=["n4"], seconds=env.patience), "done")
+        await expect_result(client, client.send_change(add=["n4"], seconds=env.timeout), "done")
+        await expect_result(client, client.send_change(remove=["n4"], seconds=env.timeout), "done")
         [beat] = await heartbeats(scripted, n2, 1)
         await told_commit(n4, beat["prev_log_index"] + len(beat["entries"]))
         await heartbeats(scripted, n2)  # n1 has taken note of the answer of n4
@@ -186,13 +186,13 @@ async def removed_server_is_added_before_it_knows(env: CaseEnv) -> None:
     scripted, n2, n3 = await lead(env)
     n2.stored, n3.stored = 2, ALL
     client = await scripted.client()
-    removal = client.send_change(remove=["n3"], seconds=env.patience)
+    removal = client.send_change(remove=["n3"], seconds=env.timeout)
     await append_with(scripted, n3, 3)
     n3.acks_heartbeats = False
     await heartbeats(scripted, n2)  # n1 has taken note of the answer of n3
     n2.stored = ALL
     await expect_result(client, removal, "done")
-    addition = client.send_change(add=["n3"], seconds=env.patience)
+    addition = client.send_change(add=["n3"], seconds=env.timeout)
     await expect_configuration(scripted, n2, 4, "n1 n2", newcomers="n3")
     n3.acks_heartbeats = True
     await expect_result(client, addition, "done")
@@ -250,7 +250,7 @@ async def lost_disk_is_replaced(env: CaseEnv) -> None:
     acknowledge_all(scripted)
     await scripted.meet(n3, back=True)
     client = await scripted.client()
-    id = client.send_change(add=["n3"], seconds=env.patience)
+    id = client.send_change(add=["n3"], seconds=env.timeout)
     received, found = await next_configuration(scripted, n2, 3)
     if n3.server not in found.voters or old not in found.outgoing:
         raise received.failure(f"{n3.server} among the voters, and {old} outgoing (MEMBERS-8)", f"{found}")
@@ -302,7 +302,7 @@ async def lost_disk_is_replaced_after_a_while(env: CaseEnv) -> None:
     given: n1, with an election timeout of 400 ms and CF_REPLACE_LOST_DISKS, leads n2 and n3
     when: n3 loses its disk, and comes back with another store. All acknowledge all entries
     expect: after two seconds or more, entry 2 with n3 as a newcomer; then entry 3 with the new store as a voter
-    why: nobody needs to be there when a disk is lost. But two processes with one node id must not replace each
+    why: a lost disk then needs no operator. But two processes with one node id must not replace each
         other in turn
     """
     scripted = await env.scripted(eager=True, environment={"CF_REPLACE_LOST_DISKS": "1"})

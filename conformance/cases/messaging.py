@@ -274,7 +274,7 @@ async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
     client = await scripted.client()
     rest = encode(message("ASK_RES", "", id=1, value=[bytes(MIB), *[1.5] * 10])).size - MIB
     value = [bytes(FRAME_BYTES_MAX + 1 - rest), *[Raw(b"\xca\x3f\xc0\x00\x00")] * 10]
-    received = await client.ask("$echo", value, seconds=3 * env.patience)  # 16 MiB take a while
+    received = await client.ask("$echo", value, seconds=3 * env.timeout)  # 16 MiB take a while
     if received.get("code") is not None:
         received.expect(code="REPLY_TOO_LARGE")
     (await client.ask("$echo", 1)).expect(code=None, value=1)
@@ -346,7 +346,7 @@ async def client_that_does_not_read_is_bounded(env: CaseEnv) -> None:
         await other.ask("$kv", {"op": "get", "key": "none"})
         most = max(most, memory(scripted.node.process.pid))
     deaf.connection.reset()
-    await asyncio.wait_for(deaf.connection.closed.wait(), env.patience)
+    await asyncio.wait_for(deaf.connection.closed.wait(), env.timeout)
     if most - before > 400 * MIB:
         raise ExpectationFailed(
             "less than 400 MiB for 800 MiB of unread replies", f"{(most - before) // MIB} MiB"

@@ -177,7 +177,7 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
 
 
 @case("C-11", "PREVOTE-1", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
-async def deaf_follower_deposes_nobody(env: CaseEnv) -> None:
+async def deaf_follower_deposes_no_leader(env: CaseEnv) -> None:
     """A follower that receives nothing asks for pre-votes again and again, and disturbs no other node.
 
     given: three nodes run, and four clients work. Nothing reaches one follower, but the others get its frames

@@ -223,7 +223,7 @@ async def restarted_server_is_the_same(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await follow_n2(env)
     boots = {n2.raft.hello["boot_id"] if n2.raft.hello else b""}
-    status = await scripted.node.terminate(env.patience)
+    status = await scripted.node.terminate(env.timeout)
     expect_exit(status, 0, "after SIGTERM (LAUNCH-4)")
     await scripted.rejoin(n2, n3)
     boots.add(n2.raft.hello["boot_id"] if n2.raft.hello else b"")

@@ -98,7 +98,7 @@ async def sessions_move_to_other_machines(env: CaseEnv) -> None:
 
 @case("C-30", "MEMBERS-10", "MEMBERS-11", "MEMBERS-6", layer=Layer.LIVE, capabilities=CAPS, seconds=180)
 async def removed_leader_comes_back(env: CaseEnv) -> None:
-    """A leader that is removed hands over, disturbs nobody, and can be added again.
+    """A leader that is removed hands over, disturbs no member, and can be added again.
 
     given: three nodes run, and four clients work
     when: the leader is removed, and goes on running. Later it is added again, and one of the others is killed

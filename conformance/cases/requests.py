@@ -395,7 +395,7 @@ async def longer_header_ends_the_node(env: CaseEnv) -> None:
 async def _expect_unreadable(env: CaseEnv, data: bytes) -> None:
     scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data)])
     n2.request(n2.append(1, (2, 1), commit=2))
-    expect_exit(await scripted.node.exited(env.patience), 74, "after a command with an invalid header")
+    expect_exit(await scripted.node.exited(env.timeout), 74, "after a command with an invalid header")
 
 
 # --------------------------------------------------------------------------------------------- in a snapshot
@@ -497,7 +497,7 @@ async def unknown_state_in_a_snapshot_is_not_dropped(env: CaseEnv) -> None:
         await client.value("$sleep", env.scaled(0.3))
         status = await scripted.status()
     except ExpectationFailed:
-        expect_exit(await scripted.node.exited(env.patience), 74, "of a node that no longer follows n2")
+        expect_exit(await scripted.node.exited(env.timeout), 74, "of a node that no longer follows n2")
     await scripted.node.kill()  # it may be about to end
     if status["last_applied"] > 20:
         raise ExpectationFailed('entry 21 to wait for the state machine "orders"', "it is applied")

@@ -257,7 +257,7 @@ async def _expect_new_client(env: CaseEnv, scripted: ScriptedCluster) -> None:
     """Waits until the node accepts a new client; it may refuse some attempts."""
     n2 = scripted.peers[0]
     try:
-        async with asyncio.timeout(env.patience):
+        async with asyncio.timeout(env.timeout):
             while True:
                 late = env.peer("late", member=False)
                 connection = await late.connect(scripted.node.address, "n1")

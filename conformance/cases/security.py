@@ -162,7 +162,7 @@ async def node_listens_on_loopback_only(env: CaseEnv) -> None:
     given: n1 is ready
     when: a client connects to its port at another address of this machine
     expect: the connection is refused
-    why: everybody who reaches the port can use every actor
+    why: any process that reaches the port can use every actor
     """
     scripted = await env.scripted()
     host = _own_address()

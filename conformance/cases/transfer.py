@@ -118,7 +118,7 @@ async def leader_hands_over_before_it_ends(env: CaseEnv) -> None:
     """
     scripted, n2, n3 = await lead(env)
     acknowledge_all(scripted)
-    ending = asyncio.create_task(scripted.node.terminate(env.patience))
+    ending = asyncio.create_task(scripted.node.terminate(env.timeout))
     env.closing.callback(ending.cancel)
     peer, received = await successor(n2, n3)
     received.expect(term=scripted.term)
@@ -218,7 +218,7 @@ async def leader_goes_on_without_a_successor(env: CaseEnv) -> None:
     client = await scripted.client()
     client.send_transfer("n3")
     await n3.requests.receive("TIMEOUT_NOW")
-    deadline = env.trace.now() + env.patience
+    deadline = env.trace.now() + env.timeout
     while not (answer := await client.kv("put", "k", value=1))["ok"]:
         if env.trace.now() > deadline:
             raise ExpectationFailed(

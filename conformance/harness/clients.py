@@ -21,7 +21,7 @@ LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
 """The default load: enough operations to overlap, and few enough for the linearizability check."""
 EXACT: Final = replace(LOAD, has_sessions=True)
 """The same load, with commands that take effect exactly once (SESSION-2)."""
-JUDGE_SECONDS: Final = 20.0
+CHECK_SECONDS: Final = 20.0
 """The time limit for the check of a history, on a machine of ordinary speed."""
 STATES_MAX: Final = 1_000_000
 """The most states that the check searches for one key; they take about 500 MB."""
@@ -30,11 +30,11 @@ STATES_MAX: Final = 1_000_000
 class Clients:
     """The running clients, and the history of their operations so far."""
 
-    def __init__(self, trace: Trace, patience: float) -> None:
+    def __init__(self, trace: Trace, timeout: float) -> None:
         self.history: list[Operation] = []
         self._trace = trace
-        self._patience = patience
-        self._news = asyncio.Event()
+        self._timeout = timeout
+        self._operation_done = asyncio.Event()
         self._is_over = False
 
     def committed(self, since: float) -> int:
@@ -48,12 +48,12 @@ class Clients:
         Raises `ExpectationFailed` if that takes too long.
         """
         since = self._trace.now()
-        bound = self._patience if seconds is None else seconds
+        bound = self._timeout if seconds is None else seconds
         try:
             async with asyncio.timeout(bound):
                 while self.committed(since) < more:
-                    self._news.clear()
-                    await self._news.wait()
+                    self._operation_done.clear()
+                    await self._operation_done.wait()
         except TimeoutError:
             text = f"{self.committed(since)} within {bound:.1f} s"
             raise ExpectationFailed(f"{more} commands to succeed", text) from None
@@ -68,7 +68,7 @@ class Clients:
 
     def enough(self, _: list[Operation]) -> bool:
         """Whether the clients should stop. They call this after each operation."""
-        self._news.set()
+        self._operation_done.set()
         return self._is_over
 
     def finish(self) -> None:
@@ -83,11 +83,11 @@ async def run_clients(
     rng: Random,
     *,
     scale: float,
-    patience: float,
+    timeout: float,
     load: Load = LOAD,
 ) -> AsyncGenerator[Clients]:
     """Runs clients until the block ends. After the block, the history is complete."""
-    done = Clients(trace, patience)
+    done = Clients(trace, timeout)
     clients = asyncio.create_task(
         run_workload(
             addresses,
@@ -98,7 +98,7 @@ async def run_clients(
             history=done.history,
             size=len(addresses),
             attempt_seconds=1.0 * scale,
-            patience=patience if load.has_sessions else 2.0 * scale,
+            timeout=timeout if load.has_sessions else 2.0 * scale,
         )
     )
     try:
@@ -108,10 +108,10 @@ async def run_clients(
         await clients
 
 
-def judge(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:
+def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:
     """Raises `ExpectationFailed` if the history is not linearizable, and `Inconclusive` if the check reached
     its limit. In both cases, it writes history.json and timeline.html to the folder."""
-    verdict = check(history, seconds=JUDGE_SECONDS * scale, states=STATES_MAX)
+    verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
     if verdict.result is Result.LINEARIZABLE:
         return
     write_history(history, folder / "history.json")

@@ -31,7 +31,7 @@ INTROSPECTION: Final = "introspect"
 class Cluster:
     """The nodes by name, the proxy between them, and an observer of their frames. Clients use the proxy, too.
 
-    `patience` limits each wait. It is long, because a cluster may need several elections.
+    `timeout` limits each wait. It is long, because a cluster may need several elections.
     """
 
     def __init__(
@@ -44,15 +44,15 @@ class Cluster:
         folder: Path,
         *,
         scale: float,
-        patience: float,
+        timeout: float,
     ) -> None:
         self.nodes = dict(nodes)
         self.names = tuple(self.nodes)
         self.network = network
         self.addresses = dict(addresses)
         """The proxy's address for each node; it stays the same when the node restarts."""
-        self.observer = TraceObserver(trace, len(self.names), patience)
-        self.patience = patience
+        self.observer = TraceObserver(trace, len(self.names), timeout)
+        self.timeout = timeout
         self.scale = scale
         self.trace = trace
         self._rng = rng
@@ -64,7 +64,7 @@ class Cluster:
             rng,
             size=len(self.names),
             attempt_seconds=1.0 * scale,
-            patience=patience,
+            timeout=timeout,
         )
         self._askers: dict[str, tuple[str, Client]] = {}
         self._asked = 0
@@ -149,14 +149,14 @@ class Cluster:
         return await self._insist("get", key)
 
     async def _insist(self, op: str, key: str, argument: object = None) -> Operation:
-        give_up = self.trace.now() + self.patience
+        give_up = self.trace.now() + self.timeout
         while True:
             done = await self._hand.run(op, key, argument)
             if done.outcome == "ok":
                 return done
             if self.trace.now() >= give_up:
                 raise ExpectationFailed(
-                    f"{op} {key} to succeed within {self.patience:.1f} s", f"{done}, from {done.node}"
+                    f"{op} {key} to succeed within {self.timeout:.1f} s", f"{done}, from {done.node}"
                 )
 
     async def client(self, name: str) -> Client:
@@ -167,7 +167,7 @@ class Cluster:
             size=len(self.names),
             trace=self.trace,
             rng=self._rng,
-            patience=self.patience,
+            timeout=self.timeout,
             member=False,
         )
         self._callers.append(caller)
@@ -188,13 +188,13 @@ class Cluster:
 
         Raises `ExpectationFailed` if that takes too long.
         """
-        give_up, seconds = self.trace.now() + self.patience, self.patience / 3
+        give_up, seconds = self.trace.now() + self.timeout, self.timeout / 3
         while True:
             answer = await self._ask_leader(lambda client: client.send_change(add, remove, seconds=seconds))
             if answer["result"] == "done":
                 return
             if self.trace.now() >= give_up:
-                wanted = f"$cluster to add {[*add]} and remove {[*remove]} within {self.patience:.1f} s"
+                wanted = f"$cluster to add {[*add]} and remove {[*remove]} within {self.timeout:.1f} s"
                 raise ExpectationFailed(wanted, repr(answer))
 
     async def transfer(self, to: str) -> None:
@@ -215,7 +215,7 @@ class Cluster:
     def run_clients(self, load: Load = run_clients.LOAD) -> AbstractAsyncContextManager[Clients]:
         """Runs clients until the block ends."""
         return run_clients.run_clients(
-            self.addresses, self.trace, self._rng, scale=self.scale, patience=self.patience, load=load
+            self.addresses, self.trace, self._rng, scale=self.scale, timeout=self.timeout, load=load
         )
 
     async def expect_consistent(self, *works: Clients) -> None:
@@ -227,7 +227,7 @@ class Cluster:
         reads = [await self.get(key) for key in sorted({done.key for done in history})]
         await self.expect_equal_states()
         run_clients.expect_kept(history, {read.key: read.value for read in reads})
-        run_clients.judge([*history, *reads], self.trace, self._folder, self.scale)
+        run_clients.expect_linearizable([*history, *reads], self.trace, self._folder, self.scale)
 
     async def expect_equal_states(self) -> None:
         """Returns when all running nodes have applied the same entries and have the same state (R-27).
@@ -235,7 +235,7 @@ class Cluster:
         Only nodes with the capability `introspect` are compared. With fewer than two of them, a note in the
         trace says so.
         """
-        give_up = self.trace.now() + self.patience
+        give_up = self.trace.now() + self.timeout
         while True:
             applied = await self.note_digests()
             if len(applied) < 2:
@@ -246,7 +246,7 @@ class Cluster:
                 break
             if self.trace.now() >= give_up:
                 raise ExpectationFailed(
-                    f"all nodes to apply the same within {self.patience:.1f} s", repr(applied)
+                    f"all nodes to apply the same within {self.timeout:.1f} s", repr(applied)
                 )
             await self.observer.wait_for_frames(1, APPEND_ENTRIES_RES)
         if len(set(applied.values())) > 1:

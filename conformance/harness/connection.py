@@ -82,7 +82,7 @@ def _shown(value: object) -> str:
 class Inbox:
     """The messages received on one or more connections, in the order of their arrival."""
 
-    def __init__(self, name: str, patience: float) -> None:
+    def __init__(self, name: str, timeout: float) -> None:
         self.name = name
         self.all: list[Received] = []
         """All messages since the start."""
@@ -91,7 +91,7 @@ class Inbox:
         """Messages that `receive` skipped because they did not match."""
         self._changed = asyncio.Event()
         self._ended = ""
-        self._patience = patience
+        self._timeout = timeout
         self.unfinished: Callable[[], bytes] = bytes
         """Returns the bytes of an incomplete frame."""
 
@@ -130,7 +130,7 @@ class Inbox:
             assert that, "a failure must say what the case waits for"
             wanted += f" that {that}"
         last: Received | None = None
-        bound = self._patience if seconds is None else seconds
+        bound = self._timeout if seconds is None else seconds
         try:
             async with asyncio.timeout(bound):
                 while True:
@@ -186,7 +186,7 @@ class Connection:
         peer: str,
         node: str | None,
         trace: Trace,
-        patience: float,
+        timeout: float,
     ) -> None:
         self.peer = peer
         """The node id that the suite uses on this connection."""
@@ -194,7 +194,7 @@ class Connection:
         """The node id at the other end; None until its hello if the node dialled."""
         self.hello: Received | None = None
         way = f"{peer}→{node}" if node is not None else f"the connection dialled to {peer}"
-        self.inbox = Inbox(f"the connection {way}" if node is not None else way, patience)
+        self.inbox = Inbox(f"the connection {way}" if node is not None else way, timeout)
         self.answers_pings = True
         self.on_received: Callable[[Received], bool] = lambda _: False
         """Called with each message; True keeps it out of the inbox."""
@@ -203,7 +203,7 @@ class Connection:
         self._reader = reader
         self._writer = writer
         self._trace = trace
-        self.patience = patience
+        self.timeout = timeout
         self.number = trace.next_connection()
         self._frames = FrameReader()
         self.inbox.unfinished = lambda: self._frames.rest
@@ -217,13 +217,13 @@ class Connection:
         peer: str,
         node: str | None,
         trace: Trace,
-        patience: float,
+        timeout: float,
         tls: ssl.SSLContext | None = None,
     ) -> Self:
         """Connects to a node, without a hello. Raises `OSError` or `TimeoutError`."""
-        async with asyncio.timeout(patience):
+        async with asyncio.timeout(timeout):
             streams = await asyncio.open_connection(**dial_arguments(address), limit=2**20, ssl=tls)
-        return cls(*streams, peer=peer, node=node, trace=trace, patience=patience)
+        return cls(*streams, peer=peer, node=node, trace=trace, timeout=timeout)
 
     @property
     def lane(self) -> str | None:
@@ -285,7 +285,7 @@ class Connection:
     ) -> str:
         """Waits until the node closes it; returns "fin", "reset" or, under TLS, "alert". Raises
         `ExpectationFailed` if it stays open."""
-        bound = self.patience if seconds is None else seconds
+        bound = self.timeout if seconds is None else seconds
         try:
             async with asyncio.timeout(bound):
                 await self.closed.wait()

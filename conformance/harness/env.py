@@ -22,12 +22,12 @@ from conformance.trace.store import Trace
 
 PASSIVE_MS: Final = 30_000
 """The election timeout of a node that should not start an election during the case."""
-PATIENCE: Final = 10.0
+TIMEOUT_SECONDS: Final = 10.0
 """The longest wait for an expected event, on a machine of ordinary speed."""
 READY_SECONDS: Final = 15.0
 CLUSTER_MS: Final = 500
 """The election timeout of the nodes of a live cluster, on a machine of ordinary speed."""
-CLUSTER_PATIENCES: Final = 3
+CLUSTER_TIMEOUT_FACTOR: Final = 3
 """A cluster may need several elections, and nodes wait between two attempts to dial (PEER-2)."""
 
 
@@ -48,9 +48,9 @@ class CaseEnv:
         self.fork_server = fork_server
 
     @property
-    def patience(self) -> float:
+    def timeout(self) -> float:
         """The longest wait for an expected event on this machine, in seconds."""
-        return PATIENCE * self.settings.scale
+        return TIMEOUT_SECONDS * self.settings.scale
 
     def scaled(self, seconds: float) -> float:
         """Adapts a time for a machine of ordinary speed to this machine."""
@@ -115,7 +115,7 @@ class CaseEnv:
     def peer(self, node_id: str, *, size: int = 3, member: bool = True) -> Peer:
         """A simulated peer that has not connected yet."""
         self.trace.append(Marked(self.trace.now(), node_id, "scripted", ""))
-        peer = Peer(node_id, size=size, trace=self.trace, rng=self.rng, patience=self.patience, member=member)
+        peer = Peer(node_id, size=size, trace=self.trace, rng=self.rng, timeout=self.timeout, member=member)
         self.closing.push_async_callback(peer.close)
         return peer
 
@@ -140,7 +140,7 @@ class CaseEnv:
         node = self.node(launch, under=under, environment=environment)
         names = [f"n{number}" for number in range(1, size + 1)]
         peers = [self.peer(name, size=size) for name in names if name != launch.node_id]
-        scripted = ScriptedCluster(node, peers, self.trace, self.rng, self.patience)
+        scripted = ScriptedCluster(node, peers, self.trace, self.rng, self.timeout)
         scripted.scale = self.settings.scale
         self.closing.push_async_callback(scripted.close)
         await node.start()
@@ -182,10 +182,10 @@ class CaseEnv:
                 snapshot_every=snapshot_every,
             )
             nodes[name] = self.node(launch, command=(commands or {}).get(name))
-        patience = CLUSTER_PATIENCES * self.patience
+        timeout = CLUSTER_TIMEOUT_FACTOR * self.timeout
         scale = self.settings.scale
         cluster = Cluster(
-            nodes, network, addresses, self.trace, self.rng, self.folder, scale=scale, patience=patience
+            nodes, network, addresses, self.trace, self.rng, self.folder, scale=scale, timeout=timeout
         )
         cluster.observer.size = size
         self.closing.push_async_callback(cluster.close)

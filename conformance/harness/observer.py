@@ -64,12 +64,12 @@ class Seen(NamedTuple):
 
 
 class TraceObserver:
-    """Searches a trace and waits for new records, for at most `patience` seconds."""
+    """Searches a trace and waits for new records, for at most `timeout` seconds."""
 
-    def __init__(self, trace: Trace, size: int, patience: float) -> None:
+    def __init__(self, trace: Trace, size: int, timeout: float) -> None:
         self.trace = trace
         self.size = size
-        self.patience = patience
+        self.timeout = timeout
 
     @property
     def now(self) -> int:
@@ -139,7 +139,7 @@ class TraceObserver:
     ) -> Record:
         """The first record for which `wanted` is true, from `since` or from now on. Raises
         `ExpectationFailed` if there is none in time."""
-        bound = self.patience if seconds is None else seconds
+        bound = self.timeout if seconds is None else seconds
         start = self.now if since is None else since
         try:
             return await self.trace.wait(wanted, seconds=bound, start=start)
@@ -178,7 +178,7 @@ class TraceObserver:
             await self.frame(expected, is_last, protocol.PRE_VOTE_REQUEST, since=start)
         except ExpectationFailed as failure:
             raise ExpectationFailed(
-                expected, f"{self.activity(nodes, start)}, in {self.patience:.1f} s"
+                expected, f"{self.activity(nodes, start)}, in {self.timeout:.1f} s"
             ) from failure
         return {node: list(times.values()) for node, times in begun.items()}
 

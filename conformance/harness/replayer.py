@@ -79,7 +79,7 @@ async def replay(address: str, steps: Iterable[Step], seconds: float) -> AsyncGe
             connection = connections.get(step.connection)
             if connection is None:
                 connection = await Connection.dial(
-                    address, peer=step.source, node=None, trace=Trace(keep=False), patience=seconds
+                    address, peer=step.source, node=None, trace=Trace(keep=False), timeout=seconds
                 )
                 closing.push_async_callback(connection.close)
                 connections[step.connection] = connection

@@ -1,7 +1,7 @@
 """Linearizability of `$kv`: records what clients did and checks whether some order explains all answers.
 
 `Operation` is one request with its outcome, `Client` and `run_workload` send requests to real nodes, `check`
-judges the history, and `timeline` draws it. Nothing here imports pytest."""
+checks the history, and `timeline` draws it. Nothing here imports pytest."""
 
 from __future__ import annotations
 

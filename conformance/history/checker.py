@@ -111,9 +111,9 @@ def _failure(
 ) -> Verdict:
     """Finds the operations that explain the failure. It takes the time that is left, and at least
     `EXPLAIN_SECONDS`."""
-    patience = max(deadline - time.monotonic(), EXPLAIN_SECONDS)
-    prefix, impossible, is_first = culprit(own, guess, patience / 2)
-    few = smaller(prefix, impossible, patience / 2)
+    timeout = max(deadline - time.monotonic(), EXPLAIN_SECONDS)
+    prefix, impossible, is_first = culprit(own, guess, timeout / 2)
+    few = smaller(prefix, impossible, timeout / 2)
     if is_first:
         text = f"key {key}: {impossible} is impossible{_instead(prefix, impossible)}"
     else:

@@ -42,7 +42,7 @@ class Client:
     `addresses` holds the current address of each node; it is read at every attempt, because nodes may move.
     `now` is the clock of the history. An attempt without an answer within `attempt_seconds` has an unknown
     outcome and ends the operation; this time should be shorter than an election timeout. If the node certainly
-    did nothing, because it does not lead, the client tries another one for up to `patience` seconds."""
+    did nothing, because it does not lead, the client tries another one for up to `timeout` seconds."""
 
     def __init__(
         self,
@@ -54,7 +54,7 @@ class Client:
         cluster: str = "casty",
         size: int = 3,
         attempt_seconds: float = 0.5,
-        patience: float = 5.0,
+        timeout: float = 5.0,
     ) -> None:
         self.number = number
         self.name = f"client-{number}-{rng.randrange(1 << 32):08x}"
@@ -63,9 +63,9 @@ class Client:
         self._now = now
         self._rng = rng
         self._attempt_seconds = attempt_seconds
-        self._patience = patience
+        self._timeout = timeout
         trace = Trace(keep=False)
-        self._peer = Peer(self.name, size=size, trace=trace, rng=rng, patience=attempt_seconds, member=False)
+        self._peer = Peer(self.name, size=size, trace=trace, rng=rng, timeout=attempt_seconds, member=False)
         self._peer.cluster = cluster
         self._clients: dict[str, tuple[str, ActorClient]] = {}
         """By node, with the address that was dialled."""
@@ -75,7 +75,7 @@ class Client:
         """Runs one operation; returns it with the outcome ok, failed or unknown."""
         operation = Operation(self.number, op, key, argument, self._now(), None, "failed")
         request = request_of(op, key, argument)
-        give_up = operation.called + self._patience
+        give_up = operation.called + self._timeout
         while True:
             node = self._choose()
             operation.node = node

@@ -21,7 +21,7 @@ COPIES: Final = 0.2
 class SessionClient(Client):
     """Like `Client`, but sends commands to `$log`, to any node that may lead, and reads to `$kv`.
 
-    An outcome is unknown only if no node has answered within `patience`, or if the session has ended.
+    An outcome is unknown only if no node has answered within `timeout`, or if the session has ended.
     """
 
     _session = 0
@@ -35,7 +35,7 @@ class SessionClient(Client):
         if op == "get":
             return await super().run(op, key, argument)
         operation = Operation(self.number, op, key, argument, self._now(), None, "failed")
-        give_up = operation.called + self._patience
+        give_up = operation.called + self._timeout
         if not self._session:
             opened = await self._insist({"machine": "$sessions", "command": pack(None)}, give_up, operation)
             if opened is None:

@@ -47,7 +47,7 @@ async def run_workload(
     cluster: str = "casty",
     size: int = 3,
     attempt_seconds: float = 0.5,
-    patience: float = 5.0,
+    timeout: float = 5.0,
 ) -> list[Operation]:
     """Lets clients work until `enough` returns True for the history; returns the history in the order of
     returns.
@@ -70,7 +70,7 @@ async def run_workload(
             cluster=cluster,
             size=size,
             attempt_seconds=attempt_seconds,
-            patience=patience,
+            timeout=timeout,
         )
         try:
             while not enough(done):

@@ -7,7 +7,7 @@ import { Registry, readValue } from './values.mjs';
 
 const MAILBOX = 10_000; // messages that one actor may be at work on
 
-/** The message is none that the actor accepts (MSG-12). */
+/** The actor does not accept the message (MSG-12). */
 export class UnhandledMessage extends Error {}
 
 /** handle(message) gives the reply or a promise of it; the next message is begun when it has returned. */
@@ -29,7 +29,7 @@ class Actor {
   }
 
   async #begin({ message, deadline, answer }) {
-    if (clock() >= deadline) return; // MSG-4: not handled; nobody waits for an answer any more
+    if (clock() >= deadline) return; // MSG-4: not handled; the asker no longer waits
     try {
       answer({ value: await this.handle(message) });
     } catch (error) {
@@ -50,7 +50,7 @@ export class Actors {
     return this.#byName.has(name);
   }
 
-  /** What is begun is answered; there is nobody for later messages. */
+  /** Messages in progress are answered; later messages find no actor. */
   end(name) {
     this.#byName.delete(name);
   }

@@ -42,7 +42,7 @@ export class Cluster {
     });
   }
 
-  /** A request has ended; nothing happens if nobody asked for it. */
+  /** A request has ended; nothing happens if no client waits for it. */
   ended(op, result, reason) {
     this.#open.get(op)?.(result, reason);
     this.#open.delete(op);

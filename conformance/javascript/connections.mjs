@@ -271,7 +271,7 @@ export class Network {
     const earlier = this.opened().filter((other) => other.node === hello.node && other.peer.boot_id !== hello.boot_id);
     const need = (peer) => (peer.member ? this.need(peer) : 0);
     if (earlier.every(({ peer }) => !same(hello, peer) && need(hello) > need(peer))) { // HELLO-12
-      const stale = hello.member && this.me.member ? this.revisions.objection(hello) : null;
+      const stale = hello.member && this.me.member ? this.revisions.rejection(hello) : null;
       if (stale) refuse('STALE_DATA', 'HELLO-11', stale);
       const text = `the cluster needs another store of ${hello.node} more, and that is back`;
       for (const old of earlier) old.fail(new Fault('NODE_ID_IN_USE', 'HELLO-12', text));

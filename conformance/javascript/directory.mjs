@@ -62,7 +62,7 @@ export class Directory {
     this.#tellMembers(group);
   }
 
-  /** The node shuts down: nobody shall send its members more work. */
+  /** The node shuts down: its members must get no more work. */
   leave() {
     const groups = [...this.#groups.keys()];
     this.#groups.clear();

@@ -75,7 +75,7 @@ export class Discovery {
     for (const other of this.#targets.values()) if (other.node === conn.node) this.#schedule(other);
   }
 
-  /** A connection from this very process: whoever dialled it must not do so again (PEER-3). */
+  /** A connection from this very process: its address must not be dialled again (PEER-3). */
   self(conn) {
     for (const target of this.#targets.values()) {
       if (target.conn && (target.conn === conn || target.conn.socket.localPort === conn.socket.remotePort)) target.self = true;
@@ -141,7 +141,7 @@ export class Discovery {
 
   #schedule(target, wait = null) {
     if (target.timer || target.conn || target.self || !this.#targets.has(target.address)) return;
-    const after = wait ?? target.delay * (0.5 + this.random() / 2); // with jitter, so that nobody knocks in step
+    const after = wait ?? target.delay * (0.5 + this.random() / 2); // with jitter, so that nodes do not dial at the same time
     if (wait === null) target.delay = Math.min(2 * target.delay, LAST_MS);
     target.timer = setTimeout(() => {
       target.timer = null;

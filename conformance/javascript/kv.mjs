@@ -103,7 +103,7 @@ export class Dictionary {
     return Buffer.from(encode(pairs.map(([, key, value]) => [key, value])));
   }
 
-  /** The map of a command's data. A value that is none has no effect; what is no value of VALUE-1 is Unreadable. */
+  /** The map of a command's data. Any other value has no effect; data that breaks VALUE-1 is Unreadable. */
   static #request(data) {
     let value;
     try {

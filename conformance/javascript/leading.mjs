@@ -95,7 +95,7 @@ export class Leading {
     this.#round = { seq: this.nextSeq(), index: core.commit, reads: this.#reads };
     this.#reads = [];
     replication.feedAll(now, true);
-    if (core.configuration.voters.length === 1) this.#confirm(now); // nobody else is asked
+    if (core.configuration.voters.length === 1) this.#confirm(now); // there is no other voter to ask
   }
 
   /** Appends a command; its {index, term}, or null while another server is to lead. */

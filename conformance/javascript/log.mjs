@@ -35,7 +35,7 @@ const BATCH_BYTES = 8 << 20;
 /** The data directory cannot be used: exit status 78. The message names the file and the place (PERSIST-5). */
 export class Unusable extends Error {}
 
-/** Nobody has said which node it is: neither the caller nor the directory. */
+/** Neither the caller nor the directory gives a node id. */
 export class Nameless extends Error {}
 
 const newId = () => randomBytes(16).toString('hex');

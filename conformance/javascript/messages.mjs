@@ -129,7 +129,7 @@ function readFields(map, fields, where) {
     if (known.has(name)) result[name] = kind.read(known.get(name), `${where}.${name}`);
     else if (!kind.optional) bad(`${where}.${name}`, 'a value', undefined, 'PAYLOAD-2'); // PAYLOAD-2
   }
-  return result; // what else the map holds is nobody's business (PAYLOAD-1)
+  return result; // other keys are ignored (PAYLOAD-1)
 }
 
 function writeFields(message, fields) {
@@ -236,7 +236,7 @@ function tooDeepToAsk(fault) {
   try {
     fault.ask = readFields(fault.before, { id: u64, timeout_ms: optional(u63) }, 'ASK_REQ').id;
   } catch {
-    // nobody can be told
+    // no answer is possible
   }
   return fault;
 }

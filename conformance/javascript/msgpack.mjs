@@ -50,7 +50,7 @@ class Decoder {
     this.anyKeys = this.users = valueField === '*';
   }
 
-  /** Whether what follows is a user's value: values.mjs judges its keys and opens its extension values. */
+  /** Whether what follows is a user's value: values.mjs checks its keys and opens its extension values. */
   user(is) {
     this.anyKeys = this.users = is;
   }

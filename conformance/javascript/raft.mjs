@@ -1,6 +1,6 @@
 // What does a server do, by the rules? The Raft core: events in, effects out; no clock, disk or network of its own.
 //
-// Each method is an event, with the time in milliseconds of a clock that nobody sets (ELECT-4). What is to be done
+// Each method is an event, with the time in milliseconds of a monotonic clock (ELECT-4). What is to be done
 // about it is pushed to `effects`, in order, and taken by the caller after the event:
 //
 //   write    {seq, record}              make it durable, then tell persisted(seq); writes are done in order

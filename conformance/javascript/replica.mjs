@@ -94,7 +94,7 @@ export class Replica {
     return withHeader([this.#time, table, [[KV, BigInt(state.length)]]], state);
   }
 
-  /** The replica of a snapshot; throws Unreadable where it is none, or has the state of another state machine. */
+  /** The replica of a snapshot; throws Unreadable if it is invalid, or has the state of another state machine. */
   static of(data) {
     const replica = new Replica();
     const [header, state] = split(data);

@@ -126,7 +126,7 @@ export class Replication {
     for (const follower of this.#audience(now)) this.#feed(now, follower, beat);
   }
 
-  /** The news of a commit goes out at once, if there is nothing else to send. */
+  /** A new commit index goes out at once, if there is nothing else to send. */
   tellCommit(now) {
     for (const follower of this.#audience(now)) if (follower.mode === 'replicate') this.#feed(now, follower);
   }
@@ -160,7 +160,7 @@ export class Replication {
     else if (m.type === 'INSTALL_SNAPSHOT_RES') this.#chunkTaken(now, follower, m);
   }
 
-  /** Sends a follower what it may have now: entries, news of the commit, a chunk, and with each beat something (LEADER-1). */
+  /** Sends a follower what it may have now: entries, the commit index, a chunk, and with each beat something (LEADER-1). */
   #feed(now, f, beat = false) {
     const { core } = this;
     if (!core.reaches(f) || f.lost || (f.refuses && !beat)) return;

@@ -23,7 +23,7 @@ export class Revisions {
   }
 
   /** Why this hello is of an older copy; null if nothing says so. What grows out of a refused boot is refused as well. */
-  objection({ node, store_id: store, boot_id: boot, revision, boots = [] }) {
+  rejection({ node, store_id: store, boot_id: boot, revision, boots = [] }) {
     const known = this.#known.get(key({ node, store }));
     const why = known && this.#flaw(known, boot, revision, boots.slice(0, LIMITS.boots));
     if (!why) return null;

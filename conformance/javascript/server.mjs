@@ -18,7 +18,7 @@ import { spawnServices } from './services.mjs';
 
 const TICK_MS = 20;
 const READABLE = Buffer.from(encode([[KV], new Dict()])); // the commands that this node can read: no types (PEER-16)
-const COMMIT_MS = 5000; // after which nobody should wait for a command any more
+const COMMIT_MS = 5000; // the timeout of a command
 const FRAME_ROOM = 1024; // what an APPEND_ENTRIES_REQ needs around one command
 
 export class Node {

@@ -30,7 +30,7 @@ async function sleep(seconds) {
   return seconds;
 }
 
-/** A command of the log (KV-1), answered when it is applied (KV-2); a get is none. */
+/** A command of the log (KV-1), answered when it is applied (KV-2); a get is not a command. */
 function kv(node, message) {
   try {
     const command = encodeCommand(request(message));

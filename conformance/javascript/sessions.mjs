@@ -83,7 +83,7 @@ export class Sessions {
     return [this.#limits, [...this.#open].map(row)];
   }
 
-  /** The sessions of such a table, or null if it is none. */
+  /** The sessions of such a table, or null if it is invalid. */
   static of(table) {
     const isStored = (r) => Array.isArray(r) && r.length === 3 && isCount(r[0]) && STATUSES.includes(r[1]) && r[2] instanceof Uint8Array;
     const isRow = (r) => Array.isArray(r) && areCounts(r.slice(0, 4), 4) && r.length === 5 && Array.isArray(r[4]) && r[4].every(isStored);

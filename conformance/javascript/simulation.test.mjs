@@ -148,7 +148,7 @@ class World {
     for (const spare of this.servers.slice(size)) spare.upAt = Infinity;
   }
 
-  /** Whoever is up; once a cluster has formed, somebody says so. */
+  /** The servers that are up; once a cluster has formed, one of them says so. */
   discovered() {
     return this.servers.filter(({ core }) => core).map(({ me: { node, store } }) => ({ node, store, formed: this.committed.size > 0 }));
   }

@@ -8,7 +8,7 @@ const NAME = /^([1-9]\d{0,18}):[1-9]\d{0,18}:[0-9a-f]{8}$/;
 export class Skips {
   #names = new Map();
 
-  /** names: index:term:checksum. Throws a RangeError for what is none, and for two of one index. */
+  /** names: index:term:checksum. Throws a RangeError for an invalid name, and for two of one index. */
   constructor(names) {
     for (const name of names) {
       const [, index] = NAME.exec(name) ?? [];

@@ -5,7 +5,7 @@ import { crc32 } from 'node:zlib';
 import { join } from 'node:path';
 import { LIMITS } from './protocol.mjs';
 
-/** The chunks of one snapshot, whoever sends them (SNAP-2, SNAP-12). */
+/** The chunks of one snapshot, from any sender (SNAP-2, SNAP-12). */
 export class Assembly {
   #chunks = [];
   #wanted = 0n;

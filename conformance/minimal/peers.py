@@ -168,10 +168,10 @@ class Peers:
         is_complete = len(found) == len({server.node_id for server in found}) == self.size
         return sorted(found) if is_complete and not any(link.cluster_id for link in links) else []
 
-    def announce(self, **news: Any) -> None:
+    def announce(self, **fields: Any) -> None:
         """Tells all connected nodes what is new about this one."""
         for link in self.links:
-            link.send("PEER_LIST", peers=[], **news)
+            link.send("PEER_LIST", peers=[], **fields)
 
     def on_peers(self, link: Link, message: Struct) -> None:
         connected = {self.me.node_id, *(other.server.node_id for other in self.links)}
@@ -208,7 +208,7 @@ class Peers:
                 if number != NUMBERS["PEER_LIST"]:
                     raise Refused("HELLO-1", f"a frame of type {number} before the hello", "HELLO_EXPECTED")
                 self.check_hello(link, name, decode(payload))
-                await self.check_rivals(link)
+                await self.check_id_conflict(link)
                 return True
         except Refused as error:
             link.refuse(error)
@@ -239,32 +239,32 @@ class Peers:
         if link.is_member and not ids and hello.expected_size != self.size:
             raise Refused("HELLO-4", f"this node expects {self.size} members", "SIZE_MISMATCH")
 
-    async def check_rivals(self, link: Link) -> None:
+    async def check_id_conflict(self, link: Link) -> None:
         """Decides between processes with the same node id.
 
         The new one may stay if the cluster needs it more (HELLO-12), or if the others do not answer (HELLO-7).
         """
         node_id, members = link.server.node_id, self.members()
         voters, others = members.voters + members.outgoing, members.learners + members.newcomers
-        rivals = [other for other in self.links if other.server.node_id == node_id]
-        rivals = [other for other in rivals if other.hello.boot_id != link.hello.boot_id]
+        incumbents = [other for other in self.links if other.server.node_id == node_id]
+        incumbents = [other for other in incumbents if other.hello.boot_id != link.hello.boot_id]
         if self.disk.is_fresh:  # the list that it has discovered does not count
             voters = []
 
         def need(it: Link) -> tuple[bool, bool, bool]:
             return it.server in voters, it.server in voters + others, it.cluster_id is not None
 
-        if any(not link.is_member or it.server == link.server or need(it) >= need(link) for it in rivals):
+        if any(not link.is_member or it.server == link.server or need(it) >= need(link) for it in incumbents):
             asked = monotonic()
-            for other in rivals:
+            for other in incumbents:
                 other.send("PING", id=0, pong=False)
-            while monotonic() < asked + 1 and any(other in self.links for other in rivals):
-                if any(other.heard > asked for other in rivals):
+            while monotonic() < asked + 1 and any(other in self.links for other in incumbents):
+                if any(other.heard > asked for other in incumbents):
                     raise Refused("HELLO-7", f"another process answers as {node_id}", "NODE_ID_IN_USE")
                 await asyncio.sleep(0.01)
         if link.is_member and self.disk.is_older_copy(link.server, link.hello):
             raise STALE
-        for other in rivals:
+        for other in incumbents:
             other.refuse(Refused("HELLO-12", f"another process is {node_id} now", "NODE_ID_IN_USE"))
             self.drop(other)
 

@@ -15,7 +15,7 @@ from conformance.outcome import Outcome
 
 WIDTH: Final = 112
 _INDENT: Final = 9
-_BEFORE: Final = "Mend the rule above first: other cases need it, too."
+_BEFORE: Final = "Fix the rule above first: other cases need it, too."
 _CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 
 

@@ -46,16 +46,16 @@ class LagMeter:
         overdue = max(0.0, now - self._due)
         return min(seconds, overdue + sum(late for at, late in self._late if at > now - seconds))
 
-    def excuse(self, failure: ExpectationFailed, patience: float) -> str:
+    def excuse(self, failure: ExpectationFailed, timeout: float) -> str:
         """Why this failure proves nothing about the node; empty if it does.
 
-        Only a failure because of a time limit can be excused. If it names no limit, `patience` is the limit. A
+        Only a failure because of a time limit can be excused. If it names no limit, `timeout` is the limit. A
         node also has a limit: it may close a connection on which the suite was silent for too long (PEER-9).
         """
         silent = self.lost(PING_DEAD_SECONDS)
         if failure.is_cut_off and silent > PING_DEAD_SECONDS / 2:
             return f"the suite itself was silent for {silent:.1f} s, so the node could close: {failure}"
-        limit = time_limit(failure, patience)
+        limit = time_limit(failure, timeout)
         lost = self.lost(limit)
         if lost <= LOST_SHARE * limit:
             return ""
@@ -73,13 +73,13 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def time_limit(failure: BaseException, patience: float) -> float:
+def time_limit(failure: BaseException, timeout: float) -> float:
     """The time limit whose end caused the failure, in seconds; 0 if it has another cause."""
     cause: BaseException | None = failure
     while cause is not None:
         if isinstance(cause, ExpectationFailed) and cause.seconds:
             return cause.seconds
         if isinstance(cause, TimeoutError):
-            return patience
+            return timeout
         cause = cause.__context__
     return 0.0

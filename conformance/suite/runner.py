@@ -55,7 +55,7 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
         env = CaseEnv(settings, trace, folder, seed, fork_server if may_fork(case) else None)
         interruption.run(_play(case, env, outcome, mark))
         outcome.seconds = time.monotonic() - began
-        _judge(case, settings, outcome)
+        _apply_level_and_baseline(case, settings, outcome)
         if settings.keep or outcome.state.has_evidence:
             outcome.artifacts = str(folder)
             artifacts.finish(folder, case, settings, outcome, trace)
@@ -93,7 +93,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         async with lag, limit:
             await case.run(env)
     except ExpectationFailed as failure:
-        _fail(outcome, env, failure, lag.excuse(failure, env.patience))
+        _fail(outcome, env, failure, lag.excuse(failure, env.timeout))
     except Skip as reason:
         outcome.state, outcome.reason = State.SKIP, str(reason)
     except Unsupported as reason:
@@ -103,7 +103,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired():
             late = ExpectationFailed(f"the case to end within {bound:.0f} s", "no end of it", seconds=bound)
-            _fail(outcome, env, late, lag.excuse(late, env.patience))
+            _fail(outcome, env, late, lag.excuse(late, env.timeout))
         else:
             _blame_harness(outcome, error)
     finally:
@@ -156,7 +156,7 @@ def _look_back(env: CaseEnv, outcome: Outcome, strays: list[str]) -> None:
             outcome.notes += [f"{node.node_id} said: {line[:300]}" for line in words]
 
 
-def _judge(case: Case, settings: Settings, outcome: Outcome) -> None:
+def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
     """Applies the level of the case and the baseline to the outcome."""
     if outcome.state is State.FAIL and case.level is Level.STRICT:
         outcome.state = State.NONSTRICT

@@ -48,13 +48,13 @@ def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
     date, separator, time = text.partition("T")
     if not separator or not is_date(date):
         raise Misfit(expected, shown(text))
-    _judge(text, time, fold, zone, expected)
+    _check(text, time, fold, zone, expected)
     return DateTime(text, fold, zone)
 
 
 def time_of(text: str, fold: int, zone: str | None) -> Time:
     """Parses a time of day. Raises `Misfit` if the text is invalid or not in the canonical form."""
-    _judge(text, text, fold, zone, "HH:MM:SS.ffffff, and perhaps an offset")
+    _check(text, text, fold, zone, "HH:MM:SS.ffffff, and perhaps an offset")
     return Time(text, fold, zone)
 
 
@@ -66,7 +66,7 @@ def is_date(text: str) -> bool:
         return False
 
 
-def _judge(text: str, time: str, fold: int, zone: str | None, expected: str) -> None:
+def _check(text: str, time: str, fold: int, zone: str | None, expected: str) -> None:
     offset = time[_TIME_LENGTH:]
     found = _TIME.fullmatch(time[:_TIME_LENGTH])
     if found is None or not _in_range(found.groups()) or (offset and not _is_offset(offset)):

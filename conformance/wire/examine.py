@@ -80,9 +80,9 @@ def _payload(frame: Frame, first: bool | None, found: Examined) -> None:
     else:
         found.fields = fields.of_payload(root, found.kind)
         if found.kind == _HELLO:
-            sense.judge_version(found.fields.get("version"), fields)
+            sense.check_version(found.fields.get("version"), fields)
         if not fields.problems:
-            sense.judge(found.kind, found.name, found.fields, fields)
+            sense.check(found.kind, found.name, found.fields, fields)
     found.problems = fields.problems
 
 

@@ -94,12 +94,12 @@ class FrameReader:
             return None
         type, name_length = _TYPE_AND_NAME.unpack_from(self._buffer, self._start)
         name_end = _TYPE_AND_NAME.size + name_length
-        self._judge(_HEAD_BYTES + name_length, f"a name of {name_length:,} bytes")
+        self._check_size(_HEAD_BYTES + name_length, f"a name of {name_length:,} bytes")
         if arrived < name_end + _PAYLOAD_LENGTH.size:
             return None
         [payload_length] = _PAYLOAD_LENGTH.unpack_from(self._buffer, self._start + name_end)
         size = _HEAD_BYTES + name_length + payload_length
-        self._judge(size, f"a frame of {size:,} bytes")
+        self._check_size(size, f"a frame of {size:,} bytes")
         if arrived < size:
             return None
         whole = bytes(memoryview(self._buffer)[self._start : self._start + size])
@@ -112,7 +112,7 @@ class FrameReader:
         """The bytes of an incomplete frame, or all bytes from a frame over the limit on."""
         return bytes(self._buffer[self._start :])
 
-    def _judge(self, size: int, got: str) -> None:
+    def _check_size(self, size: int, got: str) -> None:
         if size > self.limit:
             expected = f"a frame of at most {self.limit:,} bytes"
             self._error = FrameError("FRAME_TOO_LARGE", "FRAME-4", self.offset, expected, got)

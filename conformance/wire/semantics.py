@@ -25,7 +25,7 @@ def is_node_id(text: str) -> bool:
     return _NODE_ID.fullmatch(text) is not None
 
 
-def judge(kind: str, name: str, message: Mapping[str, Any], fields: Fields) -> None:
+def check(kind: str, name: str, message: Mapping[str, Any], fields: Fields) -> None:
     """Checks a message whose fields all have the right kinds. Adds errors to `fields`."""
     fields.stage = "value"
     match kind:
@@ -43,7 +43,7 @@ def judge(kind: str, name: str, message: Mapping[str, Any], fields: Fields) -> N
             pass
 
 
-def judge_version(version: object, fields: Fields) -> None:
+def check_version(version: object, fields: Fields) -> None:
     """Adds an error if a hello has another protocol version. The other fields are not checked then
     (HELLO-4)."""
     node = fields.nodes.get("version")

@@ -73,7 +73,7 @@ class Live:
         """What `$raft` of a node says, asked directly."""
         asker = f"asker-{self._chance.randbytes(4).hex()}"
         size = len(self.names)
-        peer = Peer(asker, size=size, trace=Trace(keep=False), rng=self._chance, patience=10, member=False)
+        peer = Peer(asker, size=size, trace=Trace(keep=False), rng=self._chance, timeout=10, member=False)
         try:
             connection = await peer.dial(self.nodes[name].address, name, "actor")
             status: dict[str, Any] = await Client(peer, connection).raft(op)

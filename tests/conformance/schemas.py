@@ -57,7 +57,7 @@ def _mistakes(value: Any, schema: dict[str, Any], root: dict[str, Any], at: str)
             case "additionalProperties":
                 for name in value.keys() - schema.get("properties", {}).keys():
                     if wanted is False:
-                        yield f"{at} has {name}, which nobody knows"
+                        yield f"{at} has {name}, which the schema does not list"
                     else:
                         yield from _mistakes(value[name], wanted, root, f"{at}.{name}")
             case _:

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from conformance.harness.clients import Clients, expect_kept, judge, run_clients
+from conformance.harness.clients import Clients, expect_kept, expect_linearizable, run_clients
 from conformance.harness.observer import LeaderTerm, TraceObserver
 from conformance.history.operation import Operation, read_history
 from conformance.history.workload import Load
@@ -98,7 +98,7 @@ def test_rounds_of_pre_votes_are_told_apart_by_their_seq() -> None:
 def test_attempts_at_a_node_that_is_down_are_counted() -> None:
     wires = Wires()
     for node in ("n2", "n3", "n2"):
-        wires.trace.append(Marked(wires.trace.now(), node, "refused", "nobody listens"))
+        wires.trace.append(Marked(wires.trace.now(), node, "refused", "no listener"))
     run(wires.observer.refused("n2", 2, since=0))
     with pytest.raises(ExpectationFailed, match="3 attempts to dial n2"):
         run(wires.observer.refused("n2", 3, since=0))
@@ -134,10 +134,10 @@ def test_acknowledged_appends_and_increments_are_kept_once() -> None:
 
 def test_a_history_that_does_not_fit_leaves_its_picture(tmp_path: Path) -> None:
     fine = [did("put", "r", 1), did("get", "r", None, value=1, at=1.0)]
-    judge(fine, Trace(), tmp_path, 1.0)
+    expect_linearizable(fine, Trace(), tmp_path, 1.0)
     assert list(tmp_path.iterdir()) == []
     with pytest.raises(ExpectationFailed, match="expected a linearizable history"):
-        judge([*fine, did("get", "r", None, value=2, at=2.0)], Trace(), tmp_path, 1.0)
+        expect_linearizable([*fine, did("get", "r", None, value=2, at=2.0)], Trace(), tmp_path, 1.0)
     assert len(read_history(tmp_path / "history.json")) == 3
     assert "<svg" in (tmp_path / "timeline.html").read_text()
 
@@ -163,7 +163,7 @@ def test_clients_work_until_the_block_is_left() -> None:
             addresses = {"n1": stand.address}
             load = Load(clients=2, pause=(0.0, 0.001))
             async with run_clients(
-                addresses, trace, random.Random(1), scale=30.0, patience=60.0, load=load
+                addresses, trace, random.Random(1), scale=30.0, timeout=60.0, load=load
             ) as done:
                 await done.progress(30)
             return done

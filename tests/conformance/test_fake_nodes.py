@@ -16,7 +16,7 @@ import pytest
 from conformance.cli import main
 from conformance.suite.probe import time_scale
 from tests.conformance.nodes import conformance_run, fake_node, ignore_lag, marked, strays_of, suite, until
-from tests.conformance.test_golden_failures import FAKE_NODES, IMPATIENT, SILENT, golden, played, told
+from tests.conformance.test_golden_failures import FAKE_NODES, SHORT_SCALE, SILENT, golden, played, told
 
 pytestmark = pytest.mark.processes
 
@@ -85,7 +85,7 @@ def test_a_run_ends_with_the_status_of_its_worst_case(
 
 def scale_for(node: list[str]) -> str:
     """Long timeouts, unless the test must wait for one to end. Then they follow the load of the machine."""
-    return str(IMPATIENT * time_scale() if node[-1] in SILENT else 10.0)
+    return str(SHORT_SCALE * time_scale() if node[-1] in SILENT else 10.0)
 
 
 def outcome_of(out: Path, case: str) -> dict[str, Any]:

@@ -1,6 +1,6 @@
 """Tests of the console's failure texts, word for word, for fake nodes and for the reference node with one bug.
 
-`python -m tests.conformance.test_golden_failures` writes the files anew, for whoever means the texts to change.
+`python -m tests.conformance.test_golden_failures` writes the files again, after an intended change.
 Those of the fake nodes are compared in `test_fake_nodes.py`, which plays them anyway.
 """
 
@@ -49,8 +49,8 @@ MUTANTS: Final = (
 )
 CAPS: Final = frozenset({"introspect", "snapshot", "prevote", "checkquorum", "reads", "sessions"})
 SILENT: Final = ("deaf", "speaks_garbage", "never_ready", "dishonest")
-IMPATIENT: Final = 0.3
-"""By which all bounds of time are multiplied where a node is silent, and will be."""
+SHORT_SCALE: Final = 0.3
+"""The factor for all timeouts in tests with a node that stays silent."""
 
 
 def played(name: str, case_id: str, folder: Path) -> Outcome:
@@ -65,7 +65,7 @@ def played(name: str, case_id: str, folder: Path) -> Outcome:
         command=tuple(command),
         caps=CAPS,
         seed="5eed",
-        scale=IMPATIENT if name in SILENT else 1.0,
+        scale=SHORT_SCALE if name in SILENT else 1.0,
         out=folder / "out",
         expected_failures={},
     )

@@ -75,7 +75,7 @@ GOOD: dict[str, list[Operation]] = {
     "an unknown write that a cas found": [lost(0, "put", 7), ran(1, 2, "cas", (7, 8), True)],
     "an unknown write never seen": [lost(0, "put", 7), ran(1, 2, "put", 1), ran(3, 4, "get", None, 1)],
     "an unknown sum that was added": [ran(0, 1, "incr", 1, 1), lost(2, "incr", 5), ran(7, 8, "incr", 1, 7)],
-    "a failed write nobody sees": [failed(0, 1, "put", 7), ran(2, 3, "get", None, None)],
+    "a failed write that no read sees": [failed(0, 1, "put", 7), ran(2, 3, "get", None, None)],
     "an unknown cas that took place": [
         ran(0, 1, "put", 1),
         lost(1.5, "cas", (1, 2)),
@@ -103,7 +103,7 @@ BAD: dict[str, list[Operation]] = {
     ],
     "a lost update": [ran(0, 5, "incr", 1, 1), ran(1, 4, "incr", 1, 1)],
     "a read of a failed write": [failed(0, 1, "put", 7), ran(2, 3, "get", None, 7)],
-    "a read of what nobody wrote": [ran(0, 1, "put", 1), ran(2, 3, "get", None, 5)],
+    "a read of a value that was never written": [ran(0, 1, "put", 1), ran(2, 3, "get", None, 5)],
     "a read of the future": [ran(0, 1, "get", None, 1), ran(2, 3, "put", 1)],
     "an effect twice": [ran(0, 1, "incr", 1, 1), ran(2, 3, "incr", 1, 3)],
     "an unknown effect twice": [lost(0, "incr", 1), ran(2, 3, "incr", 1, 3)],

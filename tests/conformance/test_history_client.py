@@ -130,7 +130,7 @@ def do(stands: list[Stand], act: Callable[[Client], Awaitable[Operation]]) -> Op
         for stand in stands:
             await stand.__aenter__()
         addresses = {stand.name: stand.address for stand in stands}
-        client = Client(1, addresses, time.monotonic, random.Random(1), attempt_seconds=LONG, patience=LONG)
+        client = Client(1, addresses, time.monotonic, random.Random(1), attempt_seconds=LONG, timeout=LONG)
         client._favourite = stands[0].name  # pyright: ignore[reportPrivateUsage] -- so that the first try is known
         try:
             return await act(client)
@@ -186,7 +186,7 @@ def test_a_node_that_cannot_be_reached_has_certainly_done_nothing() -> None:
     """The client tries another node, and reports failed if it can reach none in time."""
 
     async def main() -> Operation:
-        client = Client(1, {"n1": "127.0.0.1:9"}, time.monotonic, random.Random(1), patience=0.1)
+        client = Client(1, {"n1": "127.0.0.1:9"}, time.monotonic, random.Random(1), timeout=0.1)
         return await client.run("put", "x", 1)
 
     operation = run(main())

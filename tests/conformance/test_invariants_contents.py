@@ -56,7 +56,7 @@ def test_one_node_that_comes_to_another_state_after_a_restart_is_one_too() -> No
 @pytest.mark.parametrize(
     ("scripted", "tampered"), [((), None), (("n3",), None), ((), "n2")], ids=["equal", "played", "tampered"]
 )
-def test_equal_states_and_states_that_somebody_made_up_are_not(
+def test_equal_states_and_forged_states_are_no_violation(
     scripted: tuple[str, ...], tampered: str | None
 ) -> None:
     script = formed(3, *scripted)
@@ -80,7 +80,7 @@ def test_states_of_two_clusters_are_not_compared() -> None:
     assert script.found() == []
 
 
-def test_a_digest_that_the_suite_wrote_down_wrongly_is_no_verdict() -> None:
+def test_a_digest_that_the_suite_recorded_wrongly_raises() -> None:
     script = formed()
     script.mark("n1", "digest", "applied=5")
     with pytest.raises(ValueError, match=r"expected node and applied=… sha256=…, got 'n1' and 'applied=5'"):
@@ -134,7 +134,7 @@ def test_one_of_the_suite_is_the_suite_s_unless_it_was_meant() -> None:
     assert "the suite itself, as n2, sent" in violation.text
 
 
-def test_bytes_that_can_be_no_frame_are_a_fault_and_a_frame_cut_off_is_none() -> None:
+def test_invalid_bytes_are_a_violation_but_a_truncated_frame_is_not() -> None:
     script = formed()
     script.raw("n1", "n2", encode(message("PING", "", id=1, pong=False)).encode()[:-3])
     assert script.violations() == []

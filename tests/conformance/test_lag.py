@@ -36,4 +36,4 @@ async def test_a_failure_is_excused_if_the_suite_may_have_caused_it(
     async with LagMeter() as lag:
         await asyncio.sleep(0)
         now += late
-        assert bool(lag.excuse(failure, patience=10.0)) is is_excused
+        assert bool(lag.excuse(failure, timeout=10.0)) is is_excused

@@ -63,7 +63,7 @@ def test_synchronous_writes_need_no_sync(tmp_path: Path) -> None:
     assert remains_of(tmp_path, *calls)[-1] == {".": None, "log": b"\0two"}
 
 
-def test_a_node_whose_writes_are_not_seen_is_not_judged(tmp_path: Path) -> None:
+def test_a_node_whose_writes_are_not_seen_is_not_checked(tmp_path: Path) -> None:
     with pytest.raises(Unsupported, match="strace does not show"):
         remains_of(tmp_path, *CREATED, OPENED, "fsync(5<~/data/a.tmp>) = 0")
 
@@ -72,7 +72,7 @@ WRITTEN = 'write(5<~/data/a.tmp>, "one", 3) = 3'
 MAPPED = "mmap(NULL, 4096, PROT_READ|PROT_WRITE, MAP_SHARED, 5<~/data/a.tmp>, 0) = 0x7f00"
 
 
-def test_a_node_that_also_writes_through_its_memory_is_not_judged(tmp_path: Path) -> None:
+def test_a_node_that_also_writes_through_its_memory_is_not_checked(tmp_path: Path) -> None:
     with pytest.raises(Unsupported, match=r"a\.tmp by mmap"):
         remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED)
     for old, new in (("|PROT_WRITE", ""), ("SHARED", "PRIVATE"), ("data", "other")):

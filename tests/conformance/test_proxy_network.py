@@ -42,7 +42,7 @@ def test_a_partition_lets_nothing_through_either_way_and_heals() -> None:
     run(main())
 
 
-def test_a_hello_that_nobody_heard_is_answered_with_an_end_when_its_dialler_gives_up() -> None:
+def test_an_undelivered_hello_is_answered_with_an_end_when_its_dialler_gives_up() -> None:
     async def main() -> None:
         async with pair() as net:
             net.network.partition(["n1"], ["n2"])

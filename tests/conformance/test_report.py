@@ -339,7 +339,7 @@ def shown(stream: io.StringIO, *states: State) -> str:
     return stream.getvalue()
 
 
-def test_the_console_is_quiet_where_nobody_watches() -> None:
+def test_the_console_is_quiet_without_a_terminal() -> None:
     text = shown(io.StringIO(), State.PASS, State.PASS, State.SKIP)
     assert "\x1b" not in text and "\r" not in text
     assert text.splitlines()[:2] == ["x/1: 3 cases, 1 worker, seed 5eed", "  node {config}"]

@@ -112,10 +112,10 @@ def test_what_is_msgpack_another_reader_says_the_same_of(data: bytes) -> None:
         whole = unpacker.tell() == len(data)
     except (msgpack.OutOfData, msgpack.FormatError, msgpack.StackError):
         whole = False
-    assert whole in verdicts(data)
+    assert whole in possible_answers(data)
 
 
-def verdicts(data: bytes) -> tuple[bool, ...]:
+def possible_answers(data: bytes) -> tuple[bool, ...]:
     """Whether the layout is one value's; both where it was not read to the end."""
     try:
         read(data)

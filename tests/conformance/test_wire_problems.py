@@ -312,7 +312,7 @@ def test_fields_that_make_no_sense_together(frame: Frame, path: str, rule: str, 
         (Ext(3, Raw(b"\x91\xc1")), "message[0]", Raw(b"\xc1"), "a value", "byte c1"),
     ],
 )
-def test_values_that_are_none(value: Any, path: str, bad: Any, expected: str, got: str) -> None:
+def test_invalid_values_are_named(value: Any, path: str, bad: Any, expected: str, got: str) -> None:
     """VALUE-4, in a message as in an ask."""
     for type, payload in ((ACTOR_MSG, pack(value)), (ASK_REQ, pack({"id": 1, "message": value}))):
         frame = Frame(type, b"echo", payload)
@@ -378,7 +378,7 @@ def test_a_hello_is_named_as_a_node() -> None:
     assert (error.rule, error.got, frame.encode()[error.start : error.end]) == ("HELLO-5", "'n 1'", b"n 1")
 
 
-def test_unknown_fields_are_nobodys_business() -> None:
+def test_unknown_fields_are_ignored() -> None:
     """PAYLOAD-1: whatever they hold, but for an array as a key, what is no msgpack, or too deep (PAYLOAD-6)."""
     deep: Any = 0
     for _ in range(255):

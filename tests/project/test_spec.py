@@ -324,7 +324,7 @@ def test_vectors_with_valid_fields_match_the_tables(vectors: list[Vector]) -> No
     assert vectors
     for vector in vectors:
         if vector["wire"].startswith("09") or vector["id"] == "BAD-FIRST-VERSION-ALONE":
-            continue  # the legacy type has any payload; and nobody knows the hellos of version 2
+            continue  # the legacy type has any payload; hellos of other versions have unknown fields
         assert misfits(vector) == [], vector["id"]
 
 

@@ -92,7 +92,7 @@ def loaded(machine: Machine) -> Store:
 
 
 def found(machine: Machine) -> Recovered:
-    """What the next process finds on the disk, which nobody has open."""
+    """What the next process finds on the disk, which no process has open."""
     store = machine.open()
     try:
         return store.load()

@@ -31,7 +31,7 @@ CUTS_MAX = 100
 BATCHES = 20 if SEEDS_FACTOR > 1 else 8
 """How long a random history is. The states of a batch take longer the more there were before it."""
 USED_SHARE = 0.3 if SEEDS_FACTOR > 1 else 0.1
-"""Of the states, so many are also cut while they are mended, and used."""
+"""This share of the states also gets a power cut during recovery, and is then used."""
 
 
 @pytest.fixture(autouse=True)
@@ -105,7 +105,7 @@ def load(state: State) -> Recovered:
 
 
 def check(disk: SimulatedDisk, progress: Progress, random: Random) -> None:
-    """What is found is allowed; a cut while it is mended changes nothing; and the store can be used."""
+    """The recovered state is allowed, a power cut during recovery changes nothing, and the store works."""
     recovered = load(disk.state())
     assert progress.allows(recovered)
     if random.random() < USED_SHARE:

@@ -159,7 +159,7 @@ def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
 
 
 def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
-    """STORE-1: so that nobody has to say twice whose it is; the default is for a new one."""
+    """STORE-1: the node id is needed only once; the default applies to a new directory."""
     path = tmp_path / "store"
     for given, default in ((None, ME), (None, NodeId("other")), (None, None), (ME, NodeId("other"))):
         store = FileStore.open(path, given, default_node_id=default)
@@ -315,7 +315,7 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
 
 
 def test_a_term_that_is_no_number_never_reaches_the_disk(tmp_path: Path) -> None:
-    """STORE-11: what cannot be written ends the store, for nobody knows what to make of it."""
+    """STORE-11: a write that fails ends the store, because its effect is unknown."""
     path = tmp_path / "store"
     store = file_store(Disk(), path)
     store.load()

@@ -222,7 +222,7 @@ def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
 
 
 def test_a_disk_that_cannot_be_synced_again_ends_the_load(tmp_path: Path) -> None:
-    """STORE-12: nobody may rest on what was read before it is durable."""
+    """STORE-12: data that was read must be durable before it is used."""
     path = tmp_path / "store"
     failing = FailingDisk("sync")
     for armed in (False, True):

@@ -199,7 +199,7 @@ def test_a_payload_that_holds_a_copy_of_a_log_is_not_taken_for_the_log() -> None
 
 
 def sealed(length: int, kind: int) -> bytes:
-    """A header that was sealed by somebody who knows more types than we do."""
+    """A header from a version that knows more record types."""
     front = pack("!III", length, kind << 24, 0)
     return front + pack("!I", crc32(front + pack("!Q", 0))) + bytes([16]) * 32
 

@@ -30,41 +30,41 @@ INTERESTING += bytes((0xD4, 0xD6, 0xD8, 0xD9, 0xDC, 0xDD, 0xDF, 0xE0, 0xFF))
 FRAMES = [wire for wire in map(wire_of, VALID * 4 + INVALID) if len(wire) < 2000]
 
 
-def mutant(dice: random.Random) -> bytes:
+def mutant(rng: random.Random) -> bytes:
     """One or two golden frames with a few bytes changed, added, removed, doubled or swapped."""
-    data = bytearray(dice.choice(FRAMES))
-    for _ in range(dice.choice((1, 1, 1, 2, 3, 8))):
-        at = dice.randrange(len(data) + 1)
-        match dice.randrange(6):
+    data = bytearray(rng.choice(FRAMES))
+    for _ in range(rng.choice((1, 1, 1, 2, 3, 8))):
+        at = rng.randrange(len(data) + 1)
+        match rng.randrange(6):
             case 0:
-                data[at : at + 1] = bytes([dice.randrange(256)])
+                data[at : at + 1] = bytes([rng.randrange(256)])
             case 1:
-                data[at : at + 1] = bytes([dice.choice(INTERESTING)])
+                data[at : at + 1] = bytes([rng.choice(INTERESTING)])
             case 2:
-                data[at:at] = bytes([dice.choice(INTERESTING)]) * dice.choice((1, 1, 4, 300))
+                data[at:at] = bytes([rng.choice(INTERESTING)]) * rng.choice((1, 1, 4, 300))
             case 3:
-                del data[at : at + dice.choice((1, 2, 5))]
+                del data[at : at + rng.choice((1, 2, 5))]
             case 4:
-                data[at:at] = data[dice.randrange(len(data) + 1) :][: dice.randrange(40)]
+                data[at:at] = data[rng.randrange(len(data) + 1) :][: rng.randrange(40)]
             case _:
-                data += dice.choice(FRAMES)
-    return mended(dice, data)
+                data += rng.choice(FRAMES)
+    return with_fixed_length(rng, data)
 
 
-def mended(dice: random.Random, data: bytearray) -> bytes:
+def with_fixed_length(rng: random.Random, data: bytearray) -> bytes:
     """Mostly with a payload length that fits again, so that more than the frame is tried."""
-    if dice.random() < 0.8 and len(data) >= 7:
+    if rng.random() < 0.8 and len(data) >= 7:
         payload_start = 7 + int.from_bytes(data[1:3])
         if payload_start <= len(data):
             data[payload_start - 4 : payload_start] = (len(data) - payload_start).to_bytes(4)
     return bytes(data)
 
 
-def try_out(node: Node, data: bytes, dice: random.Random) -> int:
+def try_out(node: Node, data: bytes, rng: random.Random) -> int:
     """Reads the stream as a node would. Returns how many frames could be decoded."""
     decoder = FrameDecoder(100_000)
     decoded = 0
-    for piece in (data[: (cut := dice.randrange(len(data) + 1))], data[cut:]):
+    for piece in (data[: (cut := rng.randrange(len(data) + 1))], data[cut:]):
         decoder.receive_data(piece)
         while (frame := next_frame(decoder)) is not None:
             decoded += try_frame(node, frame)
@@ -109,10 +109,10 @@ def test_mutated_frames_raise_what_is_documented_and_nothing_else(block: int) ->
     node = new_node(orders_registry())
     decoded = 0
     for seed in range(block * SEEDS_PER_BLOCK, (block + 1) * SEEDS_PER_BLOCK):
-        dice = random.Random(seed)
-        data = mutant(dice)
+        rng = random.Random(seed)
+        data = mutant(rng)
         try:
-            decoded += try_out(node, data, dice)
+            decoded += try_out(node, data, rng)
         except Exception as error:
             command = f"python -m tests.wire.test_fuzz {seed}"
             pytest.fail(f"{type(error).__name__}: {error}\nreplay it with: {command}\nbytes: {data.hex()}")
@@ -124,10 +124,10 @@ def test_random_bytes_are_values_or_errors() -> None:
     codec = new_node(orders_registry()).values
     decoded = 0
     for seed in range(3000):
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         data = bytes(
-            dice.choice(INTERESTING) if dice.random() < 0.5 else dice.randrange(256)
-            for _ in range(dice.randrange(60))
+            rng.choice(INTERESTING) if rng.random() < 0.5 else rng.randrange(256)
+            for _ in range(rng.randrange(60))
         )
         try:
             value = codec.decode(data)
@@ -141,10 +141,10 @@ def test_random_bytes_are_values_or_errors() -> None:
 
 def main() -> None:
     seed = int(sys.argv[1])
-    dice = random.Random(seed)
-    data = mutant(dice)
+    rng = random.Random(seed)
+    data = mutant(rng)
     print(f"seed {seed}: {len(data)} bytes: {data.hex()}")
-    print("frames decoded:", try_out(new_node(orders_registry()), data, dice))
+    print("frames decoded:", try_out(new_node(orders_registry()), data, rng))
 
 
 if __name__ == "__main__":

@@ -112,7 +112,7 @@ def test_a_timestamp_is_found_wherever_it_hides(timestamp: bytes, around: bytes)
         value_codec().decode(around % timestamp)
 
 
-def test_bytes_that_look_like_a_timestamp_are_none() -> None:
+def test_bytes_that_look_like_a_timestamp_stay_bytes() -> None:
     """VALUE-4: what stands in a bin or str is content."""
     for value in (
         b"\xd6\xff\x00\x00\x00\x00",

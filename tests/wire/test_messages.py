@@ -144,7 +144,7 @@ def test_a_hello_needs_a_node_id(name: str) -> None:
 
 
 def test_a_leader_that_is_no_node_id_is_not_known() -> None:
-    """PEER-15, PEER-5: as peers that are none."""
+    """PEER-15, PEER-5: it is ignored, as invalid peers are."""
     payload = msgpack.packb({"peers": [], "leader": "../n2"})
     assert new_node().messages.decode(Frame(p.PEER_LIST, "n1", payload)) == Peers(NodeId("n1"), ())
 
@@ -290,7 +290,7 @@ def test_a_reply_that_cannot_be_decoded_is_still_a_reply() -> None:
 
 
 def test_a_message_that_cannot_be_decoded_says_why() -> None:
-    """VALUE-4: it is dropped by whoever knows where dead letters go."""
+    """VALUE-4: the caller turns it into a dead letter."""
     message = new_node().messages.decode(frame(p.ACTOR_MSG, unknown(), "counter"))
     assert isinstance(message, ActorMessage)
     assert isinstance(message.message, Undecodable)
@@ -299,7 +299,7 @@ def test_a_message_that_cannot_be_decoded_says_why() -> None:
 
 
 def test_a_payload_too_deep_is_the_frames_fault_wherever_it_is_deep() -> None:
-    """PAYLOAD-6: in a message, in an ask, in a field that nobody knows."""
+    """PAYLOAD-6: in a message, in an ask, in an unknown field."""
     deep: Any = []
     for _ in range(255):
         deep = [deep]
@@ -361,7 +361,7 @@ def test_a_fault_becomes_the_error_frame_that_answers_it() -> None:
     assert codec.decode(frame_of(sent)) == ErrorFrame("BAD_PAYLOAD", "PAYLOAD-2", "PING.pong is missing")
 
 
-def test_a_text_that_is_none_does_not_keep_an_error_from_being_told() -> None:
+def test_an_error_with_an_invalid_text_is_still_sent() -> None:
     """MSG-3: an exception may say anything, even half a surrogate pair."""
     codec = new_node().messages
     for message in (AskResponse(1, code="ACTOR_FAILED", text="\ud800!"), ErrorFrame("X", "X-1", "\ud800!")):

@@ -143,7 +143,7 @@ GOOD = {"term": 5, "kind": "command", "data": b""}
         ("abc", "PAYLOAD-2: APPEND_ENTRIES_REQ.entries is 'abc'; expected an array"),
     ],
 )
-def test_an_entry_that_is_none_is_named(entries: object, text: str) -> None:
+def test_an_invalid_entry_is_named(entries: object, text: str) -> None:
     """PAYLOAD-2 … PAYLOAD-4: index, field, value, expectation."""
     assert fault(append(), entries=entries).startswith(text)
 
@@ -168,7 +168,7 @@ def test_unknown_fields_of_an_entry_are_ignored_unless_too_deep() -> None:
     ],
 )
 def test_terms_do_not_fall(terms: list[int], prev_term: int, text: str) -> None:
-    """APPEND-9: nor do they exceed the request's, in anybody's log."""
+    """APPEND-9: nor do they exceed the request's, in any log."""
     entries = [{**GOOD, "term": term} for term in terms]
     expected = f"APPEND-9: APPEND_ENTRIES_REQ.entries: {text}"
     assert fault(append(prev_term=prev_term), entries=entries) == expected
@@ -262,7 +262,7 @@ def test_an_invalid_configuration_is_refused_in_entries_and_snapshots(data: byte
         ([[1, b"s" * 16]], "HELLO-5: VOTE_REQUEST.members[0].node_id is 1; expected 1 to 64 of"),
     ],
 )
-def test_a_member_list_that_is_none_is_named(members: object, text: str) -> None:
+def test_an_invalid_member_list_is_named(members: object, text: str) -> None:
     """FORM-4, FORM-6: sorted by the bytes of distinct node ids, 1 to 64 of them."""
     assert fault(MESSAGES[0], members=members).startswith(text)
 

@@ -58,7 +58,7 @@ def test_a_registered_type_is_admitted_and_its_package_trusted() -> None:
 
 
 def test_a_type_sent_from_here_vouches_for_its_package() -> None:
-    """VALUE-2: whoever says a word is not surprised to hear one back."""
+    """VALUE-2: a node that sends a type accepts the types of that package."""
     registry = TypeRegistry()
     value_codec(registry).encode([Get()])
     assert admits(registry, Order)
@@ -217,7 +217,7 @@ def test_only_dataclasses_and_enums_can_be_registered(thing: Any) -> None:
 
 
 def test_a_local_class_needs_a_name_and_then_travels() -> None:
-    """VALUE-2: nobody could find it by its own."""
+    """VALUE-2: a receiver cannot find it by its qualified name."""
 
     @dataclass
     class Local:

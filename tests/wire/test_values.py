@@ -143,7 +143,7 @@ def test_a_zone_arrives_as_the_zone_and_not_as_an_offset() -> None:
 
 
 def test_a_mutable_buffer_arrives_as_bytes() -> None:
-    """VALUE-1: a bin is a bin; what arrives does not change under anybody's hands."""
+    """VALUE-1: a bin is a bin; the decoded value is immutable."""
     assert [round_trip(value) for value in (bytearray(b"ab"), memoryview(b"ab"))] == [b"ab", b"ab"]
 
 
@@ -156,20 +156,20 @@ def test_random_values_arrive_as_they_were_sent() -> None:
         assert again == value or repr(again) == repr(value), seed
 
 
-def random_value(dice: random.Random, depth: int) -> Any:
+def random_value(rng: random.Random, depth: int) -> Any:
     leaves = [value for value in SENT[:14] + SENT[30:42] if type(value) not in (list, set)]
-    if depth == 0 or dice.random() < 0.3:
-        return dice.choice(leaves)
-    parts = [random_value(dice, depth - 1) for _ in range(dice.randrange(5))]
-    match dice.randrange(5):
+    if depth == 0 or rng.random() < 0.3:
+        return rng.choice(leaves)
+    parts = [random_value(rng, depth - 1) for _ in range(rng.randrange(5))]
+    match rng.randrange(5):
         case 0:
             return parts
         case 1:
             return tuple(parts)
         case 2:
-            return {dice.choice(("a", 1, b"k", (1, "x"), Color.RED)): part for part in parts}
+            return {rng.choice(("a", 1, b"k", (1, "x"), Color.RED)): part for part in parts}
         case 3:
-            return Order(dice.randrange(10), parts, "note")
+            return Order(rng.randrange(10), parts, "note")
         case _:
             return Node(parts[0] if parts else None)
 
@@ -303,7 +303,7 @@ def test_an_exception_of_the_constructor_is_the_receivers_answer() -> None:
 
 
 def test_a_ref_is_its_node_and_its_address() -> None:
-    """VALUE-5: whoever makes refs of them decides whether the actor is a local one."""
+    """VALUE-5: the code that builds the ref decides whether the actor is local."""
     data = value_codec().encode(Ref("n1", "counter"))
     assert msgpack.unpackb(data) == msgpack.ExtType(p.EXT_REF, msgpack.packb(["n1", "counter"]))
     with pytest.raises(SerializationError, match="refs are not supported here"):

@@ -127,8 +127,8 @@ def what_is_wrong(node: Node, vector: Vector, frame: Frame) -> str | None:
     try:
         message = decode(node, vector, frame)
         error = undecodable(message)
-        if isinstance(message, Hello) and (objection := check_hello(message, ME, None)) is not None:
-            return objection.code
+        if isinstance(message, Hello) and (rejection := check_hello(message, ME, None)) is not None:
+            return rejection.code
     except ProtocolError as fault:
         return fault.code
     if error is None:

@@ -28,7 +28,7 @@ class Peer:
     connections that the node dialled."""
 
     def __init__(
-        self, node_id: str, *, size: int, trace: Trace, rng: Random, patience: float, member: bool = True
+        self, node_id: str, *, size: int, trace: Trace, rng: Random, timeout: float, member: bool = True
     ) -> None:
         self.node_id = node_id
         self.store_id = rng.randbytes(16)
@@ -40,7 +40,7 @@ class Peer:
         self.member = member
         self.connections: list[Connection] = []
         """All its connections with the node since its last start."""
-        self.requests = Inbox(f"the connections dialled to {node_id}", patience)
+        self.requests = Inbox(f"the connections dialled to {node_id}", timeout)
         """Everything that the node sends on the connections that the node dialled."""
         self.credentials: Credentials | None = None
         """Its TLS certificate; None for plain TCP."""
@@ -53,7 +53,7 @@ class Peer:
         self.revision: int | None = None
         """The revision of its data directory (HELLO-10); None to leave it out."""
         self.boots: list[Boot] | None = None
-        self.patience = patience
+        self.timeout = timeout
         self._size = size
         self._trace = trace
         self._rng = rng
@@ -89,7 +89,7 @@ class Peer:
         tls = None if self.credentials is None else self.credentials.dialling()
         try:
             connection = await Connection.dial(
-                address, peer=self.node_id, node=node, trace=self._trace, patience=self.patience, tls=tls
+                address, peer=self.node_id, node=node, trace=self._trace, timeout=self.timeout, tls=tls
             )
         except (OSError, TimeoutError) as error:
             if tls is not None and isinstance(error, ssl.SSLError | ConnectionError):
@@ -126,13 +126,13 @@ class Peer:
         The lane must be one for Raft, `raft` or `all`; with `lane="any"`, it may also be `actor`.
         """
         try:
-            async with asyncio.timeout(self.patience):
+            async with asyncio.timeout(self.timeout):
                 await self._dialled[lane].wait()
         except TimeoutError:
             lanes = [connection.lane for connection in self.connections if connection is not self._raft]
             raise ExpectationFailed(
                 f"the node to dial {self.node_id} at {self.address} for the lane {lane} (PEER-2)",
-                f"in {self.patience:.1f} s, " + (f"hellos for the lanes {lanes}" if lanes else "no connection"),
+                f"in {self.timeout:.1f} s, " + (f"hellos for the lanes {lanes}" if lanes else "no connection"),
             ) from None
 
     def hello(self, lane: str = "raft", **changed: Any) -> Message:
@@ -266,7 +266,7 @@ class Peer:
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         connection = Connection(
-            reader, writer, peer=self.node_id, node=None, trace=self._trace, patience=self.patience
+            reader, writer, peer=self.node_id, node=None, trace=self._trace, timeout=self.timeout
         )
         self.connections.append(connection)
 

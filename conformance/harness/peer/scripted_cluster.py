@@ -43,7 +43,7 @@ def entries(*terms: int, first: int = 2) -> list[Entry]:
 class ScriptedCluster:
     """The node and its peers. Log indexes start at 1, which is the member list."""
 
-    def __init__(self, node: Node, peers: Sequence[Peer], trace: Trace, rng: Random, patience: float) -> None:
+    def __init__(self, node: Node, peers: Sequence[Peer], trace: Trace, rng: Random, timeout: float) -> None:
         self.node = node
         self.peers = list(peers)
         """The other servers that form the cluster."""
@@ -56,7 +56,7 @@ class ScriptedCluster:
         """The factor by which election timeouts are longer on this machine."""
         self._trace = trace
         self._rng = rng
-        self._patience = patience
+        self._timeout = timeout
         self._clients: list[Peer] = []
         self._introspection: Client | None = None
 
@@ -177,7 +177,7 @@ class ScriptedCluster:
     ) -> list[Received]:
         """The messages that end the rounds of an election, by peer. Raises `ExpectationFailed` if it never
         ends."""
-        bound = 2 * self._patience  # if no message comes, the wait for it has ended by then
+        bound = 2 * self._timeout  # if no message comes, the wait for it has ended by then
         try:
             async with asyncio.timeout(bound):
                 return await asyncio.gather(*rounds)
@@ -237,12 +237,12 @@ class ScriptedCluster:
         """Waits until `$raft` reports the entry at `index` as applied. Raises `ExpectationFailed` if that
         takes too long."""
         try:
-            async with asyncio.timeout(self._patience):
+            async with asyncio.timeout(self._timeout):
                 while (await self.status())["last_applied"] < index:
                     pass
         except TimeoutError:
             raise ExpectationFailed(
-                f"entry {index} to be applied", f"not within {self._patience:.1f} s"
+                f"entry {index} to be applied", f"not within {self._timeout:.1f} s"
             ) from None
 
     async def fence(self, peer: Peer) -> None:
@@ -258,7 +258,7 @@ class ScriptedCluster:
             size=len(self.peers) + 1,
             trace=self._trace,
             rng=self._rng,
-            patience=self._patience,
+            timeout=self._timeout,
             member=False,
         )
         self._clients.append(peer)

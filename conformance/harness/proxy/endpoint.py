@@ -58,7 +58,7 @@ class Endpoint(asyncio.Protocol):
             self._owner.endpoint_wanted(self)
 
     def write(self, data: bytes) -> None:
-        """Writes, or does nothing if nobody will read it."""
+        """Writes, or does nothing if the connection has ended."""
         if self._transport is not None and self.is_open and not self._has_finished:
             self._transport.write(data)
 

@@ -147,7 +147,7 @@ class Faults:
         self._added = 0
         self._serials: dict[Fault, int] = {}
         self._hits: dict[Fault, int] = {}
-        self._dice: dict[tuple[Fault, Way], Random] = {}
+        self._rngs: dict[tuple[Fault, Way], Random] = {}
 
     def add(self, fault: Fault) -> None:
         self._added += 1
@@ -158,8 +158,8 @@ class Faults:
         """Removes the fault. Does nothing if it is not active."""
         self._serials.pop(fault, None)
         self._hits.pop(fault, None)
-        for key in [key for key in self._dice if key[0] is fault]:
-            del self._dice[key]
+        for key in [key for key in self._rngs if key[0] is fault]:
+            del self._rngs[key]
 
     def __iter__(self) -> Iterator[Fault]:
         return iter(tuple(self._serials))
@@ -205,9 +205,9 @@ class Faults:
         return True
 
     def _random(self, fault: Fault, way: Way) -> Random:
-        if (fault, way) not in self._dice:
-            self._dice[fault, way] = Random(f"{self._base}/{self._serials[fault]}/{'/'.join(map(str, way))}")
-        return self._dice[fault, way]
+        if (fault, way) not in self._rngs:
+            self._rngs[fault, way] = Random(f"{self._base}/{self._serials[fault]}/{'/'.join(map(str, way))}")
+        return self._rngs[fault, way]
 
 
 def _is_on(fault: Fault, way: Way) -> bool:
@@ -215,7 +215,7 @@ def _is_on(fault: Fault, way: Way) -> bool:
     return all(want is None or want == name for want, name in zip(wanted, way, strict=True))
 
 
-def _apply(plan: Plan, fault: Fault, dice: Random, *, is_frame: bool) -> None:
+def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
     match fault.action:
         case Drop():
             plan.is_lost = True
@@ -224,7 +224,7 @@ def _apply(plan: Plan, fault: Fault, dice: Random, *, is_frame: bool) -> None:
             plan.hold = fault
             plan.note("held")
         case Delay(low, high):
-            seconds = dice.uniform(low, high)
+            seconds = rng.uniform(low, high)
             plan.delay += seconds
             plan.note("delayed", f"{seconds:.6f} s")
         case Duplicate(copies):

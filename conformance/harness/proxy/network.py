@@ -28,7 +28,7 @@ class Network:
     async def listen(self, node: str) -> str:
         """Starts to listen for this node and returns the address for others. Call it before the node starts."""
         assert node not in self._relays, f"{node} has a listener already"
-        relay = Relay(self._trace, node, self._served.get(node), judge=self._faults)
+        relay = Relay(self._trace, node, self._served.get(node), faults=self._faults)
         self._relays[node] = relay
         return await relay.start()
 

@@ -1,6 +1,6 @@
 """A listener that forwards each connection to one target and records its frames.
 
-Without a judge it changes nothing: it forwards bytes, FIN, RST and half-closed connections as they are.
+Without faults it changes nothing: it forwards bytes, FIN, RST and half-closed connections as they are.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from conformance.harness.proxy.relayed_connection import Recorder, RelayedConnec
 class Relay:
     """Accepts connections to the node `listener` and forwards them to its address, `target`.
 
-    After a frame over `limit`, the rest of the stream is forwarded as bytes. `judge` applies
-    faults to frames.
+    After a frame over `limit`, the rest of the stream is forwarded as bytes. `faults` decides what happens to
+    each frame.
     """
 
     def __init__(
@@ -27,12 +27,12 @@ class Relay:
         listener: str,
         target: str | None = None,
         *,
-        judge: Faults | None = None,
+        faults: Faults | None = None,
         limit: int = FRAME_BYTES_MAX,
     ) -> None:
         self.trace = trace
         self.listener = listener
-        self.judge = judge
+        self.faults = faults
         self.limit = limit
         self.connections: set[RelayedConnection] = set()
         self._server: asyncio.Server | None = None

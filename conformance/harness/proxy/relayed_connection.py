@@ -40,7 +40,7 @@ class Host(Protocol):
 
     trace: Recorder
     listener: str
-    judge: Faults | None
+    faults: Faults | None
     limit: int
 
     async def dial(self, endpoint: Endpoint) -> None: ...
@@ -55,7 +55,7 @@ class RelayedConnection:
     """
 
     def __init__(self, host: Host) -> None:
-        self.judge = host.judge
+        self.faults = host.faults
         self.limit = host.limit
         self.listener = host.listener
         self.dialler: str | None = None
@@ -150,7 +150,7 @@ class RelayedConnection:
         if endpoint is self.listener_end:
             self.out.outbox.pump()
             self.out.balance()
-        elif self.judge is None or not self.judge.may_touch(self.listener):
+        elif self.faults is None or not self.faults.may_touch(self.listener):
             self._begin_dial()
 
     def endpoint_wanted(self, endpoint: Endpoint) -> None:
@@ -287,14 +287,14 @@ class Direction:
 
     def _is_free(self) -> bool:
         """Whether no fault can affect the bytes that arrive now."""
-        judge = self._connection.judge
+        faults = self._connection.faults
         if self.swallows:
             return False
-        if judge is None:
+        if faults is None:
             return True
         if self._awaits_hello():
-            return not judge.may_touch(self._connection.listener)
-        return not judge.concern(self.way)
+            return not faults.may_touch(self._connection.listener)
+        return not faults.concern(self.way)
 
     def _awaits_hello(self) -> bool:
         return self.from_dialler and not self._connection.is_identified
@@ -340,14 +340,14 @@ class Direction:
     def _is_kept(self, unfinished: int) -> bool:
         """Whether the incomplete frame, of which `unfinished` bytes have arrived, must wait until it is
         complete."""
-        judge = self._connection.judge
+        faults = self._connection.faults
         if self._settled > self._reader.offset:
             return False
         if self._awaits_hello():
             if self._kind == PEER_LIST and unfinished <= HELLO_BYTES_MAX:
-                return judge is not None and judge.may_touch(self._connection.listener)
+                return faults is not None and faults.may_touch(self._connection.listener)
             self._connection.identify(None)
-        return bool(self.swallows) or (judge is not None and judge.concern_kind(self.way, self._kind))
+        return bool(self.swallows) or (faults is not None and faults.concern_kind(self.way, self._kind))
 
     def _take_raw(self, data: bytes) -> None:
         """Handles bytes that are no frames. A part of them may already have been forwarded."""
@@ -362,7 +362,7 @@ class Direction:
             self.swallows = self.swallows or "after a gap in a stream that is not read as frames"
 
     def _plan(self, kind: int | None, data: bytes) -> Plan:
-        judge = self._connection.judge
+        faults = self._connection.faults
         if self.swallows:
             return Plan(data, "dropped", self.swallows, is_lost=True)
-        return Plan(data) if judge is None else judge.plan(self.way, kind, data)
+        return Plan(data) if faults is None else faults.plan(self.way, kind, data)

@@ -71,7 +71,7 @@ class Checker:
         self._frames = Frames(self._attribution)
         self._states = SameStates(self._view)
         self._counts: Counter[object] = Counter()
-        self._judges = (
+        self._invariants = (
             OneLeader(self._view),
             OneVote(self._view),
             RisingTerm(),
@@ -87,7 +87,7 @@ class Checker:
     def feed(self, record: Record) -> None:
         """Checks the next record. Raises ValueError if the suite wrote a wrong `digest` mark."""
         self._index += 1
-        for violation in self._judge(record):
+        for violation in self._check(record):
             kind = (violation.invariant, violation.node, violation.rules)
             self._counts[kind] += 1
             if self._counts[kind] <= EACH_MAX:
@@ -95,7 +95,7 @@ class Checker:
             else:
                 self.left_out += 1
 
-    def _judge(self, record: Record) -> Iterator[Violation]:
+    def _check(self, record: Record) -> Iterator[Violation]:
         seen = self._attribution.read(self._index, record)
         match record:
             case Sent():
@@ -109,8 +109,8 @@ class Checker:
         if seen is None:
             return
         self._view.learn(seen)
-        for judge in self._judges:
-            yield from judge.judge(seen)
+        for invariant in self._invariants:
+            yield from invariant.check(seen)
 
 
 def check(records: Iterable[Record], *, complete: bool = True) -> list[Violation]:

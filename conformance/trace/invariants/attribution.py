@@ -87,7 +87,7 @@ class Observed:
         return term
 
     @property
-    def is_judged(self) -> bool:
+    def is_under_test(self) -> bool:
         """Whether the rules apply to its sender: a node under test whose hello was seen."""
         return self.sender.role == UNDER_TEST and self.sender.server is not None
 

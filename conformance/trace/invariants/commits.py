@@ -23,7 +23,7 @@ class JustifiedCommit:
     def __init__(self, view: ClusterView) -> None:
         self._view = view
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         leader = self._view.leader
         if seen.kind != "APPEND_ENTRIES_REQ" or leader is None:
             return
@@ -33,8 +33,8 @@ class JustifiedCommit:
         if commit <= known:
             return
         own.learn(commit, seen.index)
-        judged = seen.is_judged and seen.sender.life == 0 and self._view.attribution.sees_all
-        if not judged or leader.members is None or leader.is_unreliable:
+        applies = seen.is_under_test and seen.sender.life == 0 and self._view.attribution.sees_all
+        if not applies or leader.members is None or leader.is_unreliable:
             return
         text = f"{leader.name}, leader of term {leader.term}, announced commit index {commit} "
         text += f"(record {seen.index}), but knew only {known} as committed; {self._reached(leader)}"
@@ -75,7 +75,7 @@ class Monotone:
         self._view = view
         self._sequences: dict[tuple[int, str], _Sequence] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         if seen.sender.role != UNDER_TEST:
             return
         if seen.kind == "APPEND_ENTRIES_REQ":

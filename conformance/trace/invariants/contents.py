@@ -28,7 +28,7 @@ class SameStates:
         self._states: dict[tuple[Cluster, int], tuple[str, int, str]] = {}
         self._latest: dict[str, Party] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         if seen.sender.server is None:
             return
         self._latest[seen.sender.node] = seen.sender

@@ -25,9 +25,9 @@ class OneLeader:
         self._view = view
         self._leaders: dict[tuple[object, int], LeaderTerm] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         leader = self._view.leader
-        if seen.kind not in LEADING or leader is None or not seen.is_judged:
+        if seen.kind not in LEADING or leader is None or not seen.is_under_test:
             return
         if leader.led_record == seen.index:
             yield from self._was_elected(seen, leader)
@@ -48,7 +48,7 @@ class OneLeader:
         of = "all" if leader.formation else " or ".join(map(shown, self._view.electorates(leader)))
         grants = leader.grants
         voters = (
-            ", ".join(f"{server.node_id} (record {record})" for server, record in grants.items()) or "nobody"
+            ", ".join(f"{server.node_id} (record {record})" for server, record in grants.items()) or "no server"
         )
         text = (
             f"{leader.name} asked for votes in term {leader.term} (record {leader.asked_record}), needs {of}, "
@@ -87,8 +87,8 @@ class OneVote:
         self._view = view
         self._votes: dict[tuple[Key, int], _Vote] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
-        if not seen.is_judged or seen.receiver.server is None or seen.sender.server is None:
+    def check(self, seen: Observed) -> Iterator[Violation]:
+        if not seen.is_under_test or seen.receiver.server is None or seen.sender.server is None:
             return
         if seen.kind == "VOTE_REQUEST":
             vote = _Vote(seen.sender.server, seen.index, f"voted for itself in term {seen.term}")
@@ -171,13 +171,13 @@ class RisingTerm:
         self._histories: dict[Key, _TermHistory] = {}
         self._sequences: dict[tuple[int, str], _Sequence] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         if seen.sender.server is None:
             return
         history = self._histories.setdefault(seen.sender.key, _TermHistory())
         invariant.trim(self._histories, invariant.SERVERS_MAX)
         floor = self._floor(history, seen)
-        if seen.is_judged and seen.term < floor[0]:
+        if seen.is_under_test and seen.term < floor[0]:
             text = (
                 f"{seen.sender.node} said term {floor[0]} (record {floor[1]}), "
                 f"then term {seen.term} (record {seen.index})"

@@ -35,9 +35,9 @@ class SameEntries:
         self._view = view
         self._sent: dict[tuple[object, int, int], _SentEntry] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         leader = self._view.leader
-        if leader is None or seen.kind != "APPEND_ENTRIES_REQ" or not seen.is_judged:
+        if leader is None or seen.kind != "APPEND_ENTRIES_REQ" or not seen.is_under_test:
             return
         cluster = self._view.cluster_of(seen.sender)
         scope: object = cluster if self._view.is_honest(cluster) else leader
@@ -91,9 +91,9 @@ class AppendOnly:
     def __init__(self, view: ClusterView) -> None:
         self._view = view
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         found, leader = self._view.contradiction, self._view.leader
-        if found is None or leader is None or not seen.is_judged:
+        if found is None or leader is None or not seen.is_under_test:
             return
         index, new, old = found
         if old.low == old.high:
@@ -115,9 +115,9 @@ class Completeness:
     def __init__(self, view: ClusterView) -> None:
         self._view = view
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         leader = self._view.leader
-        if leader is None or not self._view.is_new or not seen.is_judged:
+        if leader is None or not self._view.is_new or not seen.is_under_test:
             return
         cluster = self._view.cluster_of_leader(leader)
         if cluster is None or not self._view.is_honest(cluster) or leader.is_unreliable:

@@ -42,7 +42,7 @@ class Promises:
         """The highest term of a request that may have changed a server's log"""
         self._boots: dict[Key, list[bytes]] = {}
 
-    def judge(self, seen: Observed) -> Iterator[Violation]:
+    def check(self, seen: Observed) -> Iterator[Violation]:
         if seen.sender.server is None or seen.receiver.server is None:
             return
         boots = self._boots.setdefault(seen.sender.key, [])
@@ -72,14 +72,14 @@ class Promises:
             return
         key, asked = seen.sender.key, seen.asked
         if self._changed.get(key, 0) > leader.term or not (
-            asked.is_judged or self._is_compared(seen, leader, index)
+            asked.is_under_test or self._is_compared(seen, leader, index)
         ):
             return
         last = leader.position(index)
         kept = self._kept.get(key)
         if kept is None or last >= kept.last or kept.leader.is_unreliable:
             term, boot = seen.message["term"], seen.sender.boot
-            self._kept[key] = _Promise(last, leader, term, boot, seen.index, asked.is_judged)
+            self._kept[key] = _Promise(last, leader, term, boot, seen.index, asked.is_under_test)
 
     def _is_compared(self, seen: Observed, leader: LeaderTerm, index: int) -> bool:
         """Whether the server had to compare its own entry at `index` with the request of a scripted leader.
@@ -109,7 +109,7 @@ class Promises:
     def _may_truncate(self, key: Key, kept: _Promise, seen: Observed) -> None:
         """Reduces the promise to the entries before the first that differs, or may differ (APPEND-3)."""
         request, limit = seen.message, kept.last.index
-        own = kept.leader is self._view.leader and seen.is_judged
+        own = kept.leader is self._view.leader and seen.is_under_test
         prev = request["prev_log_index"]
         for run in runs_of((prev, request["prev_log_term"]), request["entries"], seen.index):
             if own or run.high <= prev:

@@ -83,7 +83,7 @@ CONFIGURATIONS: tuple[tuple[str, bytes, str, tuple[str, ...]], ...] = (
         (f"NO-{name.upper()}", without(name), f"{name} is missing", ())
         for name in ("voters", "outgoing", "learners", "newcomers")
     ),
-    ("NOBODY", configuration(voters=array()).wire, "nobody votes", ("MEMBERS-1",)),
+    ("NOBODY", configuration(voters=array()).wire, "no server votes", ("MEMBERS-1",)),
     ("UNSORTED", configuration(voters=UNSORTED).wire, "not in the order of their bytes", ("MEMBERS-1",)),
     (
         "NODE-ID",
@@ -177,7 +177,7 @@ RAFT = Group(
                 ("65", array(*TOO_MANY), "one more than members_max"),
             )
         ),
-        conflict("CHANGE-NOBODY", 12, changed(configuration(voters=array()).wire), "Nobody votes", "FORM-8"),
+        conflict("CHANGE-NOBODY", 12, changed(configuration(voters=array()).wire), "No server votes", "FORM-8"),
         conflict(
             "CHANGE-SECOND",
             12,
