@@ -201,6 +201,8 @@ class Member(Program):
             election_timeout=plan.election,
             snapshot_every=plan.snapshot_every,
             kept_entries=plan.kept_entries,
+            # By default the schema lists every loaded dataclass of `tests`, so imports would change the run.
+            trusted_modules=[__name__],
         )
         set_core_options(
             system,
