@@ -29,7 +29,7 @@ def on_change_requested(state: State, request: ChangeRequested) -> None:
     if isinstance(target, Outcome):
         state.out.outcomes.append(target._replace(key=request.key))
     else:
-        _begin(state, Change(request.key, *target, Millis(state.now + request.patience)))
+        _begin(state, Change(request.key, *target, Millis(state.now + request.timeout)))
 
 
 def _why_not_now(state: State) -> Outcome | None:
@@ -197,5 +197,5 @@ def replace_lost_servers(state: State, leadership: Leadership) -> None:
         for servers in (now.voters, now.learners)
     )
     if (voters, learners) != (now.voters, now.learners):
-        patience = Millis(10 * ABSENT_TIMEOUTS * state.options.election_ms)
-        _begin(state, Change(None, voters, learners, Millis(state.now + patience)))
+        timeout = Millis(10 * ABSENT_TIMEOUTS * state.options.election_ms)
+        _begin(state, Change(None, voters, learners, Millis(state.now + timeout)))

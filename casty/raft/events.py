@@ -91,7 +91,7 @@ class ChangeRequested(NamedTuple):
     learn: frozenset[NodeId] = frozenset()
     """They become learners: they get the log, but do not vote."""
     remove: frozenset[NodeId] = frozenset()
-    patience: Millis = Millis(10_000)
+    timeout: Millis = Millis(10_000)
     """How long the newcomers may take to catch up. The change is undone after that."""
 
 

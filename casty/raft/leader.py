@@ -108,8 +108,8 @@ def _is_overtaken(state: State, leadership: Leadership) -> bool:
         leadership.overtaken_index = theirs
         leadership.overtaken_at = state.now if theirs > state.disk.index else None
         return False
-    patience = 2 * state.options.election_ms
-    return state.now - leadership.overtaken_at >= patience
+    timeout = 2 * state.options.election_ms
+    return state.now - leadership.overtaken_at >= timeout
 
 
 def flush(state: State, leadership: Leadership) -> None:

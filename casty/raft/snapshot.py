@@ -75,8 +75,8 @@ def send_chunk(state: State, progress: Progress) -> None:
     """
     transfer = progress.transfer
     assert transfer is not None, "a follower in mode SNAPSHOT has a transfer"
-    patience = 2 * state.options.election_ms
-    if transfer.loading or (transfer.sent_at is not None and state.now - transfer.sent_at < patience):
+    timeout = 2 * state.options.election_ms
+    if transfer.loading or (transfer.sent_at is not None and state.now - transfer.sent_at < timeout):
         return
     snapshot, offset, most = transfer.snapshot, transfer.offset or 0, state.options.chunk_bytes_max
     left = snapshot.size - offset

@@ -137,7 +137,7 @@ class Cluster:
         nodes, host = self.computers, self._host(node)
         killed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-        def kill() -> None:  # not in the turn of an event loop, because code of the node runs here
+        def kill() -> None:  # not in an iteration of an event loop, because code of the node runs here
             if host.process is not None:
                 nodes.kill(host, power=False)
             killed.set_result(None)
@@ -169,7 +169,7 @@ class Cluster:
 
     def heal(self) -> None:
         """Ends all partitions."""
-        self.computers.network.mend_all()
+        self.computers.network.heal_all()
 
     # ------------------------------------------------------------------------------------------------- inside
 

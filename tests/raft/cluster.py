@@ -43,7 +43,7 @@ class Cluster:
             server.slow = True
             server.connects(*(peer for peer in self.servers if peer != server.raft.me))
             server.forget()
-            self._seen[server.raft.me] = self._news_of(server)
+            self._seen[server.raft.me] = self._progress_of(server)
 
     def __getitem__(self, who: ServerId) -> Server:
         return self.servers[who]
@@ -119,7 +119,7 @@ class Cluster:
         server.slow, server.now = True, max(other.now for other in self.servers.values())
         server.forget()
         self._announced.pop(me, None)
-        self.servers[me], self._seen[me] = server, self._news_of(server)
+        self.servers[me], self._seen[me] = server, self._progress_of(server)
         for other, peers in self._pairs({me}):
             other.connects(*(peer for peer in peers if peer not in self._cut), boot=me.store_id + b"again")
         self.settle()
@@ -160,8 +160,8 @@ class Cluster:
     def _pairs(self, cut: Iterable[ServerId]) -> list[tuple[Server, list[ServerId]]]:
         """Every server with the peers whose connection changes when `cut` are cut off or reconnected."""
         cut = set(cut)
-        everybody = list(self.servers)
-        return [(self[a], [b for b in everybody if a != b and {a, b} & cut]) for a in everybody]
+        all_servers = list(self.servers)
+        return [(self[a], [b for b in all_servers if a != b and {a, b} & cut]) for a in all_servers]
 
     def _announce(self) -> None:
         """The connected servers tell each other which cluster they belong to, if that is news."""
@@ -182,7 +182,7 @@ class Cluster:
         for letter in arriving:
             if not isinstance(letter.message, Refusal):
                 self[letter.to].hears(me, letter.message)
-                self._note_news(self[letter.to])
+                self._note_progress(self[letter.to])
                 if until():
                     return True
         return False
@@ -191,17 +191,17 @@ class Cluster:
         for write in server.writes:
             self._note(f"{name(server.raft.me)} ⊢ {_kept(write)}")
         server.fsync()
-        self._note_news(server)
+        self._note_progress(server)
 
     def _note(self, line: str) -> None:
         self.transcript.append(line)
 
-    def _news_of(self, server: Server) -> tuple[bool, int]:
+    def _progress_of(self, server: Server) -> tuple[bool, int]:
         return server.role is Role.LEADER, server.commit
 
-    def _note_news(self, server: Server) -> None:
+    def _note_progress(self, server: Server) -> None:
         who = name(server.raft.me)
-        (led, committed), now = self._seen[server.raft.me], self._news_of(server)
+        (led, committed), now = self._seen[server.raft.me], self._progress_of(server)
         if now[0] and not led:
             self._note(f"{who} leads term {server.term}")
         if now[1] > committed:

@@ -108,11 +108,11 @@ class Server:
         add: Iterable[ServerId] = (),
         learn: Iterable[ServerId] = (),
         remove: Iterable[ServerId] = (),
-        patience: int = 10_000,
+        timeout: int = 10_000,
     ) -> None:
         """The members are to change."""
         added, learning, removed = (frozenset(each.node_id for each in some) for some in (add, learn, remove))
-        self.step(ChangeRequested("change", added, learning, removed, Millis(patience)))
+        self.step(ChangeRequested("change", added, learning, removed, Millis(timeout)))
 
     def hands_over(self, to: ServerId | None = None) -> None:
         """Another server, or any, is to lead."""

@@ -229,7 +229,7 @@ def test_a_newcomer_that_does_not_answer_is_removed_again() -> None:
     """MEMBERS-9: "If that takes too long ... the leader removes them from the list"; the old voters decide."""
     n1 = steady(1)
     n1.connects(N4)
-    n1.changes(add=[N4], patience=2000)
+    n1.changes(add=[N4], timeout=2000)
     passes(n1, N2, N3, times=6)
     before = n1.results
     passes(n1, N2, N3, times=2)
@@ -262,7 +262,7 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
     n1 = steady(1)
     n1.proposes(b"x")
     earlier = n1.appends(N2)
-    n1.changes(remove=[N3], patience=1500)
+    n1.changes(remove=[N3], timeout=1500)
     for request in earlier:
         n1.hears(N2, yes(request))
     at_first = history(n1)
@@ -270,7 +270,7 @@ def test_the_new_voters_must_be_there_before_they_decide() -> None:
     assert (at_first, history(n1)) == ([], [configuration(2, outgoing=THREE)])
     n1 = steady(1)
     passes(n1, N3, times=4)
-    n1.changes(remove=[N3], patience=1500)
+    n1.changes(remove=[N3], timeout=1500)
     passes(n1, N3, times=2)
     before = n1.results
     passes(n1, N3, times=4)
@@ -292,7 +292,7 @@ def test_a_voter_that_is_lost_after_its_answer_does_not_count() -> None:
     """MEMBERS-9: "an answer counts only while the server is connected"; without n4 and n5, the old voters have
     a majority, and the new ones have not."""
     n1 = steady(1, size=5)
-    n1.changes(remove=[N3], patience=3000)
+    n1.changes(remove=[N3], timeout=3000)
     acknowledge(n1, N4)
     n1.disconnects(N4)
     n1.disconnects(N5)
@@ -306,7 +306,7 @@ def test_a_newcomer_that_disappears_after_it_has_caught_up_gets_no_vote() -> Non
     one that can lose no further server."""
     n1 = steady(1)
     n1.connects(N4)
-    n1.changes(add=[N4], patience=3000)
+    n1.changes(add=[N4], timeout=3000)
     acknowledge(n1, N4, N2)
     n1.disconnects(N4)
     passes(n1, N2, N3, times=12)
@@ -327,7 +327,7 @@ def test_a_newcomer_that_comes_back_with_another_store_ends_the_change() -> None
 def test_after_the_joint_list_there_is_no_way_back() -> None:
     """MEMBERS-9: "There is no way back from the first step", however long it takes."""
     n1 = steady(1)
-    n1.changes(remove=[N3], patience=1)
+    n1.changes(remove=[N3], timeout=1)
     acknowledge(n1, N2)
     passes(n1, N3, times=4)
     before = n1.results, n1.configuration

@@ -134,7 +134,8 @@ def test_even_equal_entries_count_only_by_their_last_write() -> None:
 
 
 def test_an_append_does_not_go_through_all_that_is_on_its_way() -> None:
-    """PERSIST-3: a stalled disk leaves a write of each turn behind, and appending must not slow down."""
+    """PERSIST-3: a stalled disk leaves a write of each loop iteration behind, and appending must not slow
+    down."""
     book = Book()
     for _ in range(3):
         book.appends(1)

@@ -167,5 +167,5 @@ def test_a_follower_hears_of_a_commit_with_the_answer_to_its_probe() -> None:
     probe = n1.appends(N3)[0]
     acknowledge(n1, N2)
     n1.hears(N3, success(2, 2, seq=probe.seq))
-    news = n1.appends(N3)[-1]
-    assert (news.prev_log_index, news.leader_commit) == (2, 2)
+    update = n1.appends(N3)[-1]
+    assert (update.prev_log_index, update.leader_commit) == (2, 2)

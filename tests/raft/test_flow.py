@@ -136,8 +136,8 @@ def test_a_follower_without_room_is_not_sent_every_commit() -> None:
     requests = n1.appends(N3)
     assert (len(requests), n1.commit) == (4, 12)
     n1.hears(N3, yes(requests[-1]))
-    news = n1.appends(N3)[-1]
-    assert (news.prev_log_index + len(news.entries), news.leader_commit) == (12, 12)
+    update = n1.appends(N3)[-1]
+    assert (update.prev_log_index + len(update.entries), update.leader_commit) == (12, 12)
 
 
 def test_a_follower_that_is_probed_is_not_sent_every_commit() -> None:

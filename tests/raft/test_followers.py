@@ -69,9 +69,9 @@ def test_a_server_outside_the_cluster_gets_nothing() -> None:
 def test_a_removed_server_gets_the_log_until_it_knows_it() -> None:
     """MEMBERS-6: "until that server knows that the removal is committed"; it would campaign otherwise."""
     n1 = without_n3()
-    *entries, news = n1.appends(N3)
+    *entries, update = n1.appends(N3)
     assert [(len(each.entries), each.leader_commit) for each in entries] == [(1, 2), (1, 3)]
-    assert (news.entries, news.leader_commit) == ((), 4)
+    assert (update.entries, update.leader_commit) == ((), 4)
     for request in entries:
         n1.hears(N3, yes(request))
     assert [beat(n1) for _ in range(4)] == [{N2, N3}, {N2}, {N2}, {N2}]

@@ -123,7 +123,7 @@ def test_formation_needs_every_single_vote() -> None:
 
 
 def test_no_list_is_locked_before_a_unanimous_pre_vote() -> None:
-    """FORM-3: a fourth server that turns up before it costs nothing but patience."""
+    """FORM-3: a fourth server that appears before it only causes a delay."""
     n1 = fresh(3)
     ask = pre_votes(n1)
     n1.hears(N2, yes(ask))

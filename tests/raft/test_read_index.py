@@ -32,7 +32,7 @@ from tests.raft.shorthand import (
 
 
 def asks(n: Server, *keys: str) -> None:
-    """All these reads come in one turn of the loop."""
+    """All these reads come in one loop iteration."""
     for key in keys[:-1]:
         n.raft.step(ReadRequested(key), Millis(n.now))
     n.step(ReadRequested(keys[-1]))

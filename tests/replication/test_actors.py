@@ -274,12 +274,12 @@ async def test_other_tasks_run_while_a_snapshot_is_taken() -> None:
     for number in range(10 * module.ENCODED_AT_ONCE):
         member.handle(number, str(number))
     saving = asyncio.ensure_future(member.entity_type.snapshot())
-    turns = 0
+    iterations = 0
     while not saving.done():
         assert member.answer(All(), "5") == [5]
         await asyncio.sleep(0)
-        turns += 1
-    assert turns >= 10
+        iterations += 1
+    assert iterations >= 10
 
 
 class Slotted(ReplicatedActor[int]):

@@ -66,19 +66,19 @@ async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once() -> None
 class Circle(Actor[str]):
     """Asks the next one in the circle."""
 
-    def __init__(self, patience: float | None) -> None:
-        self.patience = patience
+    def __init__(self, timeout: float | None) -> None:
+        self.timeout = timeout
         self.next: ActorRef[str] | None = None
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         assert self.next is not None
-        ctx.reply(await self.next.ask(msg, timeout=self.patience))
+        ctx.reply(await self.next.ask(msg, timeout=self.timeout))
 
 
 async def test_a_circle_of_asks_ends_with_a_timeout_that_names_the_busy_actor() -> None:
     """[ACTOR-14]"""
     async with ActorSystem() as system:
-        first, second = Circle(patience=None), Circle(patience=0.001)
+        first, second = Circle(timeout=None), Circle(timeout=0.001)
         second.next = await system.spawn(lambda: first, name="first")
         first.next = await system.spawn(lambda: second, name="second")
         text = "AskTimeoutError: actor first gave no answer to str in 0.001 s: still queued"

@@ -18,7 +18,7 @@ async def test_a_busy_actor_lets_others_run_after_128_messages() -> None:
         for number in range(400):
             await recorder.send(number)
         await asyncio.sleep(0)
-        await asyncio.sleep(0)  # one turn in which the actor starts, and one batch
+        await asyncio.sleep(0)  # one loop iteration in which the actor starts, and one batch
         cell = system._registry.find(recorder.address)
         assert cell is not None
         assert isinstance(cell.actor, Recorder)
@@ -26,7 +26,7 @@ async def test_a_busy_actor_lets_others_run_after_128_messages() -> None:
 
 
 async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver() -> None:
-    """[ACTOR-4] With a plain queue, 10,000 awaited puts leave the consumer without a single turn."""
+    """[ACTOR-4] With a plain queue, 10,000 awaited puts leave the consumer without a single loop iteration."""
     async with ActorSystem() as system:
         recorder = await system.spawn(Recorder)
         backlog_max = 0
@@ -39,21 +39,21 @@ async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver() -> None:
 
 
 async def test_asking_in_a_loop_does_not_starve_the_others() -> None:
-    """[ACTOR-4] Though none of these asks needs a turn of the loop."""
-    turns = 0
+    """[ACTOR-4] Though none of these asks needs a loop iteration."""
+    iterations = 0
 
-    def turn() -> None:
-        nonlocal turns
-        turns += 1
-        loop.call_soon(turn)
+    def count_iteration() -> None:
+        nonlocal iterations
+        iterations += 1
+        loop.call_soon(count_iteration)
 
     loop = asyncio.get_running_loop()
-    loop.call_soon(turn)
+    loop.call_soon(count_iteration)
     async with ActorSystem() as system:
         recorder = await system.spawn(Recorder)
         for _ in range(2560):
             await recorder.ask("list")
-    assert turns >= 10
+    assert iterations >= 10
 
 
 request: ContextVar[str] = ContextVar("request", default="none")
@@ -96,11 +96,11 @@ async def test_asking_an_idle_actor_takes_no_turn_of_the_loop() -> None:
         recorder = await system.spawn(Recorder)
         turned = False
 
-        def turn() -> None:
+        def count_iteration() -> None:
             nonlocal turned
             turned = True
 
-        asyncio.get_running_loop().call_soon(turn)
+        asyncio.get_running_loop().call_soon(count_iteration)
         assert await recorder.ask("list") == []
         assert not turned
 

@@ -56,7 +56,7 @@ async def test_a_timeout_says_how_far_the_message_has_come() -> None:
 
 
 async def test_a_reply_just_before_the_timeout_is_the_answer(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-10] The timer is due, but the reply was first in the same turn of the loop."""
+    """[ACTOR-10] The timer is due, but the reply was first in the same loop iteration."""
     async with ActorSystem() as system:
         server, ref = await spawn_server(system)
         question = asyncio.create_task(ref.ask(Keep(), timeout=0))

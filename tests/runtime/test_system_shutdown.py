@@ -252,8 +252,8 @@ async def test_a_hundred_thousand_idle_actors_stop_in_no_time() -> None:
         for _ in range(10_000):
             await system.spawn(Idle)
         shutdown = asyncio.create_task(system.shutdown())
-        turns = 0
+        iterations = 0
         while not shutdown.done():
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
-        assert turns < 10
+        assert iterations < 10

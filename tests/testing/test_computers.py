@@ -105,7 +105,7 @@ def test_what_a_cut_holds_up_arrives_in_order_after_the_mend() -> None:
     pair.there.transport.write(b"the other way is open")
     pair.pass_time(1)
     assert pair.here.got == b"the other way is open"
-    pair.network.mend("a", "b")
+    pair.network.heal("a", "b")
     pair.pass_time(2)
     assert pair.there.got == b"0 1 2 3 4 5 6 7 8 9 "
 

@@ -62,7 +62,7 @@ class Faults:
         self._is_active = False
         self._computers.restarts_after = lambda: RESTART_SECONDS  # for a disk error may still come to light
         self._computers.note("--- all is well again")
-        self._computers.network.mend_all()
+        self._computers.network.heal_all()
         for host in self._computers.hosts:
             host.disk.repair()
             self._computers.start(host)
@@ -167,11 +167,11 @@ class Faults:
         for way in ways:
             self._computers.network.cut(*way)
 
-        def mend() -> None:
+        def heal() -> None:
             for way in ways:
-                self._computers.network.mend(*way)
+                self._computers.network.heal(*way)
 
-        self._computers.clock.after(self._length(), mend)
+        self._computers.clock.after(self._length(), heal)
         return bool(ways)
 
     def _reset(self) -> bool:

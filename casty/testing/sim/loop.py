@@ -47,7 +47,7 @@ ADVICE = "replace it by a fake in this test, or run the test with asyncio.run()"
 
 
 class SimulatedLoop(asyncio.BaseEventLoop):
-    """Runs its callbacks in turns, as asyncio's loops do: all that are ready when a turn begins.
+    """Runs its callbacks in iterations, as asyncio's loops do: all that are ready when an iteration begins.
 
     It has no selector: `interface` says what happens on its connections. What is called from outside of it
     runs in `context`.
@@ -63,15 +63,15 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._ready: deque[asyncio.Handle] = deque()
         self._timers: list[tuple[float, int, asyncio.TimerHandle]] = []
         self._timer_count = 0
-        self._turn_at: float | None = None
+        self._iteration_at: float | None = None
         self._is_turning = False
         self._closed = False
         self._thread = get_ident()
 
-    # ---------------------------------------------------------------------------------------------- its turns
+    # ----------------------------------------------------------------------------------------- its iterations
 
     def _arm(self) -> None:
-        """Arranges the next turn, if there is something to do."""
+        """Schedules the next iteration, if there is something to do."""
         if self._closed or self._is_turning:
             return
         if self._ready:
@@ -81,14 +81,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         else:
             return
         when = max(when, self.clock.now)
-        if self._turn_at is None or when < self._turn_at:
-            self._turn_at = when
-            self.clock.at(when, lambda: self._turn(when))
+        if self._iteration_at is None or when < self._iteration_at:
+            self._iteration_at = when
+            self.clock.at(when, lambda: self._iterate(when))
 
-    def _turn(self, when: float) -> None:
-        if self._closed or self._turn_at != when:
+    def _iterate(self, when: float) -> None:
+        if self._closed or self._iteration_at != when:
             return  # an earlier one was arranged since, and has been
-        self._turn_at = None
+        self._iteration_at = None
         if self.clock.now >= self.free_at:
             self._is_turning = True
             asyncio._set_running_loop(self)

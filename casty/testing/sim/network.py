@@ -1,7 +1,7 @@
 """The network between the simulated computers.
 
 It behaves like TCP. No data is lost or reordered while both ends live, and a sender must wait if the receiver
-does not read. A cut holds all data up, which then arrives some time after the mend.
+does not read. A cut delays all data until some time after it has healed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SYN_SECONDS = (1.0, 2.0, 4.0, 8.0)
 """How long a kernel waits before it asks for a connection again."""
 
 RETRY_SECONDS_MAX = 1.0
-"""After the mend, until what was held up is sent again."""
+"""The time from the end of a cut until the delayed data is sent again."""
 
 
 class Place(NamedTuple):
@@ -74,15 +74,15 @@ class Network:
         """Whether an attempt to connect is refused (True) or gets no answer (False); None if it is allowed."""
         return self._walls.get((source, target))
 
-    def mend(self, source: str, target: str) -> None:
+    def heal(self, source: str, target: str) -> None:
         self._cuts.discard((source, target))
         for end in [end for end in self._held if (end.here.host, end.there.host) == (source, target)]:
             del self._held[end]
             self.clock.after(end.random.uniform(0, RETRY_SECONDS_MAX), end.pump)
 
-    def mend_all(self) -> None:
+    def heal_all(self) -> None:
         for way in sorted(self._cuts):
-            self.mend(*way)
+            self.heal(*way)
 
     def hold(self, end: End) -> None:
         self._held[end] = None

@@ -1,4 +1,4 @@
-"""Requests to change the members and to hand the leadership over, and an exact account of their outcomes.
+"""Requests to change the members and to hand the leadership over, and an exact record of their outcomes.
 
 DONE is true only if what was asked for has been committed since then. REFUSED and BUSY are true only if the
 request has put nothing into the log. A leader changes the members only if somebody has asked it to, and it has
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from casty.raft.events import ChangeRequested, Outcome, Result, Role, TransferRequested
 from casty.raft.types import Configuration, Millis, NodeId
-from tests.simulation.core.realm import describe, has_quorum
+from tests.simulation.core.cluster_model import describe, has_quorum
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -71,16 +71,16 @@ class Request:
 class Changes:
     """Asks for changes at random moments, and compares outcomes with the logs."""
 
-    def __init__(self, world: World, dice: Random) -> None:
+    def __init__(self, world: World, rng: Random) -> None:
         self.world = world
-        self.dice = dice
+        self.rng = rng
         self.active = True
         self.requests: list[Request] = []
         self._open: dict[Process, list[Request]] = {}
 
     def start(self) -> None:
         if self.world.plan.change_every:
-            self.world.schedule.after(self.dice.randint(1, 2 * self.world.plan.change_every), self._ask)
+            self.world.schedule.after(self.rng.randint(1, 2 * self.world.plan.change_every), self._ask)
 
     def _ask(self) -> None:
         if not self.active:
@@ -88,18 +88,18 @@ class Changes:
         up = [process for process in self.world.up() if not process.paused]
         leaders = [process for process in up if process.status.role is Role.LEADER]
         if up:
-            process = self.dice.choice(leaders if leaders and self.dice.random() < 0.95 else up)
-            configuration = process.trail.configuration
+            process = self.rng.choice(leaders if leaders and self.rng.random() < 0.95 else up)
+            configuration = process.chain.configuration
             if configuration is not None:
                 self.ask(process, self._draw(process, configuration))
         self.start()
 
     def ask(self, process: Process, event: ChangeRequested | TransferRequested) -> Request:
         """Passes a request to a server. `event.key` is replaced."""
-        realm, configuration = process.realm, process.trail.configuration
-        committed = len(realm.configured) if realm is not None else 0
+        model, configuration = process.model, process.chain.configuration
+        committed = len(model.configured) if model is not None else 0
         before = _lists(configuration) if configuration is not None else None
-        place = process.trail.last + 1, committed, before, process.invitations, self.world.schedule.now
+        place = process.chain.last + 1, committed, before, process.invitations, self.world.schedule.now
         request = Request(len(self.requests), process, event, *place)
         self.requests.append(request)
         self._open.setdefault(process, []).append(request)
@@ -114,45 +114,45 @@ class Changes:
     def replace_one(self, leader: Process, configuration: Configuration, old: list[NodeId]) -> None:
         """Asks the leader to put a server outside in the place of an old one."""
         if old:
-            add, remove = self._outsider(configuration).node_id, self.dice.choice(old)
+            add, remove = self._outsider(configuration).node_id, self.rng.choice(old)
             lists = frozenset({add}), frozenset[NodeId](), frozenset({remove})
             self.ask(leader, ChangeRequested(None, *lists, Millis(10 * self.world.plan.options.election_ms)))
 
     def _draw(self, process: Process, configuration: Configuration) -> ChangeRequested | TransferRequested:
-        dice, election = self.dice, self.world.plan.options.election_ms
+        rng, election = self.rng, self.world.plan.options.election_ms
         voters, learners = (sorted(ids) for ids in _lists(configuration))
-        if dice.random() < 0.2:
-            return TransferRequested(None, dice.choice((None, *voters)))
+        if rng.random() < 0.2:
+            return TransferRequested(None, rng.choice((None, *voters)))
         add, learn, remove = set[NodeId](), set[NodeId](), set[NodeId]()
-        for _ in range(dice.choice((1, 1, 1, 2, 3))):
-            kind = dice.choice(("add", "add", "remove", "remove", "replace", "learn", "promote", "leave"))
+        for _ in range(rng.choice((1, 1, 1, 2, 3))):
+            kind = rng.choice(("add", "add", "remove", "remove", "replace", "learn", "promote", "leave"))
             match kind:
                 case "add" if len(voters) + len(add) - len(remove) < VOTERS_MAX:
                     add.add(self._outsider(configuration).node_id)
                 case "remove" if len(set(voters) - remove) > 1:
-                    remove.add(dice.choice(voters))
+                    remove.add(rng.choice(voters))
                 case "replace":
                     add.update(self._replaced(configuration))
                 case "learn":
-                    learn.add(dice.choice([self._outsider(configuration).node_id, dice.choice(voters)]))
+                    learn.add(rng.choice([self._outsider(configuration).node_id, rng.choice(voters)]))
                 case "promote" if learners:
-                    add.add(dice.choice(learners))
+                    add.add(rng.choice(learners))
                 case "leave" if len(set(voters) - remove) > 1:
                     remove.add(process.server.node_id)
                 case _:
                     pass
-        patience = Millis(dice.choice((2, 10, 30)) * election)
+        timeout = Millis(rng.choice((2, 10, 30)) * election)
         lists = frozenset(add), frozenset(learn - add), frozenset(remove - add - learn)
-        return ChangeRequested(None, *lists, patience)
+        return ChangeRequested(None, *lists, timeout)
 
     def _outsider(self, configuration: Configuration) -> Host:
         """A node that does not belong to the cluster. If there is none, a new one starts."""
         listed = {server.node_id for server in configuration.servers}
         outside = [host for host in self.world.hosts if host.node_id not in listed and host.up is not None]
-        if outside and self.dice.random() < 0.9:
-            return self.dice.choice(outside)
+        if outside and self.rng.random() < 0.9:
+            return self.rng.choice(outside)
         if len(self.world.hosts) >= 2 * VOTERS_MAX:
-            return self.dice.choice(self.world.hosts)
+            return self.rng.choice(self.world.hosts)
         extra = self.world.add_extra()
         extra.start()
         return extra
@@ -164,7 +164,7 @@ class Changes:
         process with the leader's node id (HELLO-7), and cannot be added. The newcomers may take as long as they
         need to get the log.
         """
-        configuration = leader.trail.configuration
+        configuration = leader.chain.configuration
         assert configuration is not None
         up = {process.server for process in self.world.up()}
         if any(server not in up for server in leader.raft._state.connected):
@@ -174,8 +174,8 @@ class Changes:
         add = {node_id for node_id in self._replaced(configuration) if node_id in gone & connected}
         remove = gone - add
         left = sorted({voter.node_id for voter in configuration.voters} - remove)
-        if len(left) > 1 and self.dice.random() < 0.5:
-            remove.add(self.dice.choice([leader.server.node_id, *left]))
+        if len(left) > 1 and self.rng.random() < 0.5:
+            remove.add(self.rng.choice([leader.server.node_id, *left]))
         elif len(left) < VOTERS_MAX:
             add.add(self._newcomer(leader, configuration).node_id)
         return ChangeRequested(None, frozenset(add), frozenset(), frozenset(remove - add), FOREVER)
@@ -227,14 +227,14 @@ class Changes:
 
     def _require_done(self, request: Request) -> None:
         """A configuration that was committed since then is what was asked for."""
-        realm = request.process.realm
-        assert realm is not None
+        model = request.process.model
+        assert model is not None
         assert request.before is not None
         target = request.target(request.before)
-        for _, configuration in realm.configured[request.committed :]:
+        for _, configuration in model.configured[request.committed :]:
             if _lists(configuration) == target and not configuration.outgoing:
                 return
-        now = describe(realm.configured[-1].configuration)
+        now = describe(model.configured[-1].configuration)
         raise Violation("honest outcomes", f"{request} is done without an entry, and the members are {now}")
 
     def _require_no_effect(self, request: Request) -> None:
@@ -245,7 +245,7 @@ class Changes:
         others = [each for each in self._open[request.process] if isinstance(each.event, ChangeRequested)]
         explained = {before, *(other.target(before) for other in others)}
         process = request.process
-        for at, configuration in process.trail.configured:
+        for at, configuration in process.chain.configured:
             lists = _lists(configuration)
             is_new = at >= request.first and lists == request.target(before) and lists not in explained
             if is_new and _appended(process, at):
@@ -280,6 +280,6 @@ class Changes:
 
 def _appended(process: Process, index: int) -> bool:
     """Whether this process appended the entry, as the leader of its term."""
-    term = process.trail.term_at(index)
-    assert process.realm is not None
-    return term is not None and process.realm.leaders[term] == (process.server, process.boot)
+    term = process.chain.term_at(index)
+    assert process.model is not None
+    return term is not None and process.model.leaders[term] == (process.server, process.boot)

@@ -1,4 +1,4 @@
-"""The workload: unique commands to any server, and an exact account of what was said about each."""
+"""The workload: unique commands to any server, and an exact record of the answers to each."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ class Command:
 class Clients:
     """Proposes, and holds servers to their word: one true outcome for each proposal (spec COMMIT-4)."""
 
-    def __init__(self, dice: Random, tally: Tally) -> None:
-        self.dice = dice
+    def __init__(self, rng: Random, tally: Tally) -> None:
+        self.rng = rng
         self.tally = tally
         self.commands: list[Command] = []
         self._seen: set[bytes] = set()
@@ -46,7 +46,7 @@ class Clients:
 
     def propose(self, process: Process, bytes_max: int) -> Command:
         number = len(self.commands)
-        padding = self.dice.randint(0, bytes_max) if bytes_max else 0
+        padding = self.rng.randint(0, bytes_max) if bytes_max else 0
         command = Command(number, f"c{number}.".encode() + b"x" * padding, process)
         command.asked_at = process.world.schedule.now
         command.after = dict(self._told)
@@ -58,7 +58,7 @@ class Clients:
     def choose(self, processes: list[Process]) -> Process:
         """Often somebody who believes to lead, else anybody."""
         leaders = [process for process in processes if process.status.role is Role.LEADER]
-        return self.dice.choice(leaders if leaders and self.dice.random() < 0.7 else processes)
+        return self.rng.choice(leaders if leaders and self.rng.random() < 0.7 else processes)
 
     # ------------------------------------------------------------------------------------ what servers say
 
@@ -84,8 +84,8 @@ class Clients:
 
     def _require_order(self, process: Process, command: Command, index: int) -> None:
         """What is proposed after an answer comes after what was answered: real-time order (COMMIT-4)."""
-        assert process.realm is not None
-        origin = process.realm.origin
+        assert process.model is not None
+        origin = process.model.origin
         if index <= command.after.get(origin, 0):
             text = f"command {command.number} is entry {index}; {command.after[origin]} was answered before"
             raise Violation("real-time order", text)

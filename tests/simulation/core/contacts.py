@@ -51,9 +51,9 @@ class Contacts:
 
     def __init__(self, process: Process, seeds: list[Host]) -> None:
         me = process.server.node_id
-        dice = Random(f"attempts {process.world.plan.seed} {process.host.name} {process.boot}")
+        rng = Random(f"attempts {process.world.plan.seed} {process.host.name} {process.boot}")
         addresses = [address_of(host) for host in seeds]
-        self.book = AddressBook(me, address_of(process.host), addresses, member=False, random=dice)
+        self.book = AddressBook(me, address_of(process.host), addresses, member=False, random=rng)
         """It is told of no members, so it dials one connection for each node, not one for each lane."""
         self.peers: dict[NodeId, Peer] = {}
         self.dials_at: int | None = None

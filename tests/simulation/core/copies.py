@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING
 from casty.raft.events import LostData
 from casty.raft.types import ServerId
 from casty.storage.memory import MemoryStore
-from tests.simulation.core.realm import has_quorum
+from tests.simulation.core.cluster_model import has_quorum
+from tests.simulation.core.log_hash_chain import Remembered
 from tests.simulation.core.tally import Tally
-from tests.simulation.core.trail import Remembered
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -110,7 +110,7 @@ class Copies:
 
     def leads(self, process: Process) -> None:
         """A process leads. If it runs on an old copy that names no other voter, no server can refuse it."""
-        copy, configuration = self.restored.get(process.server), process.trail.configuration
+        copy, configuration = self.restored.get(process.server), process.chain.configuration
         if copy is not None and configuration is not None and has_quorum(configuration, {process.server}):
             self.let_in = self.let_in or copy.verdict
 

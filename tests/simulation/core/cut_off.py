@@ -1,6 +1,6 @@
 """A leader that no majority reaches gives up and answers its clients in three election timeouts: LEADER-4.
 
-This is judged while the network is cut, not after it is mended.
+This is checked while the network is cut, not after it has healed.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from casty.raft.types import Configuration
-from tests.simulation.core.realm import has_quorum
+from tests.simulation.core.cluster_model import has_quorum
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -35,9 +35,9 @@ class CutOff:
         self._silent: dict[Process, Silence] = {}
 
     def look(self) -> None:
-        """The network was cut or mended."""
+        """The network was cut or healed."""
         for process in self.world.up():
-            configuration = process.trail.configuration
+            configuration = process.chain.configuration
             if process.led and configuration is not None:
                 self._look_at(process, configuration)
 
@@ -57,8 +57,8 @@ class CutOff:
         silence = Silence(self.world.schedule.now, process.led, heard, configuration)
         self._silent[process] = silence
         plan = self.world.plan
-        patience = 3 * plan.options.election_ms + plan.drain_lag
-        self.world.schedule.after(patience, self._judge, process, silence)
+        timeout = 3 * plan.options.election_ms + plan.drain_lag
+        self.world.schedule.after(timeout, self._check, process, silence)
 
     def _heard(self, process: Process, configuration: Configuration) -> frozenset[str]:
         """The other members from which a message could arrive, if they are there at all."""
@@ -68,10 +68,10 @@ class CutOff:
             host.node_id for host in self.world.hosts if host.node_id in ids and reaches(host, process.host)
         )
 
-    def _judge(self, process: Process, silence: Silence) -> None:
+    def _check(self, process: Process, silence: Silence) -> None:
         if self._silent.get(process) is not silence:
             return
-        if process.trail.configuration != silence.configuration:
+        if process.chain.configuration != silence.configuration:
             self.look()  # it changed the members meanwhile, and needs the answers of others now
             return
         del self._silent[process]

@@ -29,7 +29,7 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
-from tests.simulation.core.lone import Book, Lone, Place
+from tests.simulation.core.single_server import Place, SingleServer, StateTable
 from tests.simulation.core.violation import Violation
 
 NAMES = "abcdefg"
@@ -49,7 +49,7 @@ class Bounds(NamedTuple):
     remove: str = ""
 
 
-class Scene(NamedTuple):
+class SearchState(NamedTuple):
     """Everything there is between two moves. The last two are history that the future is held against."""
 
     servers: tuple[int, ...]
@@ -64,43 +64,43 @@ class Search:
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
-        everybody = [ServerId(NodeId(name), StoreId(name.encode() * 16)) for name in NAMES]
-        self._servers = everybody[: bounds.voters + bounds.outside]
+        all_servers = [ServerId(NodeId(name), StoreId(name.encode() * 16)) for name in NAMES]
+        self._servers = all_servers[: bounds.voters + bounds.outside]
         self._origin = tuple(self._servers[: bounds.voters])
         cluster_id = ClusterId(bytes(16))
         self._first_entry = Entry(
             Term(1), EntryKind.MEMBERS, encode_configuration(Configuration(cluster_id, self._origin))
         )
-        self._book = Book(Options(expected_size=bounds.voters), dict.fromkeys(self._origin, cluster_id))
+        self._table = StateTable(Options(expected_size=bounds.voters), dict.fromkeys(self._origin, cluster_id))
         self._change = ChangeRequested(
             None, add=frozenset(map(NodeId, bounds.add)), remove=frozenset(map(NodeId, bounds.remove))
         )
         machines = range(len(self._servers))
         self._groups = [group for size in machines for group in combinations(machines, size + 1)]
-        self.scenes = 0
+        self.states = 0
         self.changed = 0
-        """Scenes in which the change is committed: a search that never got there has shown nothing."""
+        """States in which the change is committed: a search that never got there has shown nothing."""
 
     def run(self) -> None:
         """Visits everything. Raises Violation, with the history in its text."""
         seen = {self._first()}
-        frontier: list[tuple[Scene, tuple[str, ...]]] = [(scene, ()) for scene in seen]
+        frontier: list[tuple[SearchState, tuple[str, ...]]] = [(state, ()) for state in seen]
         for number in range(1, self.bounds.moves + 1):
-            following: list[tuple[Scene, tuple[str, ...]]] = []
-            for scene, history in frontier:
-                for what, event, machine, group in self._moves(scene):
-                    for count, after in enumerate(self._exchange(scene, event, machine, group, number)):
+            following: list[tuple[SearchState, tuple[str, ...]]] = []
+            for state, history in frontier:
+                for what, event, machine, group in self._moves(state):
+                    for count, after in enumerate(self._exchange(state, event, machine, group, number)):
                         if after not in seen:
                             seen.add(after)
                             following.append((after, (*history, f"{what}, cut after {count} messages")))
                             self._check(after, following[-1][1])
             frontier = following
-        self.scenes = len(seen)
-        self.changed = sum(self._is_changed(scene) for scene in seen)
+        self.states = len(seen)
+        self.changed = sum(self._is_changed(state) for state in seen)
 
     # ---------------------------------------------------------------------------------------- what may happen
 
-    def _first(self) -> Scene:
+    def _first(self) -> SearchState:
         """The first voter leads, and all voters know it."""
         numbers: list[int] = []
         places = {server: Place(machine, 0) for machine, server in enumerate(self._servers)}
@@ -110,91 +110,91 @@ class Search:
                 hard = HardState(Term(1), self._origin[0], self._origin)
                 disk = Recovered(server.store_id, hard, None, (self._first_entry,))
             met = tuple((other, there) for other, there in places.items() if other != server)
-            numbers.append(self._book.boot(place, disk, server, met))
-        scene = Scene(tuple(numbers), frozenset(), ())
-        *_, last = self._exchange(scene, Ticked(), 0, tuple(range(self.bounds.voters)), 0)
+            numbers.append(self._table.boot(place, disk, server, met))
+        state = SearchState(tuple(numbers), frozenset(), ())
+        *_, last = self._exchange(state, Ticked(), 0, tuple(range(self.bounds.voters)), 0)
         assert self._at(last, 0).leads, "the first server is elected"
         return last
 
-    def _moves(self, scene: Scene) -> Iterator[tuple[str, Event, int, tuple[int, ...]]]:
+    def _moves(self, state: SearchState) -> Iterator[tuple[str, Event, int, tuple[int, ...]]]:
         for group in self._groups:
             names = " ".join(NAMES[machine] for machine in group)
             for machine in group:
                 yield f"({names}) {NAMES[machine]} times out", Ticked(), machine, group
-                if self._at(scene, machine).leads:
+                if self._at(state, machine).leads:
                     yield f"({names}) {NAMES[machine]} changes the members", self._change, machine, group
 
     def _exchange(
-        self, scene: Scene, event: Event, machine: int, group: tuple[int, ...], number: int
-    ) -> Iterator[Scene]:
+        self, state: SearchState, event: Event, machine: int, group: tuple[int, ...], number: int
+    ) -> Iterator[SearchState]:
         """What there is after the event, and after each message that follows from it."""
-        now = number * 2 * self._book.options.election_ms
+        now = number * 2 * self._table.options.election_ms
         mail = deque[int]()
         for one in group:
             for other in range(len(self._servers)):
                 if one != other:
-                    there = self._at(scene, other)
-                    scene = self._step(scene, one, Disconnected(there.me), now, mail)
+                    there = self._at(state, other)
+                    state = self._step(state, one, Disconnected(there.me), now, mail)
                     if other in group:
-                        scene = self._step(scene, one, Connected(there.me, bytes(16)), now, mail)
-        scene = self._step(scene, machine, event, now, mail)
-        yield scene
+                        state = self._step(state, one, Connected(there.me, bytes(16)), now, mail)
+        state = self._step(state, machine, event, now, mail)
+        yield state
         for _ in range(LETTERS_MAX):
-            while mail and self._book.mail[mail[0]].to.machine not in group:
+            while mail and self._table.mail[mail[0]].to.machine not in group:
                 mail.popleft()
             if not mail:
                 return
-            letter = self._book.mail[mail.popleft()]
+            letter = self._table.mail[mail.popleft()]
             arrival = Received(letter.sender, letter.message, letter.origin)
-            scene = self._step(scene, letter.to.machine, arrival, now, mail)
-            yield scene
+            state = self._step(state, letter.to.machine, arrival, now, mail)
+            yield state
         raise Violation("an exchange ends", f"{LETTERS_MAX} messages after {event}")
 
-    def _step(self, scene: Scene, machine: int, event: Event, now: int, mail: deque[int]) -> Scene:
-        """The scene after the event. What the server sends is added to the mail."""
-        after, sent = self._book.step(scene.servers[machine], event, synced=True, now=now)
+    def _step(self, state: SearchState, machine: int, event: Event, now: int, mail: deque[int]) -> SearchState:
+        """The state after the event. What the server sends is added to the mail."""
+        after, sent = self._table.step(state.servers[machine], event, synced=True, now=now)
         mail.extend(sorted(sent))
-        servers = (*scene.servers[:machine], after, *scene.servers[machine + 1 :])
-        lone, leaders, committed = self._book.lone[after], scene.leaders, scene.committed
-        if lone.leads:
-            leaders |= {(lone.leads, machine)}
-        if lone.commit > len(committed):
-            committed = (*committed, *lone.disk.entries[len(committed) : lone.commit])
-        return Scene(servers, leaders, committed)
+        servers = (*state.servers[:machine], after, *state.servers[machine + 1 :])
+        single, leaders, committed = self._table.single[after], state.leaders, state.committed
+        if single.leads:
+            leaders |= {(single.leads, machine)}
+        if single.commit > len(committed):
+            committed = (*committed, *single.disk.entries[len(committed) : single.commit])
+        return SearchState(servers, leaders, committed)
 
-    def _at(self, scene: Scene, machine: int) -> Lone:
-        return self._book.lone[scene.servers[machine]]
+    def _at(self, state: SearchState, machine: int) -> SingleServer:
+        return self._table.single[state.servers[machine]]
 
     # ------------------------------------------------------------------------------------- what came of it
 
-    def _check(self, scene: Scene, history: tuple[str, ...]) -> None:
-        problem = self._problem(scene)
+    def _check(self, state: SearchState, history: tuple[str, ...]) -> None:
+        problem = self._problem(state)
         if problem is not None:
             raise Violation(problem, "\n".join(history))
 
-    def _problem(self, scene: Scene) -> str | None:
+    def _problem(self, state: SearchState) -> str | None:
         """What is wrong here, if anything (paper, Figure 3)."""
-        if len({term for term, _ in scene.leaders}) < len(scene.leaders):
+        if len({term for term, _ in state.leaders}) < len(state.leaders):
             return "two leaders in a term"
-        for machine in range(len(scene.servers)):
-            lone = self._at(scene, machine)
-            log, committed = lone.disk.entries, scene.committed
-            if log[: lone.commit] != committed[: lone.commit]:
+        for machine in range(len(state.servers)):
+            single = self._at(state, machine)
+            log, committed = single.disk.entries, state.committed
+            if log[: single.commit] != committed[: single.commit]:
                 return "two entries are committed at one index"
-            if lone.leads and lone.leads > committed[-1].term and log[: len(committed)] != committed:
+            if single.leads and single.leads > committed[-1].term and log[: len(committed)] != committed:
                 return "a leader without a committed entry"
         return None
 
-    def _is_changed(self, scene: Scene) -> bool:
+    def _is_changed(self, state: SearchState) -> bool:
         """Whether the new voters are committed, and the old ones no longer count."""
-        last = next(entry for entry in reversed(scene.committed) if entry.kind is EntryKind.MEMBERS)
+        last = next(entry for entry in reversed(state.committed) if entry.kind is EntryKind.MEMBERS)
         configuration = decode_configuration(last.data)
         target = ({server.node_id for server in self._origin} - self._change.remove) | self._change.add
         return {server.node_id for server in configuration.voters} == target and not configuration.outgoing
 
     def main(self) -> None:
         self.run()
-        print(f"{self.bounds}: {self.scenes} scenes, in {self.changed} of them the members have changed")
+        print(f"{self.bounds}: {self.states} states, in {self.changed} of them the members have changed")
 
 
 if __name__ == "__main__":

@@ -56,10 +56,10 @@ class Disk:
         self._opened += 1
 
     def latency(self) -> int:
-        plan, dice, now = self.world.plan, self.world.dice, self.world.schedule.now
-        took = dice.randint(*plan.fsync)
-        if plan.stalls and self.world.stalls_allowed and dice.random() < plan.stalls:
-            took += dice.randint(plan.options.election_ms // 2, 3 * plan.options.election_ms)
+        plan, rng, now = self.world.plan, self.world.rng, self.world.schedule.now
+        took = rng.randint(*plan.fsync)
+        if plan.stalls and self.world.stalls_allowed and rng.random() < plan.stalls:
+            took += rng.randint(plan.options.election_ms // 2, 3 * plan.options.election_ms)
         return max(took, self.stalled_until - now)
 
     def submit(self, process: Process, write: Write) -> None:
@@ -85,7 +85,7 @@ class Disk:
             return
         token = self._syncing[-1].token
         self._syncing = []
-        self.world.watch.synced(process.server, token)
+        self.world.checker.synced(process.server, token)
         if self._waiting:
             self._begin(process)
         process.persisted(token)
@@ -119,18 +119,18 @@ class Host:
     def start(self) -> None:
         if self.up is not None or self.stopped:
             return
-        world, dice = self.world, self.world.dice
+        world, rng = self.world, self.world.rng
         skew = world.plan.skew
         self.boots += 1
-        self.clock = Clock(1000 + dice.randint(-skew, skew), dice.randint(0, 1 << 20))
+        self.clock = Clock(1000 + rng.randint(-skew, skew), rng.randint(0, 1 << 20))
         self.disk.opened()
         recovered = self.disk.store.load(host_options(world.plan, self.name).log_memory_bytes)
         self.process = process = Process(world, self, recovered, self.boots)
         before = self.holds
         if before is not None and before != process.server and before not in world.copies.restored:
-            world.watch.renamed.add(before)
+            world.checker.renamed.add(before)
         self.holds = process.server
-        world.watch.booted(process, recovered)
+        world.checker.booted(process, recovered)
         if world.trace is not None:
             world.trace.note(process, f"starts as {process.server}, boot {self.boots}")
         process.start()
@@ -144,20 +144,20 @@ class Host:
         if self.world.trace is not None:
             self.world.trace.note(process, "loses power" if power else "is killed")
         process.die()
-        memory = self.world.watch.remembered[process.server]
+        memory = self.world.checker.remembered[process.server]
         staged = self.disk.syncing
         kept = staged
         if power:
             kept = (
-                self.world.dice.randint(0, staged)
-                if self.world.dice.random() < self.world.plan.keeps_staged
+                self.world.rng.randint(0, staged)
+                if self.world.rng.random() < self.world.plan.keeps_staged
                 else 0
             )
             self.disk.store.crash(kept)
         if kept:
             memory.sync(memory.on_the_way[kept - 1].token)
         self.disk.opened()
-        self.world.network.left(process, silently=power and self.world.dice.random() < 0.5)
+        self.world.network.left(process, silently=power and self.world.rng.random() < 0.5)
         if self.world.plan.memory_only:
             self.lose()
 

@@ -1,4 +1,5 @@
-"""The fault "late entries": a deposed leader's last entries and its successor's snapshot arrive in one turn.
+"""The fault "late entries": a deposed leader's last entries and its successor's snapshot arrive in one loop
+iteration.
 
 The follower never had these entries on its disk, so it must not acknowledge them (spec APPEND-7). It needs a
 cluster in which the other servers are a majority, and a snapshot that fits one request.
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 
 COMMANDS = 3
 """The old leader proposes so many that reach no other server in time."""
-PATIENCE_MS = 4500
+TIMEOUT_MS = 4500
 """The old leader's connection would not live longer than this without an answer (spec PEER-9)."""
 
 
@@ -33,8 +34,8 @@ class LateEntries:
         self.others = others
         self.successor: Process | None = None
         self.is_over = False
-        self._last_shared = leader.trail.last
-        self._until = world.schedule.now + PATIENCE_MS
+        self._last_shared = leader.chain.last
+        self._until = world.schedule.now + TIMEOUT_MS
         world.network.congest(leader.host, follower.host)
         for one, other in self._ways():
             world.network.cut(one, other)
@@ -77,8 +78,8 @@ class LateEntries:
         """The follower and the successor get a new connection."""
         self.successor = successor
         self.world.network.drop(successor, self.follower)
-        self.world.network.mend(successor.host, self.follower.host)
-        self.world.network.mend(self.follower.host, successor.host)
+        self.world.network.heal(successor.host, self.follower.host)
+        self.world.network.heal(self.follower.host, successor.host)
 
     def _end(self) -> None:
         self.is_over = True
@@ -86,7 +87,7 @@ class LateEntries:
             self.successor = None
             self.world.network.relieve(self.leader.host, self.follower.host)
             for one, other in self._ways():
-                self.world.network.mend(one, other)
+                self.world.network.heal(one, other)
 
     def _ways(self) -> list[tuple[Host, Host]]:
         pair = (self.leader.host, self.follower.host)

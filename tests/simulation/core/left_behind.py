@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 def is_locked(process: Process) -> bool:
     """Whether its disk has a list that it has voted for, and no log."""
-    return bool(process.raft._state.disk.hard.lock) and not process.trail.last
+    return bool(process.raft._state.disk.hard.lock) and not process.chain.last
 
 
 class LeftBehind:
@@ -29,7 +29,7 @@ class LeftBehind:
         self.world = world
         self.host = process.host
         self.server = process.server
-        configuration = process.trail.configuration
+        configuration = process.chain.configuration
         self.has_log = configuration is not None
         self.known: Collection[ServerId] = process.raft._state.disk.hard.lock or ()
         if configuration is not None:
@@ -44,7 +44,7 @@ class LeftBehind:
             return
         leaders = [process for process in self.world.up() if process.status.role is Role.LEADER]
         for leader in leaders[:1]:
-            configuration = leader.trail.configuration
+            configuration = leader.chain.configuration
             assert configuration is not None
             others = [
                 each for each in sorted(configuration.servers) if each in self.known and each != self.server

@@ -15,9 +15,9 @@ from casty.raft.notices import CannotForm, MemberReplaced
 from casty.raft.types import Members, ServerId
 from tests.simulation.core.changes import Request
 from tests.simulation.core.clients import Command
+from tests.simulation.core.cluster_model import has_quorum
 from tests.simulation.core.process import Process
 from tests.simulation.core.reads import Read
-from tests.simulation.core.realm import has_quorum
 from tests.simulation.core.violation import Violation
 from tests.simulation.core.world import World
 
@@ -28,44 +28,44 @@ LAST_COMMANDS = 10
 
 def require_liveness(world: World) -> str:
     """Runs the healed world until it works, or until it is clear why it cannot. Returns the verdict."""
-    patience = TIMEOUTS_MAX * 2 * world.plan.options.election_ms
+    timeout = TIMEOUTS_MAX * 2 * world.plan.options.election_ms
     healed_at = world.schedule.now
     _require_names(world)
-    if not _wait(world, patience, lambda: _all_lead(world)):
+    if not _wait(world, timeout, lambda: _all_lead(world)):
         return _explain(world, healed_at)
     commands: list[Command] = []
-    _until(world, patience, "commands commit", lambda: _serve(world, commands))
+    _until(world, timeout, "commands commit", lambda: _serve(world, commands))
     _replace_a_disk(world)
     if world.plan.change_every:
-        for _ in range(world.dice.randint(1, 3)):
+        for _ in range(world.rng.randint(1, 3)):
             changes: dict[Members, Request] = {}
-            _until(world, patience, "the members change", lambda: _change_members(world, changes))  # noqa: B023
-    _until(world, patience, "everybody catches up", lambda: _all_caught_up(world))
-    _until(world, patience, "barriers are passed", lambda: _all_passed(world))
-    _until(world, patience, "removed servers know it", lambda: _all_informed(world))
+            _until(world, timeout, "the members change", lambda: _change_members(world, changes))  # noqa: B023
+    _until(world, timeout, "everybody catches up", lambda: _all_caught_up(world))
+    _until(world, timeout, "barriers are passed", lambda: _all_passed(world))
+    _until(world, timeout, "removed servers know it", lambda: _all_informed(world))
     _require_quiet_leader(world)
     reads: dict[Process, Read] = {}
-    _until(world, patience, "reads come through", lambda: _all_read(world, reads))
-    _wait(world, patience, lambda: world.clients.unanswered() is None)  # a removed server's disk may be slow
+    _until(world, timeout, "reads come through", lambda: _all_read(world, reads))
+    _wait(world, timeout, lambda: world.clients.unanswered() is None)  # a removed server's disk may be slow
     world.clients.require_outcomes()
     world.changes.require_outcomes()
     world.reads.require_answers()
     return "live"
 
 
-def _until(world: World, patience: int, what: str, reached: Callable[[], bool]) -> None:
-    if not _wait(world, patience, reached):
+def _until(world: World, timeout: int, what: str, reached: Callable[[], bool]) -> None:
+    if not _wait(world, timeout, reached):
         raise Violation(f"liveness: {what}", "; ".join(_in_short(process) for process in world.up()))
 
 
-def _wait(world: World, patience: int, reached: Callable[[], bool]) -> bool:
+def _wait(world: World, timeout: int, reached: Callable[[], bool]) -> bool:
     """Waits for it as long as there is progress: a slow disk may have to work off what the clients left it."""
     last, since = _progress(world), world.schedule.now
     while not reached():
         world.schedule.run(world.schedule.now + world.plan.options.heartbeat_ms)
         if (progress := _progress(world)) != last:
             last, since = progress, world.schedule.now
-        elif world.schedule.now > since + patience:
+        elif world.schedule.now > since + timeout:
             if not _stop_a_twin(world):
                 return False
             since = world.schedule.now
@@ -92,7 +92,7 @@ def _keeps(process: Process, twin: Process, member: Process) -> bool:
     """Whether it is connected with the twin, and cannot know that it needs the member or cannot be reached."""
     if twin.server not in process.raft._state.connected:
         return False
-    configuration = process.trail.configuration
+    configuration = process.chain.configuration
     dials = configuration is not None and member.server in configuration.servers  # spec PEER-18
     meets = dials or process.world.network.can_dial(member.host, process.host)
     return not (meets and _prefers(process, member, twin))
@@ -123,13 +123,13 @@ def _replace_a_disk(world: World) -> None:
     """In some runs a follower loses its disk now. The leader must not believe that the new one holds
     what the old one had (spec LEADER-7).
     """
-    if world.dice.random() < 0.5:
+    if world.rng.random() < 0.5:
         return
     for origin in electable(world):
         leader = _leader_of(world, origin)
-        if leader is None or leader.trail.configuration is None:
+        if leader is None or leader.chain.configuration is None:
             continue
-        configuration = leader.trail.configuration
+        configuration = leader.chain.configuration
         listed = {process.server: process for process in world.up() if process.server in configuration.voters}
         others = [p for p in listed.values() if p is not leader and not world.doubles(p.host)]
         if others and has_quorum(configuration, listed.keys() - {others[0].server}):
@@ -168,9 +168,9 @@ def _leaders(world: World) -> list[Process]:
 def _leader_of(world: World, origin: Members) -> Process | None:
     """The voter that leads this cluster, if no change is open and it has committed an entry of its term."""
     for process in _leaders(world):
-        realm, configured = process.realm, process.trail.configured
-        if realm is not None and realm.origin == origin:
-            committed = process.trail.term_at(process.commit)
+        model, configured = process.model, process.chain.configured
+        if model is not None and model.origin == origin:
+            committed = process.chain.term_at(process.commit)
             now = configured[-1].configuration
             settled = configured[-1].at <= process.commit and not now.outgoing and not now.newcomers
             is_ready = settled and process.server in now.voters and committed == process.raft.status().term
@@ -190,7 +190,7 @@ def _all_caught_up(world: World) -> bool:
         if leader is None:
             return False
         for process in _followers(world, origin):
-            if process.machine.applied != leader.machine.applied or process.realm is not leader.realm:
+            if process.machine.applied != leader.machine.applied or process.model is not leader.model:
                 return False
         if leader.machine.applied != leader.raft.log.last_index:
             return False
@@ -220,11 +220,11 @@ def _followers(world: World, origin: Members) -> list[Process]:
     one if two servers of a cluster have the leader's node id: it may be connected with the wrong one.
     """
     leader = _leader_of(world, origin)
-    if leader is None or leader.trail.configuration is None:
+    if leader is None or leader.chain.configuration is None:
         return []
     up = world.up()
     here = {process.server for process in up}
-    ids = {member.node_id: member for member in leader.trail.configuration.servers}
+    ids = {member.node_id: member for member in leader.chain.configuration.servers}
     same = [server for server in here if server.node_id == leader.server.node_id and world.bound_to(server)]
     reached = (origin,) if len(same) > 1 else (None, origin)
     return [
@@ -244,9 +244,9 @@ def _all_informed(world: World) -> bool:
     """
     for origin in electable(world):
         leader = _leader_of(world, origin)
-        if leader is None or leader.trail.configuration is None:
+        if leader is None or leader.chain.configuration is None:
             return False
-        members = leader.trail.configuration.servers
+        members = leader.chain.configuration.servers
         if not all(holder.server in members or _is_informed(holder) for holder in _holders(world, leader)):
             return False
     return True
@@ -254,9 +254,9 @@ def _all_informed(world: World) -> bool:
 
 def _is_informed(removed: Process) -> bool:
     """Whether its whole log is committed, and does not name it. Otherwise it may campaign (spec MEMBERS-5)."""
-    trail = removed.trail
-    is_named = trail.configuration is None or removed.server in trail.configuration.servers
-    return not is_named and removed.commit == trail.last
+    chain = removed.chain
+    is_named = chain.configuration is None or removed.server in chain.configuration.servers
+    return not is_named and removed.commit == chain.last
 
 
 def _holders(world: World, leader: Process) -> list[Process]:
@@ -269,8 +269,8 @@ def _holders(world: World, leader: Process) -> list[Process]:
     return [
         process
         for process in up
-        if process.realm is leader.realm
-        and process.trail.last
+        if process.model is leader.model
+        and process.chain.last
         and not world.doubles(process.host)
         and all(_prefers(process, leader, twin) for twin in twins)
     ]
@@ -278,12 +278,12 @@ def _holders(world: World, leader: Process) -> list[Process]:
 
 def _prefers(process: Process, one: Process, other: Process) -> bool:
     """Whether it needs one server more than another with the same node id, by its log (spec HELLO-12)."""
-    configuration, locked = process.trail.configuration, process.world.bound_to(process.server) or ()
+    configuration, locked = process.chain.configuration, process.world.bound_to(process.server) or ()
 
     def need(each: Process) -> tuple[bool, bool, bool]:
         if configuration is None:
-            return each.server in locked, False, each.trail.last > 0
-        return configuration.has_vote(each.server), each.server in configuration.servers, each.trail.last > 0
+            return each.server in locked, False, each.chain.last > 0
+        return configuration.has_vote(each.server), each.server in configuration.servers, each.chain.last > 0
 
     return need(one) > need(other)
 
@@ -296,7 +296,7 @@ def _require_quiet_leader(world: World) -> None:
     """
     leaders = [leader for origin in electable(world) if (leader := _leader_of(world, origin)) is not None]
     holders = [holder for leader in leaders for holder in _holders(world, leader)]
-    origins = set(world.watch.realms)
+    origins = set(world.checker.models)
     before, asked = _terms(filter(_is_latest, _leaders(world)), origins), _pre_votes(holders)
     world.schedule.run(world.schedule.now + 6 * world.plan.options.election_ms)
     if before != (after := _terms(_leaders(world), origins)):
@@ -307,7 +307,7 @@ def _require_quiet_leader(world: World) -> None:
 
 def _is_latest(leader: Process) -> bool:
     """Whether its cluster has had no leader of a later term."""
-    return leader.realm is None or leader.raft.status().term == max(leader.realm.leaders)
+    return leader.model is None or leader.raft.status().term == max(leader.model.leaders)
 
 
 def _terms(leaders: Iterable[Process], origins: set[Members]) -> dict[str, int]:
@@ -338,13 +338,13 @@ def electable(world: World) -> list[Members]:
 def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members | None]) -> bool:
     """Whether the logs of a quorum are no newer than that of one server; the quorum is by that server's log."""
     ours = [server for server in bound if bound[server] == origin]
-    trails = {server: world.watch.remembered[server].trail for server in ours}
-    ends = {server: (trail.last_term, trail.last) for server, trail in trails.items()}
+    chains = {server: world.checker.remembered[server].chain for server in ours}
+    ends = {server: (chain.last_term, chain.last) for server, chain in chains.items()}
     if any(last for _, last in ends.values()):
         return any(
-            trail.configuration is not None
-            and has_quorum(trail.configuration, {voter for voter in ours if ends[voter] <= ends[server]})
-            for server, trail in trails.items()
+            chain.configuration is not None
+            and has_quorum(chain.configuration, {voter for voter in ours if ends[voter] <= ends[server]})
+            for server, chain in chains.items()
         )
     fresh = [server for server in origin if server in bound and bound[server] is None]
     if len(ours) + len(fresh) < len(origin):
@@ -358,7 +358,7 @@ def _explain(world: World, healed_at: int) -> str:
     if origins:
         states = "; ".join(_in_short(process) for process in world.up())
         raise Violation("liveness: a leader is elected", f"{len(origins)} clusters could have one: {states}")
-    formed = [realm for realm in world.watch.realms.values() if realm.settled]
+    formed = [model for model in world.checker.models.values() if model.settled]
     world.tally.add("majorities lost" if formed else "formations wedged")
     if not formed:
         _require_notice(world, healed_at)
@@ -367,8 +367,8 @@ def _explain(world: World, healed_at: int) -> str:
 
 def _require_names(world: World) -> None:
     """No list is locked to a server whose disk took another store id for a restart only (spec FORM-15)."""
-    for server, memory in world.watch.remembered.items():
-        gone = world.watch.renamed.intersection(memory.hard_state.lock or ())
+    for server, memory in world.checker.remembered.items():
+        gone = world.checker.renamed.intersection(memory.hard_state.lock or ())
         if gone:
             raise Violation("listed servers keep their names", f"{server} is locked to {min(gone)}")
 
@@ -378,10 +378,10 @@ def _require_notice(world: World, healed_at: int) -> None:
     up = world.up()
     ids = {process.server.node_id: process.server for process in up}
     for process in up:
-        memory = world.watch.remembered[process.server]
+        memory = world.checker.remembered[process.server]
         lock = memory.hard_state.lock
-        if memory.trail.last > 0 or not lock:
-            due = not lock and memory.trail.last == 0 and len(ids) > world.plan.options.expected_size
+        if memory.chain.last > 0 or not lock:
+            due = not lock and memory.chain.last == 0 and len(ids) > world.plan.options.expected_size
         else:
             due = any(ids.get(member.node_id, member) != member for member in lock)
         said = any(

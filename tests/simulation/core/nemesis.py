@@ -24,9 +24,9 @@ if TYPE_CHECKING:
 class Nemesis:
     """Draws faults at random moments while it is `active`."""
 
-    def __init__(self, world: World, dice: Random) -> None:
+    def __init__(self, world: World, rng: Random) -> None:
         self.world = world
-        self.dice = dice
+        self.rng = rng
         self.active = False
         self._campaign = 0
         self._trapped = False
@@ -103,19 +103,19 @@ class Nemesis:
             self.world.network.cut(*way)
         self.world.schedule.run(self.world.schedule.now + 8 * self.world.plan.options.election_ms)
         for way in ways:
-            self.world.network.mend(*way)
+            self.world.network.heal(*way)
 
     def _strike(self, campaign: int) -> None:
         if self.active and campaign == self._campaign:
-            if not self.strike(self.dice.choice(self.world.plan.faults)):
-                self.strike(self.dice.choice(("reset", "pause")))
+            if not self.strike(self.rng.choice(self.world.plan.faults)):
+                self.strike(self.rng.choice(("reset", "pause")))
             self.world.schedule.after(self._pause_between(), self._strike, campaign)
 
     def _pause_between(self) -> int:
-        return self.dice.randint(1, 2 * self.world.plan.fault_every)
+        return self.rng.randint(1, 2 * self.world.plan.fault_every)
 
     def _length(self) -> int:
-        return self.dice.randint(1, 2 * self.world.plan.fault_length)
+        return self.rng.randint(1, 2 * self.world.plan.fault_length)
 
     def _later(self, act: Callable[[], None]) -> None:
         """Ends a fault, unless the heal has done so before."""
@@ -135,7 +135,7 @@ class Nemesis:
         if self._trapped and self.active:
             self._trapped = False
             self.world.schedule.after(
-                self.dice.randint(0, 2 * self.world.plan.latency[1]), self._fall_upon, process
+                self.rng.randint(0, 2 * self.world.plan.latency[1]), self._fall_upon, process
             )
 
     def _leave_behind(self, leader: Process) -> None:
@@ -143,17 +143,17 @@ class Nemesis:
         if self.world.plan.seed % 2:
             others = [process for process in others if is_locked(process)]
         else:
-            others = [process for process in others if process.trail.configuration is not None]
+            others = [process for process in others if process.chain.configuration is not None]
         if others and self._leaves_behind:
             self._leaves_behind = False
-            LeftBehind(self.world, self.dice.choice(others))
+            LeftBehind(self.world, self.rng.choice(others))
 
     def _fall_upon(self, process: Process) -> None:
         others = [other for other in self.world.hosts if other is not process.host and other.up is not None]
-        victim = self.dice.choice(others) if others and self.dice.random() < 0.3 else process.host
+        victim = self.rng.choice(others) if others and self.rng.random() < 0.3 else process.host
         if not self.active or victim.up is None:
             return
-        loses = self._may_lose_a_store(victim) and self.dice.random() < 0.5
+        loses = self._may_lose_a_store(victim) and self.rng.random() < 0.5
         if loses or not self.world.plan.memory_only:
             victim.crash(power=True)
             if loses and not self.world.plan.memory_only:
@@ -164,11 +164,11 @@ class Nemesis:
 
     def _any(self) -> Host | None:
         up = [host for host in self.world.hosts if host.up is not None]
-        return self.dice.choice(up) if up else None
+        return self.rng.choice(up) if up else None
 
     def _leader(self) -> Host | None:
         leading = [p.host for p in self.world.up() if p.status.role is Role.LEADER]
-        return self.dice.choice(leading) if leading else None
+        return self.rng.choice(leading) if leading else None
 
     def _may_lose_a_store(self, host: Host) -> bool:
         """Within the plan's limit; or as often as the members can be replaced."""
@@ -182,7 +182,7 @@ class Nemesis:
     def _crash(self, host: Host | None) -> bool:
         if host is None or (self.world.plan.memory_only and not self._may_lose_a_store(host)):
             return False
-        host.crash(power=self.dice.random() < 0.7)
+        host.crash(power=self.rng.random() < 0.7)
         self._later(host.start)
         return True
 
@@ -234,9 +234,9 @@ class Nemesis:
             return
         others = [host for host in self._shuffled() if host not in (leader.host, candidate.host)]
         voters = others[: self.world.plan.options.expected_size // 2]
-        if self.dice.random() < 0.7:
+        if self.rng.random() < 0.7:
             for voter in voters:
-                wait = self.dice.randint(1, self.world.plan.options.election_ms)
+                wait = self.rng.randint(1, self.world.plan.options.election_ms)
                 voter.disk.stalled_until = self.world.schedule.now + wait
         self._cut(
             _between([leader.host], [host for host in self.world.hosts if host not in (leader.host, *voters)])
@@ -252,7 +252,7 @@ class Nemesis:
 
     def _full_inbox(self) -> bool:
         """A follower sleeps while its leader, which reaches only it, is replaced. It wakes to entries of both
-        in one turn, and acknowledges none that it never wrote (APPEND-7)."""
+        in one loop iteration, and acknowledges none that it never wrote (APPEND-7)."""
         leader = self._leader()
         others = [host for host in self._shuffled() if host is not leader and host.up is not None]
         sleeper = others[0].up if others else None
@@ -262,7 +262,7 @@ class Nemesis:
         self._cut(_between([leader], others[1:]))
         self.world.clients.propose(leader.up, 0)
         election = self.world.plan.options.election_ms
-        self.world.schedule.after(self.dice.randint(2, 8) * election, sleeper.resume)
+        self.world.schedule.after(self.rng.randint(2, 8) * election, sleeper.resume)
         return True
 
     def _delay_entries(self) -> bool:
@@ -318,23 +318,23 @@ class Nemesis:
         ways = _between([leader], [host for host in self.world.hosts if host is not leader])
         leader.up.pause()
         self.world.schedule.after(2 * plan.latency[1], self._cut_for, ways, 6 * plan.options.election_ms)
-        self.world.schedule.after(self.dice.randint(3, 5) * plan.options.election_ms, leader.up.resume)
+        self.world.schedule.after(self.rng.randint(3, 5) * plan.options.election_ms, leader.up.resume)
         return True
 
     def _split_change(self) -> bool:
         """When the voters change next, the new ones do not reach the old ones (MEMBERS-3)."""
         leader = self._leader()
         process = leader.up if leader is not None else None
-        if process is None or process.trail.configuration is None:
+        if process is None or process.chain.configuration is None:
             return False
         self._splits_change = True
-        others = [voter.node_id for voter in process.trail.configuration.voters if voter != process.server]
-        self.world.changes.replace_one(process, process.trail.configuration, others)
+        others = [voter.node_id for voter in process.chain.configuration.voters if voter != process.server]
+        self.world.changes.replace_one(process, process.chain.configuration, others)
         return True
 
     def _split_voters(self, leader: Process) -> None:
         """Leaves the leader a majority of the new voters, and the others one of the old voters."""
-        configuration = leader.trail.configuration
+        configuration = leader.chain.configuration
         if not leader.led or configuration is None or not configuration.outgoing:
             return
         voters, outgoing = configuration.voters, configuration.outgoing
@@ -351,7 +351,7 @@ class Nemesis:
         if self.active:
             for way in ways:
                 self.world.network.cut(*way)
-                self.world.schedule.after(duration, self.world.network.mend, *way)
+                self.world.schedule.after(duration, self.world.network.heal, *way)
 
     def _lose_disk(self) -> bool:
         host = self._any()
@@ -387,7 +387,7 @@ class Nemesis:
         host, world = self._any(), self.world
         if host is None or world.doubles(host) or not world.is_member(host):
             return False
-        if not world.plan.memory_only and self.dice.random() < 0.7:
+        if not world.plan.memory_only and self.rng.random() < 0.7:
             self._crash(host)
         twin = world.add_twin(host)
         twin.stays = True
@@ -400,7 +400,7 @@ class Nemesis:
             return False
         extra = self.world.add_extra()
         extra.start()
-        if self.dice.random() < 0.7:
+        if self.rng.random() < 0.7:
             self._later(lambda: self.world.send_away(extra))
         return True
 
@@ -415,7 +415,7 @@ class Nemesis:
 
     def locks(self, process: Process) -> None:
         """It begins to write its lock. A copy of its disk from now is FRESH, but on the origin (FORM-13)."""
-        has_granted = self.world.watch.remembered[process.server].hard_state.lock == ()  # spec FORM-15
+        has_granted = self.world.checker.remembered[process.server].hard_state.lock == ()  # spec FORM-15
         if self._copies_early and has_granted and self.active and not self.world.copies.taken:
             copy = self._copy(process, CAME_IN)
             self._later(lambda: self._put_back(process.host, process.server, copy))
@@ -447,7 +447,7 @@ class Nemesis:
         """A write is durable, as far as the process knows, and what waited for it has left."""
         copy = self._torn.pop(process, None)
         if copy is not None and self.active:
-            wait = self.dice.randint(0, 2 * self.world.plan.latency[1])
+            wait = self.rng.randint(0, 2 * self.world.plan.latency[1])
             self.world.schedule.after(wait, self._put_back, process.host, process.server, copy)
 
     def _forgetful(self) -> Process | None:
@@ -459,7 +459,7 @@ class Nemesis:
         return process if len(copies.taken) < (self.world.plan.options.expected_size - 1) // 2 else None
 
     def _copy(self, process: Process, verdict: str) -> OldCopy:
-        memory = self.world.watch.remembered[process.server]
+        memory = self.world.checker.remembered[process.server]
         return self.world.copies.take(process.host, process.server, memory, verdict)
 
     def _put_back(self, host: Host, server: ServerId, copy: OldCopy) -> None:
@@ -470,8 +470,8 @@ class Nemesis:
         host.crash(power=False)
         if host.disk.store.revision > copy.revision:
             host.disk.store = copy.store
-            self.world.watch.forgotten[server] = self.world.watch.remembered[server]
-            self.world.watch.remembered[server] = copy.memory
+            self.world.checker.forgotten[server] = self.world.checker.remembered[server]
+            self.world.checker.remembered[server] = copy.memory
             self.world.copies.restored[server] = copy
         self._later(host.start)
 
@@ -483,19 +483,19 @@ class Nemesis:
         for source, target in pairs:
             network.cut(source, target)
 
-        def mend() -> None:
+        def heal() -> None:
             for source, target in pairs:
-                network.mend(source, target)
+                network.heal(source, target)
 
-        self._later(mend)
+        self._later(heal)
         return bool(pairs)
 
     def _shuffled(self) -> list[Host]:
-        return self.dice.sample(self.world.hosts, len(self.world.hosts))
+        return self.rng.sample(self.world.hosts, len(self.world.hosts))
 
     def _split(self) -> bool:
         hosts = self._shuffled()
-        at = self.dice.randint(1, max(1, len(hosts) - 1))
+        at = self.rng.randint(1, max(1, len(hosts) - 1))
         return self._cut(_between(hosts[:at], hosts[at:]))
 
     def _isolate_leader(self) -> bool:
@@ -504,18 +504,18 @@ class Nemesis:
         if leader is None:
             return False
         ways = _between([leader], [host for host in self.world.hosts if host is not leader])
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             return self._cut(ways)
         self._cut_for(ways, 4 * self.world.plan.options.election_ms + self.world.plan.drain_lag)
         return True
 
     def _one_way(self) -> bool:
-        host = self._leader() if self.dice.random() < 0.5 else self._any()
+        host = self._leader() if self.rng.random() < 0.5 else self._any()
         others = [other for other in self._shuffled() if other is not host]
         if host is None or not others:
             return False
-        others = others[: self.dice.randint(1, len(others))]
-        outward = self.dice.random() < 0.5
+        others = others[: self.rng.randint(1, len(others))]
+        outward = self.rng.random() < 0.5
         return self._cut([(host, other) if outward else (other, host) for other in others])
 
     def _bridge(self) -> bool:
@@ -541,15 +541,15 @@ class Nemesis:
         connections = self.world.network.open
         if not connections:
             return False
-        for _ in range(self.dice.randint(1, 4)):
-            self.world.network.reset(self.dice.choice(connections))
+        for _ in range(self.rng.randint(1, 4)):
+            self.world.network.reset(self.rng.choice(connections))
         return True
 
     def _reset_now_and_then(self, campaign: int) -> None:
         if self.active and campaign == self._campaign:
             if self.world.network.open:
-                self.world.network.reset(self.dice.choice(self.world.network.open))
-            wait = self.dice.randint(1, 2 * self.world.plan.resets_every)
+                self.world.network.reset(self.rng.choice(self.world.network.open))
+            wait = self.rng.randint(1, 2 * self.world.plan.resets_every)
             self.world.schedule.after(wait, self._reset_now_and_then, campaign)
 
     def _slow_links(self) -> bool:

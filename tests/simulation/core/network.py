@@ -82,15 +82,15 @@ class Network:
     # ------------------------------------------------------------------------------------- who can reach whom
 
     def cut(self, source: Host, target: Host) -> None:
-        """Nothing from `source` reaches `target`, till `mend` has been called as often."""
+        """Nothing from `source` reaches `target`, until `heal` has been called as often."""
         self._cut[source, target] = self._cut.get((source, target), 0) + 1
         for connection in self.open:
             if {connection.dialler.host, connection.acceptor.host} == {source, target}:
                 for process in (connection.dialler, connection.acceptor):
-                    self._after(self._patience(), self._give_up, connection, process)
+                    self._after(self._failure_timeout(), self._give_up, connection, process)
         self.world.cut_off.look()
 
-    def mend(self, source: Host, target: Host) -> None:
+    def heal(self, source: Host, target: Host) -> None:
         left = self._cut.get((source, target), 0) - 1
         if left > 0:
             self._cut[source, target] = left
@@ -100,10 +100,10 @@ class Network:
         for connection in self.open:
             self._release(connection)
 
-    def mend_all(self) -> None:
+    def heal_all(self) -> None:
         for source, target in list(self._cut):
             self._cut[source, target] = 1
-            self.mend(source, target)
+            self.heal(source, target)
         for source, target in list(self._congested):
             self.relieve(source, target)
 
@@ -371,8 +371,8 @@ class Network:
             other = connection.other(process)
             self._close(connection, process)
             reachable = self._both_ways(process.host, other.host)
-            patience = self._patience() if silently or not reachable else self._delay()
-            self._after(patience, self._give_up_now, connection, other)
+            timeout = self._failure_timeout() if silently or not reachable else self._delay()
+            self._after(timeout, self._give_up_now, connection, other)
 
     def _give_up(self, connection: Connection, process: Process) -> None:
         if not self._both_ways(connection.dialler.host, connection.acceptor.host):
@@ -396,7 +396,7 @@ class Network:
         elif self.reaches(process.host, other.host):
             self._after(self._delay(), self._give_up_now, connection, other)
         else:
-            self._after(self._patience(), self._give_up_now, connection, other)
+            self._after(self._failure_timeout(), self._give_up_now, connection, other)
         if process.alive:
             self._forget(process, connection)
 
@@ -439,15 +439,15 @@ class Network:
 
     def _send(self, connection: Connection, there: bool, message: Message) -> None:
         self.world.tally.add("messages")
-        plan, dice = self.world.plan, self.world.dice
+        plan, rng = self.world.plan, self.world.rng
         if not self.calm:
-            if plan.loss and dice.random() < plan.loss:
+            if plan.loss and rng.random() < plan.loss:
                 return
-            if plan.duplication and dice.random() < plan.duplication:
+            if plan.duplication and rng.random() < plan.duplication:
                 self._after(self._delay(), self._arrive, connection, there, message)
         now = self.world.schedule.now
         at = now + self._delay()
-        if self.calm or not plan.reordering or dice.random() >= plan.reordering:
+        if self.calm or not plan.reordering or rng.random() >= plan.reordering:
             at = max(at, connection.there_by if there else connection.back_by)
             if there:
                 connection.there_by = at
@@ -492,10 +492,10 @@ class Network:
             return low
         if self.world.schedule.now < self.slowed_until:
             high *= 12
-        return self.world.dice.randint(low, high)
+        return self.world.rng.randint(low, high)
 
     def _jitter(self, wait: int) -> int:
-        return self.world.dice.randint(wait // 2, wait)
+        return self.world.rng.randint(wait // 2, wait)
 
-    def _patience(self) -> int:
-        return self.world.dice.randint(*DEAD_MS)
+    def _failure_timeout(self) -> int:
+        return self.world.rng.randint(*DEAD_MS)

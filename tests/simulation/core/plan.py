@@ -142,7 +142,7 @@ ELECTION_MIN = 300
 """The shortest election timeout of these runs."""
 
 VARIATION = 10**9
-"""Seeds that differ by multiples of this have the same plan, and other dice in everything else."""
+"""Seeds that differ by multiples of this have the same plan, and other random numbers in everything else."""
 
 
 def draw_plan(seed: int) -> Plan:
@@ -155,68 +155,68 @@ def draw_plan(seed: int) -> Plan:
     return replace(_with_one_left_behind(plan, Random(f"left behind {seed % VARIATION}")), seed=seed)
 
 
-def _with_one_left_behind(plan: Plan, dice: Random) -> Plan:
+def _with_one_left_behind(plan: Plan, rng: Random) -> Plan:
     """Some runs have time to replace all other servers, and few other faults."""
-    if not plan.change_every or plan.memory_only or dice.random() < 0.93:
+    if not plan.change_every or plan.memory_only or rng.random() < 0.93:
         return plan
     election = plan.options.election_ms
     options = replace(plan.options, expected_size=3)
     return replace(plan, options=options, leaves_behind=True, duration=50 * election, fault_every=8 * election)
 
 
-def _with_little_memory(plan: Plan, dice: Random) -> Plan:
+def _with_little_memory(plan: Plan, rng: Random) -> Plan:
     """In a third of the runs, only a few entries stay in memory."""
-    if dice.random() < 0.65:
+    if rng.random() < 0.65:
         return plan
-    options = replace(plan.options, log_memory_bytes=dice.choice((1, 200, 1000, 5000)))
-    return replace(plan, options=options, load_lag=dice.choice((0, 5, plan.options.election_ms, 3000)))
+    options = replace(plan.options, log_memory_bytes=rng.choice((1, 200, 1000, 5000)))
+    return replace(plan, options=options, load_lag=rng.choice((0, 5, plan.options.election_ms, 3000)))
 
 
-def _with_reads(plan: Plan, dice: Random) -> Plan:
+def _with_reads(plan: Plan, rng: Random) -> Plan:
     """Half of the runs have reads, but none of those with rare faults: the requests for reads may hide that
     heartbeats are missing. Some have only the faults that are made for reads.
     """
-    if plan.faults == TRAPS or set(FORGETFUL) & set(plan.faults) or dice.random() < 0.5:
+    if plan.faults == TRAPS or set(FORGETFUL) & set(plan.faults) or rng.random() < 0.5:
         return plan
     election = plan.options.election_ms
-    if not plan.change_every or dice.random() < 0.6:
-        return replace(plan, read_every=election // dice.choice((1, 3, 10)))
+    if not plan.change_every or rng.random() < 0.6:
+        return replace(plan, read_every=election // rng.choice((1, 3, 10)))
     duration, fault_every = 50 * election, 4 * election
     return replace(
         plan, read_every=election // 10, faults=READ_FAULTS, duration=duration, fault_every=fault_every
     )
 
 
-def _with_changes(plan: Plan, dice: Random) -> Plan:
+def _with_changes(plan: Plan, rng: Random) -> Plan:
     """In most runs the members change. Leaders of some replace lost disks by themselves."""
-    if dice.random() < 0.4:
+    if rng.random() < 0.4:
         return plan
-    options = replace(plan.options, replace_lost_disks=dice.random() < (0.7 if plan.memory_only else 0.3))
-    return replace(plan, options=options, change_every=dice.choice((1, 2, 5)) * plan.options.election_ms)
+    options = replace(plan.options, replace_lost_disks=rng.random() < (0.7 if plan.memory_only else 0.3))
+    return replace(plan, options=options, change_every=rng.choice((1, 2, 5)) * plan.options.election_ms)
 
 
-def _with_more(plan: Plan, dice: Random) -> Plan:
+def _with_more(plan: Plan, rng: Random) -> Plan:
     """Adds what came later, so that it did not change the plans of all seeds."""
-    plan = replace(plan, firewalls=dice.random() < 0.15)
-    if dice.random() < 0.2:
-        return _traps(plan, dice)
+    plan = replace(plan, firewalls=rng.random() < 0.15)
+    if rng.random() < 0.2:
+        return _traps(plan, rng)
     faults = plan.faults
-    if dice.random() < 0.3:
+    if rng.random() < 0.3:
         faults += MORE_FAULTS
-    if not plan.memory_only and OLD_COPY not in faults and dice.random() < 0.08:
-        faults += (dice.choice(("lying disk", "torn sector")),) * 3
+    if not plan.memory_only and OLD_COPY not in faults and rng.random() < 0.08:
+        faults += (rng.choice(("lying disk", "torn sector")),) * 3
     return replace(plan, faults=tuple(sorted(faults)))
 
 
-def _traps(plan: Plan, dice: Random) -> Plan:
+def _traps(plan: Plan, rng: Random) -> Plan:
     """Little goes wrong but what needs several conditions at once: each such fault gets the time it takes."""
     options = replace(
         plan.options,
-        expected_size=dice.choice((3, 5, 5, 5)),
+        expected_size=rng.choice((3, 5, 5, 5)),
         election_ms=ELECTION_MIN,
         heartbeat_ms=ELECTION_MIN // 3,
         stalled_ms_max=2 * ELECTION_MIN,
-        chunk_bytes_max=dice.choice((64, 1 << 20, 1 << 20)),
+        chunk_bytes_max=rng.choice((64, 1 << 20, 1 << 20)),
         kept_entries=0,
     )
     return replace(
@@ -230,92 +230,92 @@ def _traps(plan: Plan, dice: Random) -> Plan:
         faults=TRAPS,
         lost_disks_max=1,
         snapshot_every=3,
-        snapshot_padding=dice.choice((0, 100)),
+        snapshot_padding=rng.choice((0, 100)),
         mixed_limits=False,
         late_starts=50,
     )
 
 
 def _draw(seed: int) -> Plan:
-    dice = Random(f"plan {seed}")
-    size = dice.choices((1, 2, 3, 4, 5, 6, 7), (4, 6, 44, 8, 28, 4, 6))[0]
-    memory_only = dice.random() < 0.1 and size > 1
-    fast = dice.random() < 0.3
-    beyond_tcp = dice.random() < 0.4
-    election = dice.choice((ELECTION_MIN, 600, 1000))
-    storm = dice.choices((None, *STORMS), (75, 10, 15))[0]
+    rng = Random(f"plan {seed}")
+    size = rng.choices((1, 2, 3, 4, 5, 6, 7), (4, 6, 44, 8, 28, 4, 6))[0]
+    memory_only = rng.random() < 0.1 and size > 1
+    fast = rng.random() < 0.3
+    beyond_tcp = rng.random() < 0.4
+    election = rng.choice((ELECTION_MIN, 600, 1000))
+    storm = rng.choices((None, *STORMS), (75, 10, 15))[0]
     small = Random(f"sizes {seed}")
     kept = (
         small.choice((300, 3000, 8 << 20)),
         small.choice((0, 0, 3, 20)),
         small.choice((0, 500, 5000, 64 << 20)),
     )
-    slow_turns, mixed_limits, minority_lost = (small.random() < chance for chance in (0.5, 0.25, 0.15))
+    slow_iterations, mixed_limits, minority_lost = (small.random() < chance for chance in (0.5, 0.25, 0.15))
     announce = Random(f"announcements {seed}").choice((0, 2, 2, 20, election))
-    kinds = STORMS[storm] if storm else dice.sample(FAULTS, dice.choice((2, 3, 4, 6, 9, len(FAULTS))))
+    kinds = STORMS[storm] if storm else rng.sample(FAULTS, rng.choice((2, 3, 4, 6, 9, len(FAULTS))))
     plan = Plan(
         seed=seed,
         options=Options(
             expected_size=size,
             election_ms=election,
-            heartbeat_ms=election // dice.choice((3, 3, 5)),
+            heartbeat_ms=election // rng.choice((3, 3, 5)),
             announce_ms=announce,
-            batch_bytes_max=dice.choice((1, 120, 1000, 1 << 20)),
-            chunk_bytes_max=dice.choice((16, 64, 64, 1 << 20)),
-            inflight_requests_max=dice.choice((1, 2, 8, 64)),
-            uncommitted_bytes_max=dice.choice((200, 2000, 64 << 20)),
+            batch_bytes_max=rng.choice((1, 120, 1000, 1 << 20)),
+            chunk_bytes_max=rng.choice((16, 64, 64, 1 << 20)),
+            inflight_requests_max=rng.choice((1, 2, 8, 64)),
+            uncommitted_bytes_max=rng.choice((200, 2000, 64 << 20)),
             stalled_ms_max=2 * election,
             inflight_bytes_max=kept[0],
             kept_entries=kept[1],
             kept_bytes_max=kept[2],
         ),
-        duration=dice.randint(12, 24) * election,
+        duration=rng.randint(12, 24) * election,
         memory_only=memory_only,
-        latency=(1, 3) if fast else (1, dice.choice((10, 40, election // 6))),
-        loss=dice.choice((0.01, 0.05, 0.15)) if beyond_tcp and dice.random() < 0.6 else 0.0,
-        duplication=dice.choice((0.02, 0.2)) if beyond_tcp and dice.random() < 0.6 else 0.0,
-        reordering=dice.choice((0.05, 0.5)) if beyond_tcp and dice.random() < 0.6 else 0.0,
-        holds=dice.random() < 0.6,
-        resets_every=dice.choice((0, 0, election, election * 5)),
-        fsync=(0, 0) if memory_only else dice.choice(((0, 1), (1, 5), (1, 30), (5, election // 4))),
-        stalls=0.0 if memory_only else dice.choice((0.0, 0.0, 0.01, 0.05)) if storm != "stalls" else 0.1,
-        keeps_staged=dice.choice((0.0, 0.5, 1.0)),
-        skew=dice.choice((0, 0, 20, 150)),
+        latency=(1, 3) if fast else (1, rng.choice((10, 40, election // 6))),
+        loss=rng.choice((0.01, 0.05, 0.15)) if beyond_tcp and rng.random() < 0.6 else 0.0,
+        duplication=rng.choice((0.02, 0.2)) if beyond_tcp and rng.random() < 0.6 else 0.0,
+        reordering=rng.choice((0.05, 0.5)) if beyond_tcp and rng.random() < 0.6 else 0.0,
+        holds=rng.random() < 0.6,
+        resets_every=rng.choice((0, 0, election, election * 5)),
+        fsync=(0, 0) if memory_only else rng.choice(((0, 1), (1, 5), (1, 30), (5, election // 4))),
+        stalls=0.0 if memory_only else rng.choice((0.0, 0.0, 0.01, 0.05)) if storm != "stalls" else 0.1,
+        keeps_staged=rng.choice((0.0, 0.5, 1.0)),
+        skew=rng.choice((0, 0, 20, 150)),
         faults=tuple(sorted(kinds)),
-        fault_every=dice.choice((1, 2, 4)) * (election // 4 if storm == "formation" else election),
-        fault_length=dice.choice((1, 3, 6)) * election,
-        lost_disks_max=9 if storm == "formation" else dice.choices((0, 1, 2, 9), (30, 50, 12, 8))[0],
-        command_every=dice.choice((60, 120, 300)),
-        burst_max=dice.choice((1, 1, 5, 20)),
-        command_bytes_max=dice.choice((0, 0, 60, 400)),
-        snapshot_every=dice.choice((0, 3, 10, 10, 30)),
-        snapshot_padding=dice.choice((0, 100, 400)),
-        apply_lag=dice.choice((0, 0, 5, 200)),
-        drain_lag=dice.choice((0, 0, 0, 3)) and (election if slow_turns else 3),
+        fault_every=rng.choice((1, 2, 4)) * (election // 4 if storm == "formation" else election),
+        fault_length=rng.choice((1, 3, 6)) * election,
+        lost_disks_max=9 if storm == "formation" else rng.choices((0, 1, 2, 9), (30, 50, 12, 8))[0],
+        command_every=rng.choice((60, 120, 300)),
+        burst_max=rng.choice((1, 1, 5, 20)),
+        command_bytes_max=rng.choice((0, 0, 60, 400)),
+        snapshot_every=rng.choice((0, 3, 10, 10, 30)),
+        snapshot_padding=rng.choice((0, 100, 400)),
+        apply_lag=rng.choice((0, 0, 5, 200)),
+        drain_lag=rng.choice((0, 0, 0, 3)) and (election if slow_iterations else 3),
         mixed_limits=mixed_limits,
         minority_lost=minority_lost,
-        extra_first=dice.random() < 0.05,
-        late_starts=dice.choice((0, 50, 4 * election)),
+        extra_first=rng.random() < 0.05,
+        late_starts=rng.choice((0, 50, 4 * election)),
         says_revisions=not memory_only,
     )
-    if memory_only or size < 3 or dice.random() > 0.12:
+    if memory_only or size < 3 or rng.random() > 0.12:
         return plan
     faults = tuple(sorted((*kinds, *[OLD_COPY] * 3)))
-    return replace(plan, faults=faults, says_revisions=dice.random() < 0.6)
+    return replace(plan, faults=faults, says_revisions=rng.random() < 0.6)
 
 
 def host_options(plan: Plan, name: str) -> Options:
     """What the user of that host has chosen. Times are the cluster's; limits may be the host's own."""
     if not plan.mixed_limits:
         return plan.options
-    dice = Random(f"limits {plan.seed} {name}")
+    rng = Random(f"limits {plan.seed} {name}")
     return replace(
         plan.options,
-        batch_bytes_max=dice.choice((1, 120, 1000, 1 << 20)),
-        chunk_bytes_max=dice.choice((16, 64, 1 << 20)),
-        inflight_requests_max=dice.choice((1, 2, 8, 64)),
-        uncommitted_bytes_max=dice.choice((200, 2000, 64 << 20)),
-        inflight_bytes_max=dice.choice((300, 3000, 8 << 20)),
-        kept_entries=dice.choice((0, 3, 20)),
-        kept_bytes_max=dice.choice((0, 500, 5000, 64 << 20)),
+        batch_bytes_max=rng.choice((1, 120, 1000, 1 << 20)),
+        chunk_bytes_max=rng.choice((16, 64, 1 << 20)),
+        inflight_requests_max=rng.choice((1, 2, 8, 64)),
+        uncommitted_bytes_max=rng.choice((200, 2000, 64 << 20)),
+        inflight_bytes_max=rng.choice((300, 3000, 8 << 20)),
+        kept_entries=rng.choice((0, 3, 20)),
+        kept_bytes_max=rng.choice((0, 500, 5000, 64 << 20)),
     )

@@ -49,12 +49,12 @@ from casty.raft.types import (
     Snapshot,
     Write,
 )
-from tests.simulation.core.dice import Dice
+from tests.simulation.core.cluster_model import ClusterModel
+from tests.simulation.core.fast_random import FastRandom
+from tests.simulation.core.log_hash_chain import LogHashChain
 from tests.simulation.core.machine import StateMachine
 from tests.simulation.core.network import Connection
 from tests.simulation.core.plan import host_options
-from tests.simulation.core.realm import Realm
-from tests.simulation.core.trail import Trail
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -117,16 +117,16 @@ class Process:
         self.invitations = 0
         """How many servers it has asked to take over the leadership."""
         self.readers: list[Reader] = []
-        self.realm: Realm | None = None
-        self.trail = Trail()
+        self.model: ClusterModel | None = None
+        self.chain = LogHashChain()
         self.configuration: Configuration | None = None
         """The core's, when it was last compared with the log."""
         self.status: Status
         self.led = 0
         self.commit = 0
         self.delivered_index = 0
-        dice = Dice(f"core {world.plan.seed} {host.name} {boot}")
-        self.raft = Raft(self.server, host_options(world.plan, host.name), recovered, dice, self.clock())
+        rng = FastRandom(f"core {world.plan.seed} {host.name} {boot}")
+        self.raft = Raft(self.server, host_options(world.plan, host.name), recovered, rng, self.clock())
 
     @property
     def revision(self) -> int | None:
@@ -160,7 +160,7 @@ class Process:
             self._settle()
         elif not self._drain_due:
             self._drain_due = True
-            self.world.schedule.after(self.world.dice.randint(0, lag), self._drain)
+            self.world.schedule.after(self.world.rng.randint(0, lag), self._drain)
 
     def _step(self, event: Event) -> None:
         self.world.stepped += 1
@@ -199,7 +199,8 @@ class Process:
         self.paused = True
 
     def resume(self) -> None:
-        """All that came meanwhile is handled in one turn, as a process does that finds its sockets full."""
+        """All that came meanwhile is handled in one loop iteration, as a process does that finds its sockets
+        full."""
         if not self.paused:
             return
         self.paused = False
@@ -213,12 +214,12 @@ class Process:
 
     def die(self) -> None:
         self.alive = False
-        self.world.watch.left(self)
+        self.world.checker.left(self)
         self.raft_over()
 
     def raft_over(self) -> None:
         """Nobody will ever again hear from this core."""
-        self.world.watch.left(self)
+        self.world.checker.left(self)
 
     # ------------------------------------------------------------------------------------------ effects out
 
@@ -242,11 +243,11 @@ class Process:
         self._set_alarm()
 
     def _do(self, ready: Ready) -> None:
-        world, is_new = self.world, self.realm is None
+        world, is_new = self.world, self.model is None
         if ready.apply:
             ready.apply = list(map(self._read_back, ready.apply))
-        world.watch.ready(self, ready)
-        if is_new and self.realm is not None:
+        world.checker.ready(self, ready)
+        if is_new and self.model is not None:
             world.network.learned_cluster(self)
         if world.trace is not None:
             world.trace.ready(self, ready)
@@ -297,21 +298,21 @@ class Process:
 
     def _load(self, load: LoadEntries) -> None:
         """The disk reads now, or when the answer is due: the log may change in between."""
-        store, plan, dice = self.host.disk.store, self.world.plan, self.world.dice
+        store, plan, rng = self.host.disk.store, self.world.plan, self.world.rng
         self.world.tally.add("entries loaded")
-        early = store.read_entries(*load) if dice.random() < 0.5 else None
+        early = store.read_entries(*load) if rng.random() < 0.5 else None
 
         def answer() -> None:
             if self.alive and not self.mute:
                 self.happen(EntriesLoaded(load.first, store.read_entries(*load) if early is None else early))
 
         lag = 0 if self.world.network.calm else plan.load_lag
-        self.world.schedule.after(dice.randint(0, lag), answer)
+        self.world.schedule.after(rng.randint(0, lag), answer)
 
     def _betray(self, write: Write) -> None:
         """Some faults wait for a certain moment."""
         hard, nemesis = write.hard_state, self.world.nemesis
-        locks = hard is not None and bool(hard.lock) and self.trail.last == 0
+        locks = hard is not None and bool(hard.lock) and self.chain.last == 0
         if locks:
             nemesis.locks(self)
         if locks or (write.entries and write.entries[0].kind is not EntryKind.COMMAND):
@@ -343,7 +344,7 @@ class Process:
     def _load_chunk(self, load: LoadChunk) -> None:
         """The disk reads while it writes. It may take longer than the leader waits for an answer."""
         lag = 0 if self.world.network.calm else self.world.plan.load_lag
-        self.world.schedule.after(self.world.dice.randint(0, lag), self._loaded, load)
+        self.world.schedule.after(self.world.rng.randint(0, lag), self._loaded, load)
 
     def _loaded(self, load: LoadChunk) -> None:
         """What a leader wanted to send may be gone when it no longer leads."""
@@ -417,7 +418,7 @@ class Process:
         if not lag:
             self._apply_next()
         elif len(self._machine_busy) == 1:
-            self.world.schedule.after(self.world.dice.randint(0, lag), self._apply_next)
+            self.world.schedule.after(self.world.rng.randint(0, lag), self._apply_next)
 
     def _apply_next(self) -> None:
         if not self.alive:
@@ -429,11 +430,11 @@ class Process:
         else:
             for index, entry in enumerate(effect.entries, effect.first_index):
                 self.machine.apply(index, entry)
-                self.world.watch.applied(self)
-        self.world.watch.applied(self)
+                self.world.checker.applied(self)
+        self.world.checker.applied(self)
         self._consider_snapshot()
         if self._machine_busy:
-            self.world.schedule.after(self.world.dice.randint(0, self.world.plan.apply_lag), self._apply_next)
+            self.world.schedule.after(self.world.rng.randint(0, self.world.plan.apply_lag), self._apply_next)
 
     def _consider_snapshot(self) -> None:
         plan, applied = self.world.plan, self.machine.applied

@@ -21,7 +21,7 @@ from casty.raft.messages import (
     VoteResponse,
 )
 from casty.raft.types import HardState, ServerId
-from tests.simulation.core.trail import Remembered
+from tests.simulation.core.log_hash_chain import Remembered
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Promises:
                     raise Violation("lock durable", f"{request}, while the disk is locked to {hard.lock}")
                 self._vote(process.server, request.term, process.server)
             case AppendEntriesRequest() | InstallSnapshotRequest():
-                leader = process.realm.leaders.get(request.term) if process.realm is not None else None
+                leader = process.model.leaders.get(request.term) if process.model is not None else None
                 if leader != (process.server, process.boot):
                     raise Violation(
                         "only leaders replicate", f"{request}, but term {request.term}'s is {leader}"
@@ -149,7 +149,7 @@ class Promises:
         self._require_fit(process, to, request)
         if hard.term < request.term or (hard.term == request.term and hard.voted_for != to):
             raise Violation("vote durable before the grant", f"{voter} grants {request}; the disk says {hard}")
-        if memory.trail.last == 0 and hard.lock != request.members:
+        if memory.chain.last == 0 and hard.lock != request.members:
             raise Violation("lock durable", f"{voter} grants {request}; the disk is locked to {hard.lock}")
         self._vote(voter, request.term, to)
 
@@ -172,19 +172,19 @@ class Promises:
         request: AppendEntriesRequest | InstallSnapshotRequest,
     ) -> None:
         """The log up to `index` was durable, and is the one the leader of that term had."""
-        realm = process.realm
+        model = process.model
         if index == 0:
             return
-        if realm is None:
+        if model is None:
             raise Violation("acknowledged is durable", f"{process.server} has {index} of no cluster")
-        claimed = realm.leader_link(request.term, index)
-        if index <= memory.trail.base and claimed in (None, realm.settled[index - 1].link):
+        claimed = model.leader_link(request.term, index)
+        if index <= memory.chain.base and claimed in (None, model.settled[index - 1].link):
             return
         if claimed is None or claimed not in memory.ever:
             text = (
                 f"{process.server} acknowledges {index} to the leader of term {request.term}; its disk ends at "
             )
-            raise Violation("acknowledged is durable", f"{text}{memory.trail.last}")
+            raise Violation("acknowledged is durable", f"{text}{memory.chain.last}")
 
 
 def _require_whole_log(process: Process, to: ServerId, message: TimeoutNow) -> None:
@@ -193,16 +193,16 @@ def _require_whole_log(process: Process, to: ServerId, message: TimeoutNow) -> N
 
     The leader cannot know that an old copy has replaced that disk since, so the replaced disk counts, too.
     """
-    watch, last, commit = process.world.watch, process.trail.last, process.status.commit_index
+    checker, last, commit = process.world.checker, process.chain.last, process.status.commit_index
     if commit < last:
         text = f"{process.server} asks {to} to lead, and has committed {commit} of {last} entries"
         raise Violation("a hand-over waits for the commit", text)
-    trails = [disks[to].trail for disks in (watch.remembered, watch.forgotten) if to in disks]
-    links = [trail.link_at(last) for trail in trails]
-    if process.realm is not None and any(last < trail.base for trail in trails):
-        links.append(process.realm.settled[last - 1].link)  # later leaders have let it compact its log
-    if process.led != message.term or process.trail.link_at(last) not in links:
-        text = f"{process.server} asks {to}, which has {trails[0].last} of {last} entries"
+    chains = [disks[to].chain for disks in (checker.remembered, checker.forgotten) if to in disks]
+    links = [chain.link_at(last) for chain in chains]
+    if process.model is not None and any(last < chain.base for chain in chains):
+        links.append(process.model.settled[last - 1].link)  # later leaders have let it compact its log
+    if process.led != message.term or process.chain.link_at(last) not in links:
+        text = f"{process.server} asks {to}, which has {chains[0].last} of {last} entries"
         raise Violation("the next leader has the whole log", text)
 
 
@@ -210,11 +210,13 @@ def _is_locked_out(process: Process, memory: Remembered, code: str) -> bool:
     """Whether it is locked to a list that never led to a cluster: where one id ran twice, the other store was
     elected with its name, and what the leader sends to that name is not for it (spec FORM-8)."""
     lock = memory.hard_state.lock
-    return code == "BAD_FORMATION" and lock is not None and process.server in lock and process.realm is None
+    return code == "BAD_FORMATION" and lock is not None and process.server in lock and process.model is None
 
 
 def _leads_another_cluster(process: Process, claimant: ServerId, code: str) -> bool:
     """Whether two clusters want to add the same fresh server, and have a leader of the same term."""
     term, leader = process.status.term, process.raft._state.leader  # the status omits a silent leader
-    leaders = [realm.leaders[term][0] for realm in process.world.watch.realms.values() if term in realm.leaders]
+    leaders = [
+        model.leaders[term][0] for model in process.world.checker.models.values() if term in model.leaders
+    ]
     return code == "TWO_LEADERS" and claimant in leaders and leader in leaders

@@ -14,8 +14,8 @@ from casty.raft.events import BarrierLifted, BarrierSet, Event, Passed, Received
 from casty.raft.membership import is_read
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.types import Configuration, Members
+from tests.simulation.core.cluster_model import describe
 from tests.simulation.core.network import Connection
-from tests.simulation.core.realm import describe
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -38,22 +38,22 @@ class Reader:
 
 
 class Readers:
-    def __init__(self, world: World, dice: Random) -> None:
+    def __init__(self, world: World, rng: Random) -> None:
         self.world = world
-        self.dice = dice
+        self.rng = rng
         self.active = True
 
     def start(self) -> None:
-        self.world.schedule.after(self.dice.randint(1, 4 * self.world.plan.command_every), self._ask)
+        self.world.schedule.after(self.rng.randint(1, 4 * self.world.plan.command_every), self._ask)
 
     def _ask(self) -> None:
         if not self.active:
             return
         up = [process for process in self.world.up() if not process.paused]
         if up:
-            process = self.dice.choice(up)
-            realms = self.world.watch.realms
-            settled = {origin: len(realm.settled) for origin, realm in realms.items()}
+            process = self.rng.choice(up)
+            models = self.world.checker.models
+            settled = {origin: len(model.settled) for origin, model in models.items()}
             reader = Reader(self.world.schedule.now, settled)
             process.readers.append(reader)
             process.raft.step(BarrierSet(reader), process.clock())
@@ -81,9 +81,9 @@ class Readers:
             if not isinstance(reader, Reader) or reader not in process.readers:
                 raise Violation("barriers are passed once", f"{process.server} passes one that nobody set")
             process.readers.remove(reader)
-            status, realm = process.raft.status(), process.realm
+            status, model = process.raft.status(), process.model
             term = status.term if status.role is Role.LEADER else reader.told
-            if term is None or realm is None:
+            if term is None or model is None:
                 raise Violation(
                     "barriers need a leader's word", f"{process.server} passes one at {index} alone"
                 )
@@ -92,9 +92,9 @@ class Readers:
                     "barriers are passed with the commit", f"{index}, while {status.commit_index} is"
                 )
             if process.raft._state.options.replace_lost_disks and status.role is not Role.LEADER:
-                _require_place(process, realm.configuration_at(index))
-            for missing in range(reader.settled.get(realm.origin, 0), index, -1):
-                if realm.settled[missing - 1].commit_term <= term:
+                _require_place(process, model.configuration_at(index))
+            for missing in range(reader.settled.get(model.origin, 0), index, -1):
+                if model.settled[missing - 1].commit_term <= term:
                     text = (
                         f"{process.server} is at {index}; {missing} was committed before, told in term {term}"
                     )

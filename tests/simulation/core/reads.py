@@ -49,15 +49,15 @@ class Read:
 class Reads:
     """Reads at random moments, and compares each index with what was committed."""
 
-    def __init__(self, world: World, dice: Random) -> None:
+    def __init__(self, world: World, rng: Random) -> None:
         self.world = world
-        self.dice = dice
+        self.rng = rng
         self.active = True
         self.reads: list[Read] = []
 
     def start(self) -> None:
         if self.world.plan.read_every:
-            self.world.schedule.after(self.dice.randint(1, 2 * self.world.plan.read_every), self._read)
+            self.world.schedule.after(self.rng.randint(1, 2 * self.world.plan.read_every), self._read)
 
     def _read(self) -> None:
         if not self.active:
@@ -65,13 +65,13 @@ class Reads:
         up = self.world.up()
         if up:
             leaders = [process for process in up if process.status.role is Role.LEADER]
-            for process in (*leaders, self.dice.choice(up)):
+            for process in (*leaders, self.rng.choice(up)):
                 self.ask(process)
         self.start()
 
     def ask(self, process: Process) -> Read:
         """Asks a server for a read index."""
-        committed = len(process.realm.settled) if process.realm is not None else 0
+        committed = len(process.model.settled) if process.model is not None else 0
         read = Read(len(self.reads), process, committed)
         self.reads.append(read)
         if self.world.trace is not None:

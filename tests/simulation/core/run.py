@@ -31,7 +31,7 @@ class Outcome:
 
 
 def run_seed(seed: int, *, traced: bool = False) -> Outcome:
-    """Runs one seed. It never raises on account of the cluster: what broke is in the outcome."""
+    """Runs one seed. A failure of the cluster is returned in the outcome, not raised."""
     world = World(draw_plan(seed), traced=traced)
     failure = None
     try:
@@ -58,7 +58,7 @@ def run_seed(seed: int, *, traced: bool = False) -> Outcome:
         world.schedule.now,
         world.tally.counts,
         _is_below_floor(world),
-        frozenset(world.watch.situations),
+        frozenset(world.checker.situations),
         world.trace.lines if world.trace is not None else [],
     )
 
@@ -96,7 +96,7 @@ def _live_through(world: World) -> str:
 def _insist(world: World) -> None:
     """A run of which too little came gets a respite to form a cluster and to commit, then faults again."""
     election = world.plan.options.election_ms
-    world.truce()
+    world.pause_faults()
     world.schedule.run(world.schedule.now + 20 * election)
     if world.tally["leader changes"] < LEADER_CHANGES_MIN:
         world.nemesis.depose()

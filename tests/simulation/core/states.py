@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from casty.raft.events import Role, Status
-from tests.simulation.core.realm import Realm
+from tests.simulation.core.cluster_model import ClusterModel
 
 if TYPE_CHECKING:
     from tests.simulation.core.process import Process
 
 
 class Situation(NamedTuple):
-    """A server as it is between two turns, beside the last leader of its cluster."""
+    """A server as it is between two loop iterations, beside the last leader of its cluster."""
 
     role: Role
     behind: int
@@ -31,7 +31,7 @@ POSSIBLE = 4 * 4 * 5 * 2 * 4
 
 def situation(process: Process, status: Status) -> Situation:
     """Looks into the core for what its status does not tell."""
-    state, realm = process.raft._state, process.realm
+    state, model = process.raft._state, process.model
     if state.incoming is not None:
         snapshot = "arriving"
     elif state.restoring is not None:
@@ -43,19 +43,19 @@ def situation(process: Process, status: Status) -> Situation:
                 if progress.transfer is not None:
                     snapshot = "sending"
     behind, log = 0, "none"
-    if realm is not None and realm.trails:
-        latest = next(reversed(realm.trails))
+    if model is not None and model.chains:
+        latest = next(reversed(model.chains))
         behind = max(-1, min(latest - status.term, 2))
-        log = _beside(process, realm, latest)
+        log = _beside(process, model, latest)
     return Situation(status.role, behind, log, bool(state.disk.gate), snapshot)
 
 
-def _beside(process: Process, realm: Realm, term: int) -> str:
-    mine, theirs = process.trail, realm.trails[term]
+def _beside(process: Process, model: ClusterModel, term: int) -> str:
+    mine, theirs = process.chain, model.chains[term]
     if mine is theirs:
         return "same"
     if mine.last <= theirs.last:
-        if realm.leader_link(term, mine.last) != mine.link_at(mine.last):
+        if model.leader_link(term, mine.last) != mine.link_at(mine.last):
             return "other"
         return "same" if mine.last == theirs.last else "short"
     there = mine.link_at(theirs.last)

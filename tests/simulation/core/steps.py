@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 from casty.raft.configuration import decode_configuration
 from casty.raft.events import Status
 from casty.raft.types import Configuration, EntryKind, Write
-from tests.simulation.core.realm import describe
-from tests.simulation.core.trail import Configured
+from tests.simulation.core.cluster_model import describe
+from tests.simulation.core.log_hash_chain import Configured
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -19,11 +19,11 @@ if TYPE_CHECKING:
 
 
 def require_step(process: Process, write: Write, led: int, status: Status) -> None:
-    """Checks what the leader of term `led` has just written. The process's trail contains it already."""
+    """Checks what the leader of term `led` has just written. The process's hash chain contains it already."""
     first = write.first_index or 0
     for index, entry in enumerate(write.entries, first):
         if entry.kind is EntryKind.MEMBERS and entry.term == led and index > 1:
-            before = next(each for each in reversed(process.trail.configured) if each.at < index)
+            before = next(each for each in reversed(process.chain.configured) if each.at < index)
             _require_time(process, before, index, led, status)
             after = decode_configuration(entry.data)
             _require_order(process, before, after)
@@ -32,7 +32,7 @@ def require_step(process: Process, write: Write, led: int, status: Status) -> No
 
 def _require_time(process: Process, before: Configured, index: int, led: int, status: Status) -> None:
     """The step before is committed, and so is an entry of the leader's term (spec MEMBERS-7)."""
-    if before.at > status.commit_index or process.trail.term_at(status.commit_index) != led:
+    if before.at > status.commit_index or process.chain.term_at(status.commit_index) != led:
         text = f"{process.server} appends {index} after {before.at}, and {status.commit_index} is committed"
         raise Violation("one change at a time", text)
 
@@ -56,11 +56,11 @@ def _require_order(process: Process, before: Configured, after: Configuration) -
 
 def _require_logs(process: Process, before: Configured, after: Configuration, text: str) -> None:
     """Each new voter has the log up to the last configuration on its disk (spec MEMBERS-9)."""
-    realm, added = process.realm, set(after.voters) - set(before.configuration.voters) - {process.server}
-    assert realm is not None
+    model, added = process.model, set(after.voters) - set(before.configuration.voters) - {process.server}
+    assert model is not None
     if not added:  # the entry before may be committed just now
         return
-    at = max(each.at for each in realm.configured if each.at <= before.at)  # a snapshot may end later
+    at = max(each.at for each in model.configured if each.at <= before.at)  # a snapshot may end later
     for server in added:
-        if not realm.has(server, at, realm.settled[at - 1].link):
+        if not model.has(server, at, model.settled[at - 1].link):
             raise Violation("new voters have the log", f"{text}; {server} does not have entry {at}")

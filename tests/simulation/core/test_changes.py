@@ -1,4 +1,4 @@
-"""The account of outcomes: what a request for a change of the members may be blamed for."""
+"""The check of outcomes: which log entries it attributes to a request for a membership change."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_a_repeated_request_is_not_blamed_for_the_first() -> None:
         world = calm_world(seed, drain_lag=50)
         leader = leader_of(world)
         gone = next(host.node_id for host in world.hosts if host is not leader.host)
-        event = ChangeRequested(None, remove=frozenset({NodeId(gone)}), patience=Millis(10_000))
+        event = ChangeRequested(None, remove=frozenset({NodeId(gone)}), timeout=Millis(10_000))
         requests = [world.changes.ask(leader, event)]
         while requests[0].result is None:
             requests.append(world.changes.ask(leader, event))

@@ -31,5 +31,5 @@ def test_no_partition_during_a_change_loses_an_entry(bounds: Bounds) -> None:
     """MEMBERS-3, MEMBERS-8: one leader in a term, and each later leader has what was committed."""
     search = Search(bounds)
     search.run()
-    assert search.scenes > 100
+    assert search.states > 100
     assert search.changed > 10

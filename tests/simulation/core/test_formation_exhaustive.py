@@ -30,5 +30,5 @@ DEEPER = (
 def test_no_order_of_events_forms_two_clusters(bounds: Bounds) -> None:
     search = Search(bounds)
     search.run()
-    assert search.scenes > 1000
+    assert search.states > 1000
     assert search.founded > 100

@@ -1,4 +1,5 @@
-"""Everything of one run: hosts, network, clients, faults and the observer, all drawn from the plan's seed."""
+"""Everything of one run: hosts, network, clients, faults and the invariant checker, all drawn from the plan's
+seed."""
 
 from __future__ import annotations
 
@@ -10,20 +11,20 @@ from casty.raft.notices import Notice
 from casty.raft.types import ClusterId, Configuration, Members, ServerId
 from tests.simulation.core.changes import Changes
 from tests.simulation.core.clients import Clients
+from tests.simulation.core.cluster_model import has_quorum
 from tests.simulation.core.copies import Copies
 from tests.simulation.core.cut_off import CutOff
-from tests.simulation.core.dice import Dice
+from tests.simulation.core.fast_random import FastRandom
 from tests.simulation.core.host import Host
+from tests.simulation.core.invariant_checker import InvariantChecker
 from tests.simulation.core.nemesis import Nemesis
 from tests.simulation.core.network import Network
 from tests.simulation.core.plan import Plan
 from tests.simulation.core.readers import Readers
 from tests.simulation.core.reads import Reads
-from tests.simulation.core.realm import has_quorum
 from tests.simulation.core.schedule import Schedule
 from tests.simulation.core.tally import Tally
 from tests.simulation.core.trace import Trace
-from tests.simulation.core.watch import Watch
 
 if TYPE_CHECKING:
     from tests.simulation.core.process import Process
@@ -39,20 +40,20 @@ class World:
     def __init__(self, plan: Plan, *, traced: bool = False) -> None:
         self.plan = plan
         self.schedule = Schedule()
-        self.dice = Dice(f"world {plan.seed}")
+        self.rng = FastRandom(f"world {plan.seed}")
         self.tally = Tally()
         self.trace = Trace(self.schedule) if traced else None
         self.stepped = 0
         self.stalls_allowed = True
-        self.clients = Clients(Dice(f"clients {plan.seed}"), self.tally)
-        self.watch = Watch(self.clients, self.tally)
+        self.clients = Clients(FastRandom(f"clients {plan.seed}"), self.tally)
+        self.checker = InvariantChecker(self.clients, self.tally)
         self.copies = Copies(self.tally)
         self.network = Network(self)
         self.cut_off = CutOff(self)
-        self.readers = Readers(self, Dice(f"readers {plan.seed}"))
-        self.reads = Reads(self, Dice(f"reads {plan.seed}"))
-        self.changes = Changes(self, Dice(f"changes {plan.seed}"))
-        self.nemesis = Nemesis(self, Dice(f"nemesis {plan.seed}"))
+        self.readers = Readers(self, FastRandom(f"readers {plan.seed}"))
+        self.reads = Reads(self, FastRandom(f"reads {plan.seed}"))
+        self.changes = Changes(self, FastRandom(f"changes {plan.seed}"))
+        self.nemesis = Nemesis(self, FastRandom(f"nemesis {plan.seed}"))
         self.notices: list[tuple[int, Process, Notice]] = []
         self.hosts: list[Host] = []
         self._busy = True
@@ -105,29 +106,29 @@ class World:
     def is_member(self, host: Host) -> bool:
         """Whether the server of this host belongs to a cluster, by its last committed configuration."""
         server = self.server_of(host)
-        realms = [realm for realm in self.watch.realms.values() if realm.configured]
-        return any(server in realm.configured[-1].configuration.servers for realm in realms)
+        models = [model for model in self.checker.models.values() if model.configured]
+        return any(server in model.configured[-1].configuration.servers for model in models)
 
     def server_of(self, host: Host) -> ServerId | None:
         return host.process.server if host.process is not None else None
 
     def bound_to(self, server: ServerId) -> Members | None:
         """The origin of the cluster that this server is bound to by its disk; None while it is FRESH."""
-        memory = self.watch.remembered.get(server)
+        memory = self.checker.remembered.get(server)
         if memory is None:
             return None
         if memory.hard_state.lock:
             return memory.hard_state.lock
-        if memory.trail.last == 0:
+        if memory.chain.last == 0:
             return None
-        return next((m for m, realm in self.watch.realms.items() if realm.holds(memory.trail)), None)
+        return next((m for m, model in self.checker.models.items() if model.holds(memory.chain)), None)
 
     def counted_on(self) -> set[ServerId]:
         """All servers that a cluster may need: those that a configuration or a locked list names."""
         needed: set[ServerId] = set()
-        for memory in self.watch.remembered.values():
-            if memory.trail.configuration is not None:
-                needed |= memory.trail.configuration.servers
+        for memory in self.checker.remembered.values():
+            if memory.chain.configuration is not None:
+                needed |= memory.chain.configuration.servers
             else:
                 needed |= set(memory.hard_state.lock or ())
         return needed
@@ -135,10 +136,10 @@ class World:
     def can_do_without(self, lost: ServerId | None) -> bool:
         """Whether each cluster keeps a quorum of each configuration that may be in force without that disk."""
         present = {host.holds for host in self.hosts if host.holds is not None and not host.stopped} - {lost}
-        for realm in self.watch.realms.values():
-            latest = realm.configured[-1:]
-            memories = [self.watch.remembered[server] for server in present]
-            newer = [each for memory in memories if realm.holds(memory.trail) for each in memory.configured]
+        for model in self.checker.models.values():
+            latest = model.configured[-1:]
+            memories = [self.checker.remembered[server] for server in present]
+            newer = [each for memory in memories if model.holds(memory.chain) for each in memory.configured]
             needed = latest + [each for each in newer if not latest or each.at > latest[0].at]
             if not all(has_quorum(each.configuration, present) for each in needed):
                 return False
@@ -158,13 +159,13 @@ class World:
             self.trace.note(process, "its disk fails")
         self.tally.add("disk errors")
         process.raft_over()
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             process.mute = True
         else:
-            process.host.crash(power=self.dice.random() < 0.5)
+            process.host.crash(power=self.rng.random() < 0.5)
 
     def replace_controller(self, host: Host) -> None:
-        """Somebody mends the disk and starts the process again."""
+        """Repairs the disk and starts the process again."""
         host.disk.fails_next = False
         if host.up is None or host.up.mute:
             host.crash(power=False)
@@ -176,7 +177,7 @@ class World:
         if self.plan.extra_first:
             self.add_extra()
         for host in self.hosts:
-            self.schedule.after(self.dice.randint(0, self.plan.late_starts), host.start)
+            self.schedule.after(self.rng.randint(0, self.plan.late_starts), host.start)
         self.nemesis.start()
         self.readers.start()
         self.reads.start()
@@ -190,18 +191,16 @@ class World:
         if up:
             process = self.clients.choose(up)
             burst = self.plan.burst_max if process.status.role is Role.LEADER else 1
-            for _ in range(self.dice.randint(1, burst)):
+            for _ in range(self.rng.randint(1, burst)):
                 if process.alive and not process.mute:
                     self.clients.propose(process, self.plan.command_bytes_max)
         enough = self.tally["commands committed"] > COMMANDS_ENOUGH
-        self.schedule.after(
-            self.dice.randint(1, 2 * self.plan.command_every) * (8 if enough else 1), self._work
-        )
+        self.schedule.after(self.rng.randint(1, 2 * self.plan.command_every) * (8 if enough else 1), self._work)
 
-    def truce(self) -> None:
-        """Everything is mended, for the while that the next faults take to come."""
+    def pause_faults(self) -> None:
+        """Heals all faults until the next ones come."""
         self.nemesis.active = False
-        self._mend()
+        self._repair()
 
     def heal(self) -> None:
         """All faults end for good, and no client is left."""
@@ -211,13 +210,13 @@ class World:
         self._remove_copies()
         if self.plan.minority_lost:
             self._lose_minority()
-        self._mend()
+        self._repair()
 
-    def _mend(self) -> None:
+    def _repair(self) -> None:
         """What has its disk comes back, nobody is there twice, and nobody is there who is not needed."""
         if self.trace is not None:
             self.trace.world("--- heal")
-        self.network.mend_all()
+        self.network.heal_all()
         for host in self.hosts:
             host.disk.stalled_until = 0
             if host.up is not None:
@@ -234,7 +233,7 @@ class World:
         """What the others must do without: to them, a server that stays cut off is as good as gone."""
         size = self.plan.options.expected_size
         hosts = [host for host in self.hosts[:size] if not self.plan.change_every or self.is_member(host)]
-        for host in self.dice.sample(hosts, max(0, len(hosts) - 1) // 2):
+        for host in self.rng.sample(hosts, max(0, len(hosts) - 1) // 2):
             if self.plan.change_every and not self.can_do_without(host.holds):
                 continue
             host.crash(power=False)

@@ -11,7 +11,7 @@ from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers, TraceHandler
 from casty.testing.sim.network import Network
 from casty.testing.sim.process import Host, Process
-from tests.simulation.nodes.account import Account
+from tests.simulation.nodes.history import History
 from tests.simulation.nodes.member import Member
 from tests.simulation.nodes.plan import Plan
 
@@ -31,7 +31,7 @@ class Cluster(Computers[Member]):
             network, [Host(clock, network, each, plan.seed, plan.sync_seconds) for each in addresses]
         )
         self.plan = plan
-        self.account = Account()
+        self.history = History()
         self._build_walls(addresses)
         self.has_users = True
         """Whether the programs that start have users."""
@@ -41,11 +41,11 @@ class Cluster(Computers[Member]):
         """Nothing is wrong, and all nodes have noticed: none has a reason to warn."""
 
     def _build_walls(self, addresses: list[str]) -> None:
-        dice = Random(f"{self.plan.seed} walls")
+        rng = Random(f"{self.plan.seed} walls")
         for pair in combinations(addresses, 2):
-            if dice.random() < self.plan.walls:
-                self.network.wall(*dice.sample(pair, 2), refuses=dice.random() < 0.5)
-                self.account.counts["pairs of which one can dial"] += 1
+            if rng.random() < self.plan.walls:
+                self.network.wall(*rng.sample(pair, 2), refuses=rng.random() < 0.5)
+                self.history.counts["pairs of which one can dial"] += 1
 
     def new_program(self, process: Process) -> Member:
         host, addresses = process.host, [each.address for each in self.hosts]
@@ -54,20 +54,20 @@ class Cluster(Computers[Member]):
         knows_all = host.boots > 1 or self.plan.walls
         seeds = addresses if knows_all else [*addresses[:1], host.address]
         process.loop.set_exception_handler(
-            lambda loop, error: self.account.violate("no error reaches the loop", f"{host.address}: {error}")
+            lambda loop, error: self.history.violate("no error reaches the loop", f"{host.address}: {error}")
         )
-        member = Member(self.plan, self.account, process, seeds, guest=is_guest)
+        member = Member(self.plan, self.history, process, seeds, guest=is_guest)
         member.works, member.changes_members = self.has_users, self.has_changes
         return member
 
     def inspect_end(self, program: Member, error: BaseException | None) -> None:
         """It has ended as it was told to, or of a failure that must be its disk's."""
         if error is not None:
-            self.account.violate("a program ends as it should", f"{program.name}: {error!r}")
+            self.history.violate("a program ends as it should", f"{program.name}: {error!r}")
         if program.failure is not None:
-            self.account.counts["failed disks"] += 1
+            self.history.counts["failed disks"] += 1
             if not program.process.host.disk.has_failed or isinstance(program.failure, UnusableStoreError):
-                self.account.violate("only disks fail", f"{program.name}: {program.failure!r}")
+                self.history.violate("only disks fail", f"{program.name}: {program.failure!r}")
         self._require_nothing_left(program.name, program.process)
 
     def _require_nothing_left(self, who: str, process: Process) -> None:
@@ -77,11 +77,11 @@ class Cluster(Computers[Member]):
         left += [f"thread {thread.name}" for thread in process.threads.all]
         left += [f"{process.files.open_files} open files"] if process.files.open_files else []
         if left:
-            self.account.violate("nothing is left behind", f"{who} leaves {', '.join(left)}")
+            self.history.violate("nothing is left behind", f"{who} leaves {', '.join(left)}")
 
     def inspect(self) -> None:
         """What must hold at any time, looked at now and then."""
-        self.account.look()
+        self.history.look()
         for host in self.hosts:
             process = host.process
             if process is None:
@@ -91,12 +91,12 @@ class Cluster(Computers[Member]):
                 count > most for count, most in zip(counts, (ENDS_MAX, TASKS_MAX, THREADS_MAX), strict=True)
             ):
                 text = f"{host.address} has {counts} connections, tasks and threads"
-                self.account.violate("a process stays small", text)
+                self.history.violate("a process stays small", text)
             for end in host.interface.ends:
                 silent = self.clock.now - end.heard_at - process.paused_since(end.heard_at)
                 if silent > SILENT_SECONDS_MAX:
                     text = f"{host.address} has heard nothing from {end.there} for {silent:.1f} s"
-                    self.account.violate("silent connections end", text)
+                    self.history.violate("silent connections end", text)
 
 
 class Listener(TraceHandler):
@@ -110,9 +110,9 @@ class Listener(TraceHandler):
         text = record.getMessage()
         if record.levelno >= logging.ERROR and not host.disk.has_failed:
             cause = f": {record.exc_info[1]!r}" if record.exc_info else ""
-            self._cluster.account.violate("no errors are logged", f"{host.address}: {text}{cause}")
+            self._cluster.history.violate("no errors are logged", f"{host.address}: {text}{cause}")
         elif record.levelno >= logging.WARNING and self._cluster.is_well and _is_about_others(record):
-            self._cluster.account.violate("healthy nodes warn of nothing", f"{host.address}: {text}")
+            self._cluster.history.violate("healthy nodes warn of nothing", f"{host.address}: {text}")
 
 
 def _is_about_others(record: logging.LogRecord) -> bool:

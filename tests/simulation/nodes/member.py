@@ -28,7 +28,7 @@ from casty import (
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
 from tests.cluster.harness import set_core_options
-from tests.simulation.nodes.account import Account
+from tests.simulation.nodes.history import History
 from tests.simulation.nodes.plan import Plan
 
 PORT = 4000
@@ -56,50 +56,50 @@ class Tell:
 class Echo(Actor[Ask | Tell]):
     """Answers an ask with its number, and notes in which order it is told something."""
 
-    def __init__(self, account: Account, who: str) -> None:
-        self._account = account
+    def __init__(self, history: History, who: str) -> None:
+        self._history = history
         self._who = who
         self._last: dict[str, int] = {}
 
     async def receive(self, msg: Ask | Tell, ctx: Context[Ask | Tell]) -> None:
         match msg:
             case Ask(number):
-                self._account.handle("ask", number, self._who)
+                self._history.handle("ask", number, self._who)
                 ctx.reply(number)
             case Tell(sender, number):
-                self._account.handle("tell", number, self._who)
+                self._history.handle("tell", number, self._who)
                 last = self._last.get(sender, 0)
                 if number < last:
-                    self._account.violate("messages keep their order", f"{sender} sent {number} before {last}")
+                    self._history.violate("messages keep their order", f"{sender} sent {number} before {last}")
                 self._last[sender] = number
 
 
 class Replica:
     """A state machine that is the list of all commands."""
 
-    def __init__(self, account: Account, who: str, seconds: float) -> None:
+    def __init__(self, history: History, who: str, seconds: float) -> None:
         """Each command takes it about so long."""
         self.state: list[int] = []
-        self._account = account
+        self._history = history
         self._who = who
         self._seconds = seconds
-        self._dice = Random(who)
+        self._rng = Random(who)
 
     async def apply(self, command: dict[str, Any]) -> None:
         if self._seconds:
-            await asyncio.sleep(self._dice.uniform(0, 2 * self._seconds))
-        self._account.apply(self.state, command["number"], self._who)
+            await asyncio.sleep(self._rng.uniform(0, 2 * self._seconds))
+        self._history.apply(self.state, command["number"], self._who)
         self.state.append(command["number"])
 
     def create(self) -> bytes | Iterator[bytes]:
-        self._account.counts["snapshots"] += 1
+        self._history.counts["snapshots"] += 1
         data = json.dumps(self.state).encode()
-        return data if self._dice.random() < 0.5 else (bytes(part) for part in batched(data, 100))
+        return data if self._rng.random() < 0.5 else (bytes(part) for part in batched(data, 100))
 
     def restore(self, data: bytes) -> None:
         self.state = json.loads(data)
-        self._account.restore(self.state, self._who)
-        self._account.counts["restored"] += 1
+        self._history.restore(self.state, self._who)
+        self._history.counts["restored"] += 1
 
 
 class GaveUpError(Exception):
@@ -110,12 +110,12 @@ class Member(Program):
     """The program of one node, with its users."""
 
     def __init__(
-        self, plan: Plan, account: Account, process: Process, addresses: list[str], *, guest: bool
+        self, plan: Plan, history: History, process: Process, addresses: list[str], *, guest: bool
     ) -> None:
         super().__init__(process)
         self.name = f"n{process.host.address.rpartition('.')[2]}"
         self.is_guest = guest
-        self.replica = Replica(account, self.name, plan.apply_seconds)
+        self.replica = Replica(history, self.name, plan.apply_seconds)
         self.failure: StorageError | None = None
         self.works = True
         """Whether its users call it."""
@@ -123,7 +123,7 @@ class Member(Program):
         """Whether they also change the members."""
         self.has_restored_members = False
         self._plan = plan
-        self._account = account
+        self._history = history
         self._seeds = [f"{address}:{PORT}" for address in addresses]
         self._names = [f"n{address.rpartition('.')[2]}" for address in addresses]
         self._members = [f"n{number + 1}" for number in range(plan.size)]
@@ -151,9 +151,9 @@ class Member(Program):
         assert self.system is not None, "the program runs"
         for name in self._names:
             ref = await self.system.lookup(f"echo-{name}")
-            call = self._account.begin("ask", self.process, None)
+            call = self._history.begin("ask", self.process, None)
             await ref.ask(Ask(call.number, b""), timeout=None)
-            self._account.end(call, "answered")
+            self._history.end(call, "answered")
 
     async def restore_members(self) -> None:
         """Makes voters of all nodes that were such at the beginning, as long as it runs.
@@ -174,12 +174,12 @@ class Member(Program):
         try:
             async with self._new_system() as system:
                 self.system = system
-                await system.spawn(lambda: Echo(self._account, self.name), name=f"echo-{self.name}")
-                users = [user(system, self._dice(what)) for what, user in self._users()]
+                await system.spawn(lambda: Echo(self._history, self.name), name=f"echo-{self.name}")
+                users = [user(system, self._rng(what)) for what, user in self._users()]
                 try:
                     await asyncio.gather(*users, self._until_told())
                 finally:
-                    self._account.abandon(self.process)
+                    self._history.abandon(self.process)
         except StorageError as error:
             self.failure = error
 
@@ -222,19 +222,19 @@ class Member(Program):
             return both
         return [("appends", self._append), ("waits", self._wait), ("changes", self._change), *both]
 
-    def _dice(self, what: str) -> Random:
+    def _rng(self, what: str) -> Random:
         return Random(f"{self._plan.seed} {self.name} {self.process.host.boots} {what}")
 
-    async def _rest(self, dice: Random) -> None:
-        await asyncio.sleep(dice.uniform(0, 2 * self._plan.pause_between))
+    async def _rest(self, rng: Random) -> None:
+        await asyncio.sleep(rng.uniform(0, 2 * self._plan.pause_between))
 
-    async def _patiently[T](self, dice: Random, call: Coroutine[Any, Any, T]) -> T:
+    async def _wait_or_cancel[T](self, rng: Random, call: Coroutine[Any, Any, T]) -> T:
         """The call's outcome; but now and then a user does not wait for it. Raises GaveUpError then."""
-        if dice.random() >= self._plan.gives_up:
+        if rng.random() >= self._plan.gives_up:
             return await call
         task = asyncio.create_task(call)
         try:
-            await asyncio.wait([task], timeout=dice.choice((0.0, 0.001, 0.01, 0.1)))
+            await asyncio.wait([task], timeout=rng.choice((0.0, 0.001, 0.01, 0.1)))
         finally:
             task.cancel()
         await asyncio.wait([task])
@@ -242,76 +242,76 @@ class Member(Program):
             raise GaveUpError
         return task.result()
 
-    def _padding(self, dice: Random) -> bytes:
-        return bytes(dice.randint(0, self._plan.bytes_max) if dice.random() < 0.2 else 0)
+    def _padding(self, rng: Random) -> bytes:
+        return bytes(rng.randint(0, self._plan.bytes_max) if rng.random() < 0.2 else 0)
 
-    async def _append(self, system: DistributedActorSystem, dice: Random) -> None:
+    async def _append(self, system: DistributedActorSystem, rng: Random) -> None:
         """Several at once, now and then, so that a write carries more than one command."""
         while self.works:
-            count = dice.choice((1, 1, 1, 5))
-            outcomes = await asyncio.gather(*(self._append_one(system, dice) for _ in range(count)))
+            count = rng.choice((1, 1, 1, 5))
+            outcomes = await asyncio.gather(*(self._append_one(system, rng) for _ in range(count)))
             for _ in range(1 if any(outcomes) else 5):  # others lead: users ask here now and then only
-                await self._rest(dice)
+                await self._rest(rng)
 
-    async def _append_one(self, system: DistributedActorSystem, dice: Random) -> bool:
-        timeout = dice.choice((0.05, 1.0, 5.0, None))
-        call = self._account.begin("append", self.process, timeout)
-        command = {"number": call.number, "padding": self._padding(dice)}
+    async def _append_one(self, system: DistributedActorSystem, rng: Random) -> bool:
+        timeout = rng.choice((0.05, 1.0, 5.0, None))
+        call = self._history.begin("append", self.process, timeout)
+        command = {"number": call.number, "padding": self._padding(rng)}
         try:
-            is_done = await self._patiently(dice, system.append_command(command, timeout=timeout))
+            is_done = await self._wait_or_cancel(rng, system.append_command(command, timeout=timeout))
         except (CommitUncertainError, ApplyError, GaveUpError):
-            self._account.end(call, "uncertain")
+            self._history.end(call, "uncertain")
         except (OverloadedError, StorageError, SystemStoppedError) as error:
-            self._account.refuse(call, type(error).__name__)
+            self._history.refuse(call, type(error).__name__)
         else:
             if is_done:
-                self._account.acknowledge(call, self.replica.state)
+                self._history.acknowledge(call, self.replica.state)
                 return True
-            self._account.refuse(call, "refused")
+            self._history.refuse(call, "refused")
         return False
 
-    async def _wait(self, system: DistributedActorSystem, dice: Random) -> None:
+    async def _wait(self, system: DistributedActorSystem, rng: Random) -> None:
         while self.works:
-            timeout = dice.choice((0.1, 5.0))
-            call = self._account.begin("wait", self.process, timeout)
+            timeout = rng.choice((0.1, 5.0))
+            call = self._history.begin("wait", self.process, timeout)
             try:
-                await self._patiently(dice, system.wait_ready(timeout))
+                await self._wait_or_cancel(rng, system.wait_ready(timeout))
             except (TimeoutError, StorageError, SystemStoppedError, GaveUpError) as error:
-                self._account.end(call, type(error).__name__)
+                self._history.end(call, type(error).__name__)
             else:
-                self._account.end(call, "ready")
-                self._account.require(call.place, self.replica.state, str(call))
-            if dice.random() < 0.1 and not system.is_leader:
-                await self._snapshot(system, dice)
-            await asyncio.sleep(dice.uniform(0.0, 2.0))
+                self._history.end(call, "ready")
+                self._history.require(call.place, self.replica.state, str(call))
+            if rng.random() < 0.1 and not system.is_leader:
+                await self._snapshot(system, rng)
+            await asyncio.sleep(rng.uniform(0.0, 2.0))
 
-    async def _snapshot(self, system: DistributedActorSystem, dice: Random) -> None:
-        call = self._account.begin("snapshot", self.process, None)
+    async def _snapshot(self, system: DistributedActorSystem, rng: Random) -> None:
+        call = self._history.begin("snapshot", self.process, None)
         try:
-            is_new = await self._patiently(dice, system.create_snapshot())
-            self._account.end(call, "saved" if is_new else "nothing new")
+            is_new = await self._wait_or_cancel(rng, system.create_snapshot())
+            self._history.end(call, "saved" if is_new else "nothing new")
         except (OSError, SystemStoppedError, GaveUpError) as error:
-            self._account.end(call, type(error).__name__)
+            self._history.end(call, type(error).__name__)
 
-    async def _change(self, system: DistributedActorSystem, dice: Random) -> None:
+    async def _change(self, system: DistributedActorSystem, rng: Random) -> None:
         """Removes and adds members, and lets others lead."""
         while True:
-            await asyncio.sleep(dice.uniform(0.0, 2 * self._plan.change_every))
+            await asyncio.sleep(rng.uniform(0.0, 2 * self._plan.change_every))
             if not (self.works and self.changes_members):
                 return
-            kind, timeout = dice.choice(CHANGES), dice.choice((0.2, 3.0))
-            call = self._account.begin(kind, self.process, timeout)
+            kind, timeout = rng.choice(CHANGES), rng.choice((0.2, 3.0))
+            call = self._history.begin(kind, self.process, timeout)
             try:
-                await self._patiently(dice, self._change_once(system, kind, dice, timeout))
+                await self._wait_or_cancel(rng, self._change_once(system, kind, rng, timeout))
             except (CastyError, TimeoutError, GaveUpError) as error:
-                self._account.end(call, type(error).__name__)
+                self._history.end(call, type(error).__name__)
             else:
-                self._account.end(call, "done")
+                self._history.end(call, "done")
 
     async def _change_once(
-        self, system: DistributedActorSystem, kind: str, dice: Random, timeout: float
+        self, system: DistributedActorSystem, kind: str, rng: Random, timeout: float
     ) -> None:
-        one, other = dice.sample(self._members, 2)
+        one, other = rng.sample(self._members, 2)
         match kind:
             case "add":
                 await system.change_members(add=[one, other], timeout=timeout)
@@ -324,47 +324,47 @@ class Member(Program):
             case _:
                 await system.transfer_leadership(one, timeout=timeout)
 
-    async def _ref(self, system: DistributedActorSystem, dice: Random) -> ActorRef[Any] | None:
-        name = dice.choice(self._names)
+    async def _ref(self, system: DistributedActorSystem, rng: Random) -> ActorRef[Any] | None:
+        name = rng.choice(self._names)
         if name not in self._refs:
-            call = self._account.begin("lookup", self.process, 2.0)
+            call = self._history.begin("lookup", self.process, 2.0)
             try:
-                self._refs[name] = await self._patiently(dice, system.lookup(f"echo-{name}", timeout=2.0))
+                self._refs[name] = await self._wait_or_cancel(rng, system.lookup(f"echo-{name}", timeout=2.0))
             except (ActorNotFoundError, SystemStoppedError, GaveUpError) as error:
-                self._account.end(call, type(error).__name__)
+                self._history.end(call, type(error).__name__)
                 return None
-            self._account.end(call, "found")
+            self._history.end(call, "found")
         return self._refs[name]
 
-    async def _ask(self, system: DistributedActorSystem, dice: Random) -> None:
+    async def _ask(self, system: DistributedActorSystem, rng: Random) -> None:
         while self.works:
-            if (ref := await self._ref(system, dice)) is not None:
-                timeout = dice.choice((0.05, 1.0, 5.0, None))
-                call = self._account.begin("ask", self.process, timeout)
+            if (ref := await self._ref(system, rng)) is not None:
+                timeout = rng.choice((0.05, 1.0, 5.0, None))
+                call = self._history.begin("ask", self.process, timeout)
                 try:
-                    ask = ref.ask(Ask(call.number, self._padding(dice)), timeout=timeout)
-                    answer = await self._patiently(dice, ask)
+                    ask = ref.ask(Ask(call.number, self._padding(rng)), timeout=timeout)
+                    answer = await self._wait_or_cancel(rng, ask)
                 except (CastyError, GaveUpError) as error:
-                    self._account.end(call, type(error).__name__)
+                    self._history.end(call, type(error).__name__)
                     self._refs.pop(str(ref.node_id), None)
                 else:
-                    self._account.end(call, "answered")
+                    self._history.end(call, "answered")
                     if answer != call.number:
-                        self._account.violate("answers are to their asks", f"{call} was answered {answer!r}")
-            await self._rest(dice)
+                        self._history.violate("answers are to their asks", f"{call} was answered {answer!r}")
+            await self._rest(rng)
 
-    async def _tell(self, system: DistributedActorSystem, dice: Random) -> None:
-        """Now and then more at once than a connection takes, so that some wait for their turn."""
+    async def _tell(self, system: DistributedActorSystem, rng: Random) -> None:
+        """Now and then more at once than a connection takes, so that some wait in the send queue."""
         while self.works:
-            if (ref := await self._ref(system, dice)) is not None:
-                if dice.random() < 0.02:
+            if (ref := await self._ref(system, rng)) is not None:
+                if rng.random() < 0.02:
                     padding = bytes(self._plan.bytes_max)
                     await asyncio.gather(*(self._tell_one(ref, padding) for _ in range(BURST)))
                 else:
-                    await self._tell_one(ref, self._padding(dice))
-            await self._rest(dice)
+                    await self._tell_one(ref, self._padding(rng))
+            await self._rest(rng)
 
     async def _tell_one(self, ref: ActorRef[Any], padding: bytes) -> None:
-        call = self._account.begin("tell", self.process, None)
+        call = self._history.begin("tell", self.process, None)
         await ref.send(Tell(f"{self.name}, boot {self.process.host.boots}", call.number, padding))
-        self._account.end(call, "sent")
+        self._history.end(call, "sent")

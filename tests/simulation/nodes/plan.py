@@ -43,39 +43,39 @@ class Plan:
     change_every: float = 0.0
     """Mean time between two calls on one node that change the members or the leader; 0 for none.
 
-    A lone voter commits large commands faster than the network could bring them to new members.
+    A single voter commits large commands faster than the network could bring them to new members.
     """
 
 
 def draw_plan(seed: int) -> Plan:
-    dice = Random(f"shell {seed}")
-    election = dice.choice((0.2, 0.5, 1.0))
-    bytes_max = dice.choice((0, 100, 10_000, 300_000))
-    size = dice.choice((1, 3, 3, 3, 3, 3, 5))
+    rng = Random(f"shell {seed}")
+    election = rng.choice((0.2, 0.5, 1.0))
+    bytes_max = rng.choice((0, 100, 10_000, 300_000))
+    size = rng.choice((1, 3, 3, 3, 3, 3, 5))
     return Plan(
         seed,
         size,
-        guests=dice.choice((0, 1)),
+        guests=rng.choice((0, 1)),
         heartbeat=0.3 * election,
         election=election,
-        snapshot_every=dice.choice((None, 20, 50, 200)),
-        kept_entries=dice.choice((0, 0, 10, 100)),
+        snapshot_every=rng.choice((None, 20, 50, 200)),
+        kept_entries=rng.choice((0, 0, 10, 100)),
         quality=Quality(
-            latency=dice.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.03))),
-            window=max(dice.choice((2 << 10, 16 << 10, 64 << 10, 256 << 10)), bytes_max // 4),
-            split_chance=dice.choice((0.0, 0.05, 0.5)),
+            latency=rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.03))),
+            window=max(rng.choice((2 << 10, 16 << 10, 64 << 10, 256 << 10)), bytes_max // 4),
+            split_chance=rng.choice((0.0, 0.05, 0.5)),
         ),
-        sync_seconds=dice.choice(((0.0001, 0.0005), (0.001, 0.01), (0.005, 0.05))),
-        seconds=dice.choice((10.0, 20.0, 40.0)),
-        fault_every=dice.choice((0.5, 2.0, 5.0)),
-        fault_seconds=dice.choice((0.5, 2.0, 8.0)),
-        faults=tuple(dice.sample(FAULTS, dice.randint(2, len(FAULTS)))),
-        pause_between=dice.choice((0.02, 0.1, 0.4)),
-        gives_up=dice.choice((0.0, 0.02, 0.2)),
-        apply_seconds=dice.choice((0.0, 0.0, 0.001, 0.02)),
+        sync_seconds=rng.choice(((0.0001, 0.0005), (0.001, 0.01), (0.005, 0.05))),
+        seconds=rng.choice((10.0, 20.0, 40.0)),
+        fault_every=rng.choice((0.5, 2.0, 5.0)),
+        fault_seconds=rng.choice((0.5, 2.0, 8.0)),
+        faults=tuple(rng.sample(FAULTS, rng.randint(2, len(FAULTS)))),
+        pause_between=rng.choice((0.02, 0.1, 0.4)),
+        gives_up=rng.choice((0.0, 0.02, 0.2)),
+        apply_seconds=rng.choice((0.0, 0.0, 0.001, 0.02)),
         bytes_max=bytes_max,
         log_memory_bytes=Random(f"memory {seed}").choice((64 << 20, 500, 5000)),
         chunk_bytes=Random(f"chunks {seed}").choice((50, 1000, 1 << 20)),
-        walls=dice.choice((0.0, 0.0, 0.3, 1.0)),
+        walls=rng.choice((0.0, 0.0, 0.3, 1.0)),
         change_every=Random(f"changes {seed}").choice((0.0, 0.5, 3.0)) * (size > 1 and bytes_max <= 10_000),
     )

@@ -39,7 +39,7 @@ class Quiet:
     def __init__(self, cluster: Cluster, let_pass: Callable[[float], bool]) -> None:
         self._cluster = cluster
         self._let_pass = let_pass
-        self._dice = Random(f"{cluster.plan.seed} quiet")
+        self._rng = Random(f"{cluster.plan.seed} quiet")
 
     def run(self) -> bool:
         """Returns whether every node did what it should."""
@@ -58,27 +58,27 @@ class Quiet:
         self._cluster.has_users = False
         for member in self._cluster.programs.values():
             member.works = False
-        account = self._cluster.account
-        if not self._until(ANSWER_SECONDS, lambda: not account.open_calls):
-            account.violate("healthy nodes answer", f"{account.open_calls[0]} is open, and nothing is wrong")
-        return account.broken is None
+        history = self._cluster.history
+        if not self._until(ANSWER_SECONDS, lambda: not history.open_calls):
+            history.violate("healthy nodes answer", f"{history.open_calls[0]} is open, and nothing is wrong")
+        return history.broken is None
 
     def _connections_return(self) -> bool:
         """One computer loses all its connections, and has the same ones again soon."""
-        host = self._dice.choice(self._cluster.hosts)
-        before = _mesh(host)
+        host = self._rng.choice(self._cluster.hosts)
+        before = _connections(host)
         for end in _ends(host):
             end.reset()
             end.peer.reset()
-        if not self._until(REDIAL_SECONDS, lambda: _mesh(host) == before):
-            text = f"{host.address} had {before}; {REDIAL_SECONDS:g} s after a reset {_mesh(host)}"
-            self._cluster.account.violate("lost connections are dialled again", text)
-        return self._cluster.account.broken is None
+        if not self._until(REDIAL_SECONDS, lambda: _connections(host) == before):
+            text = f"{host.address} had {before}; {REDIAL_SECONDS:g} s after a reset {_connections(host)}"
+            self._cluster.history.violate("lost connections are dialled again", text)
+        return self._cluster.history.broken is None
 
     def _any_follower(self) -> Host:
         """Or the only member."""
         hosts = self._cluster.hosts[: self._cluster.plan.size]
-        return self._dice.choice([host for host in hosts if host is not self._cluster.leader] or hosts)
+        return self._rng.choice([host for host in hosts if host is not self._cluster.leader] or hosts)
 
     def _a_member_returns(self) -> bool:
         """The power of a member fails just after a snapshot. It comes back and is ready, although no command
@@ -99,7 +99,7 @@ class Quiet:
         cluster = self._cluster
         if not cluster.plan.change_every:
             return True
-        host, other = self._any_follower(), self._dice.choice(cluster.hosts)
+        host, other = self._any_follower(), self._rng.choice(cluster.hosts)
         cluster.is_well = False
         cluster.kill(host, power=True)
         host.disk.replace()
@@ -117,7 +117,7 @@ class Quiet:
     def _a_computer_stays_off(self) -> bool:
         """The last computer has no power. So the others try to dial it when they are told to leave."""
         self._cluster.restarts_after = None
-        if len(self._cluster.hosts) == 1 or self._dice.random() < 0.5:
+        if len(self._cluster.hosts) == 1 or self._rng.random() < 0.5:
             return True
         self._cluster.is_well = False
         self._cluster.kill(self._cluster.hosts[-1], power=True)
@@ -125,13 +125,13 @@ class Quiet:
 
     def _call(self, host: Host, seconds: float, work: Callable[[Member], Coroutine[Any, Any, None]]) -> bool:
         """Lets the program there do something, and returns whether it succeeded in time."""
-        member, account = self._cluster.programs[host], self._cluster.account
+        member, history = self._cluster.programs[host], self._cluster.history
         task = member.do(work(member))
         if not self._until(seconds, task.done):
-            account.violate("healthy nodes answer", f"{member.name} has not ended {task.get_name()}")
+            history.violate("healthy nodes answer", f"{member.name} has not ended {task.get_name()}")
         elif (error := task.exception()) is not None:
-            account.violate("healthy nodes answer", f"{member.name}: {task.get_name()}: {error!r}")
-        return account.broken is None
+            history.violate("healthy nodes answer", f"{member.name}: {task.get_name()}: {error!r}")
+        return history.broken is None
 
     def _until(self, seconds: float, condition: Callable[[], bool]) -> bool:
         """Lets time pass until the condition holds, and returns whether it does in time."""
@@ -139,7 +139,7 @@ class Quiet:
         return clock.run(clock.now + seconds, condition)
 
 
-def _mesh(host: Host) -> Counter[tuple[str, bool]]:
+def _connections(host: Host) -> Counter[tuple[str, bool]]:
     """How many there are with each computer, dialled (True) and accepted."""
     return Counter((end.there.host, end.there.port == PORT) for end in _ends(host))
 

@@ -33,7 +33,7 @@ class Outcome:
 
 
 def run_seed(seed: int) -> Outcome:
-    """Runs one seed. It never raises on account of the nodes: what broke is in the outcome."""
+    """Runs one seed. A failure of the nodes is returned in the outcome, not raised."""
     return run_plan(draw_plan(seed))
 
 
@@ -44,33 +44,33 @@ def run_plan(plan: Plan) -> Outcome:
             _live_through(cluster)
         finally:
             cluster.end()
-    counts = cluster.account.counts
+    counts = cluster.history.counts
     counts["events"] = cluster.clock.happened
-    counts["commands committed"] = len(cluster.account.order)
-    broken = cluster.account.broken
+    counts["commands committed"] = len(cluster.history.order)
+    broken = cluster.history.broken
     return Outcome(plan.seed, str(broken) if broken else None, cluster.clock.now, counts, cluster.trace)
 
 
 def _live_through(cluster: Cluster) -> None:
     plan = cluster.plan
     faults = Faults(cluster, plan.seed, plan.faults, plan.fault_every, plan.fault_seconds)
-    faults.counts = cluster.account.counts
+    faults.counts = cluster.history.counts
     for host in cluster.hosts:
         cluster.start(host)
     faults.start()
     if _pass(cluster, cluster.plan.seconds):
         return
     faults.stop()
-    account = cluster.account
+    history = cluster.history
     awake = [host.process.loop.free_at for host in cluster.hosts if host.process is not None]
     healed = max(cluster.clock.now, *awake)  # pauses end by themselves
     restoring = _restore_members(cluster) if cluster.has_changes else None
-    if account.broken is not None or not _all_apply(cluster, len(account.order) + 1):
+    if history.broken is not None or not _all_apply(cluster, len(history.order) + 1):
         return
-    account.is_calm = True
-    if _pass(cluster, CALM_SECONDS) or not _all_apply(cluster, account.acknowledged):
+    history.is_calm = True
+    if _pass(cluster, CALM_SECONDS) or not _all_apply(cluster, history.acknowledged):
         return
-    account.is_calm = False
+    history.is_calm = False
     if _pass(cluster, max(0.0, healed + NOTICE_SECONDS - cluster.clock.now)):
         return
     if restoring is not None:
@@ -83,12 +83,12 @@ def _live_through(cluster: Cluster) -> None:
 def _pass(cluster: Cluster, seconds: float) -> bool:
     """Lets time pass; returns whether something broke."""
     until = cluster.clock.now + seconds
-    while cluster.clock.now < until and cluster.account.broken is None:
+    while cluster.clock.now < until and cluster.history.broken is None:
         cluster.clock.run(
-            min(until, cluster.clock.now + INSPECT_SECONDS), lambda: cluster.account.broken is not None
+            min(until, cluster.clock.now + INSPECT_SECONDS), lambda: cluster.history.broken is not None
         )
         cluster.inspect()
-    return cluster.account.broken is not None
+    return cluster.history.broken is not None
 
 
 def _restore_members(cluster: Cluster) -> asyncio.Task[None] | None:
@@ -106,7 +106,7 @@ def _restore_members(cluster: Cluster) -> asyncio.Task[None] | None:
             return None
     if not member.has_restored_members:
         text = f"{member.name} could not make voters of all nodes in {HEAL_SECONDS:g} s"
-        cluster.account.violate("a healed cluster changes its members", text)
+        cluster.history.violate("a healed cluster changes its members", text)
         return None
     return task
 
@@ -122,7 +122,7 @@ def _all_apply(cluster: Cluster, count: int) -> bool:
             return True
     behind = {host.address: len(member.replica.state) for host, member in cluster.programs.items()}
     text = f"{behind} commands are applied after {HEAL_SECONDS:g} s; expected {count}"
-    cluster.account.violate("a healed cluster makes progress", text)
+    cluster.history.violate("a healed cluster makes progress", text)
     return False
 
 
@@ -135,8 +135,8 @@ def _leave(cluster: Cluster) -> None:
         member.leave()
         if cluster.clock.run(cluster.clock.now + LEAVE_SECONDS, lambda host=host: host.process is None):  # type: ignore[misc]
             continue
-        left = ", ".join(cluster.account.open_calls)
-        cluster.account.violate(
+        left = ", ".join(cluster.history.open_calls)
+        cluster.history.violate(
             "a shutdown ends", f"{member.name} has not left in {LEAVE_SECONDS} s; open: {left}"
         )
         return

@@ -60,7 +60,7 @@ class World:
     """Three nodes that may all run the worker."""
 
     def __init__(self, seed: int) -> None:
-        self.dice = Random(f"leases {seed}")
+        self.rng = Random(f"leases {seed}")
         self.clock = Clock()
         self.network = Network(self.clock, seed, Quality(latency=(0.0005, 0.005)))
         self.hosts = {each: Host(self.clock, self.network, each, seed, (0.001, 0.01)) for each in NODES}
@@ -76,7 +76,7 @@ class World:
         self.tokens: list[int] = []
         self._leave: dict[str, asyncio.Event] = {}
         for host in self.hosts.values():
-            host.clock_rate = self.dice.uniform(*RATES)
+            host.clock_rate = self.rng.uniform(*RATES)
 
     def act(self, process: Process, lease: Lease) -> None:
         self.leases[process] = lease
@@ -131,15 +131,15 @@ class World:
         for way in ways:
             self.network.cut(*way)
 
-        def mend() -> None:
+        def heal() -> None:
             for way in ways:
-                self.network.mend(*way)
+                self.network.heal(*way)
 
-        self.clock.after(seconds, mend)
+        self.clock.after(seconds, heal)
 
     def kill(self, address: str, seconds: float) -> None:
         if self.hosts[address].process is not None:
-            self.hosts[address].kill(power=self.dice.random() < 0.5)
+            self.hosts[address].kill(power=self.rng.random() < 0.5)
             self.clock.after(seconds, lambda: self.start(address))
 
     def pause(self, address: str, seconds: float) -> None:
@@ -180,11 +180,11 @@ def test_at_most_one_node_acts(seed: int) -> None:
     """[ACTOR-53], LEASE-3: with random faults, and clocks that run at different rates."""
     with running(seed) as world:
         for _ in range(FAULTS):
-            fault = world.dice.choice((world.cut_off, world.kill, world.pause, world.restart))
+            fault = world.rng.choice((world.cut_off, world.kill, world.pause, world.restart))
             busy = world.acting.host.address if world.acting is not None else NODES[0]
-            address = busy if world.dice.random() < 0.7 else world.dice.choice(NODES)
-            fault(address, world.dice.uniform(0, 2 * DURATION))
-            world.passes(world.dice.uniform(0, 2 * DURATION))
+            address = busy if world.rng.random() < 0.7 else world.rng.choice(NODES)
+            fault(address, world.rng.uniform(0, 2 * DURATION))
+            world.passes(world.rng.uniform(0, 2 * DURATION))
         world.passes(2 * DURATION)
         acts = world.acts
         assert world.passes(3 * DURATION, lambda: world.acts > acts), "nothing acts, and nothing is wrong"

@@ -1,4 +1,4 @@
-"""One server by itself, as a value: what it does with an event, worked out once for each state and event."""
+"""A single server as an immutable value. Its reaction is computed once for each state and event."""
 
 from __future__ import annotations
 
@@ -38,18 +38,18 @@ class Mail(NamedTuple):
     message: Message
 
 
-type Acquaintances = tuple[tuple[ServerId, Place], ...]
+type KnownPeers = tuple[tuple[ServerId, Place], ...]
 """Whom a server has met, sorted; at most one under each node id."""
 
 
 @dataclass(frozen=True, slots=True)
-class Lone:
+class SingleServer:
     """A server: where it runs, what it has met, what its disk holds, and its core; None while it is down."""
 
     place: Place
     me: ServerId
     disk: Recovered
-    met: Acquaintances
+    met: KnownPeers
     now: int = 0
     core: bytes | None = None
     leads: int = 0
@@ -59,8 +59,8 @@ class Lone:
     """Its commit index."""
 
 
-class Steady(Random):
-    """Dice that always show the same: the order of events decides, and that is searched anyway."""
+class FixedRandom(Random):
+    """Always returns the same number. Only the order of events matters, and the search tries each."""
 
     def __init__(self, name: bytes) -> None:
         super().__init__(0)
@@ -75,11 +75,11 @@ class Steady(Random):
         return self.name.rjust(n, b"-")
 
     @override
-    def __reduce__(self) -> tuple[type[Steady], tuple[bytes]]:
-        return Steady, (self.name,)
+    def __reduce__(self) -> tuple[type[FixedRandom], tuple[bytes]]:
+        return FixedRandom, (self.name,)
 
 
-class Book:
+class StateTable:
     """All states of servers ever seen, by number, and where each event leads from there."""
 
     def __init__(
@@ -88,34 +88,34 @@ class Book:
         """`announced` says which servers belong to a cluster from the beginning (spec FORM-7)."""
         self.options = options
         self._announced = announced
-        self.lone: list[Lone] = []
+        self.single: list[SingleServer] = []
         self.mail: list[Mail] = []
         self._number_of: dict[object, int] = {}
         self._mail_number_of: dict[Mail, int] = {}
         self._told: dict[int, str] = {}
         self._steps: dict[object, tuple[int, frozenset[int]]] = {}
 
-    def boot(self, place: Place, disk: Recovered, me: ServerId, met: Acquaintances) -> int:
+    def boot(self, place: Place, disk: Recovered, me: ServerId, met: KnownPeers) -> int:
         name = f"cid{place}".encode()
-        raft = Raft(me, self.options, disk, Steady(name), Millis(0))
-        lone = Lone(place, me, disk, met)
-        self._greet(raft, lone)
-        after, _ = self._settle(lone, raft, synced=True)
+        raft = Raft(me, self.options, disk, FixedRandom(name), Millis(0))
+        single = SingleServer(place, me, disk, met)
+        self._greet(raft, single)
+        after, _ = self._settle(single, raft, synced=True)
         return after
 
     def down(self, number: int, disk: Recovered) -> int:
         """The same machine without a process, and with that disk."""
-        lone = self.lone[number]
-        me = ServerId(lone.me.node_id, disk.store_id)
-        return self._number(Lone(lone.place, me, disk, ()))
+        single = self.single[number]
+        me = ServerId(single.me.node_id, disk.store_id)
+        return self._number(SingleServer(single.place, me, disk, ()))
 
-    def meet(self, number: int, met: Acquaintances) -> int:
+    def meet(self, number: int, met: KnownPeers) -> int:
         key = (number, met)
         if key not in self._steps:
-            lone = replace(self.lone[number], met=met)
-            raft = _awake(lone)
-            self._greet(raft, lone)
-            self._steps[key] = self._settle(lone, raft, synced=True)
+            single = replace(self.single[number], met=met)
+            raft = _awake(single)
+            self._greet(raft, single)
+            self._steps[key] = self._settle(single, raft, synced=True)
         return self._steps[key][0]
 
     def step(self, number: int, event: Event, *, synced: bool, now: int = 0) -> tuple[int, frozenset[int]]:
@@ -125,30 +125,30 @@ class Book:
         """
         key = (number, event, synced, now)
         if key not in self._steps:
-            lone = replace(self.lone[number], now=max(now, self.lone[number].now))
-            raft = _awake(lone)
+            single = replace(self.single[number], now=max(now, self.single[number].now))
+            raft = _awake(single)
             if isinstance(event, Ticked) and raft.deadline is not None:
-                lone = replace(lone, now=max(lone.now, raft.deadline))
-            raft.step(event, Millis(lone.now))
-            self._steps[key] = self._settle(lone, raft, synced=synced)
+                single = replace(single, now=max(single.now, raft.deadline))
+            raft.step(event, Millis(single.now))
+            self._steps[key] = self._settle(single, raft, synced=synced)
         return self._steps[key]
 
-    def _settle(self, lone: Lone, raft: Raft, *, synced: bool) -> tuple[int, frozenset[int]]:
+    def _settle(self, single: SingleServer, raft: Raft, *, synced: bool) -> tuple[int, frozenset[int]]:
         """Does what `ready` says, to the end; or up to the first write, if that is not to be synced."""
-        where, sent, disk = dict(lone.met), set[int](), lone.disk
+        where, sent, disk = dict(single.met), set[int](), single.disk
         while (ready := raft.ready()) is not None:
             for outgoing in ready.messages:
                 to = outgoing.via if isinstance(outgoing.via, Place) else where.get(outgoing.to)
                 if to is not None and not isinstance(outgoing.message, Refusal):
-                    sent.add(self._mail_number(Mail(to, lone.me, lone.place, outgoing.message)))
+                    sent.add(self._mail_number(Mail(to, single.me, single.place, outgoing.message)))
             if ready.write is None:
                 continue
             if not synced:
                 break
             disk = _remember(disk, ready.write)
-            raft.step(Persisted(ready.write.token), Millis(lone.now))
+            raft.step(Persisted(ready.write.token), Millis(single.now))
         after = replace(
-            lone,
+            single,
             disk=disk,
             core=pickle.dumps(raft),
             leads=raft.status().term if raft.role is Role.LEADER else 0,
@@ -157,12 +157,12 @@ class Book:
         )
         return self._number(after, frozen(raft)), frozenset(sent)
 
-    def _greet(self, raft: Raft, lone: Lone) -> None:
+    def _greet(self, raft: Raft, single: SingleServer) -> None:
         """Its connections are those to whom it has met."""
-        clusters = {server: self._announced[server] for server, _ in lone.met if server in self._announced}
-        raft.step(Discovered(frozenset({lone.me, *dict(lone.met)}), clusters), Millis(lone.now))
-        for server, place in lone.met:
-            raft.step(Connected(server, bytes(place)), Millis(lone.now))
+        clusters = {server: self._announced[server] for server, _ in single.met if server in self._announced}
+        raft.step(Discovered(frozenset({single.me, *dict(single.met)}), clusters), Millis(single.now))
+        for server, place in single.met:
+            raft.step(Connected(server, bytes(place)), Millis(single.now))
 
     def told(self, letter: int) -> str:
         """What is said of the mail of this number in a history."""
@@ -177,17 +177,19 @@ class Book:
             self.mail.append(mail)
         return self._mail_number_of[mail]
 
-    def _number(self, lone: Lone, core: object = None) -> int:
+    def _number(self, single: SingleServer, core: object = None) -> int:
         """Equal servers have equal numbers, whatever objects they share inside. `core` is its core, frozen."""
-        number = self._number_of.setdefault((lone.place, lone.met, lone.now, lone.disk, core), len(self.lone))
-        if number == len(self.lone):
-            self.lone.append(lone)
+        number = self._number_of.setdefault(
+            (single.place, single.met, single.now, single.disk, core), len(self.single)
+        )
+        if number == len(self.single):
+            self.single.append(single)
         return number
 
 
-def _awake(lone: Lone) -> Raft:
-    assert lone.core is not None
-    raft = pickle.loads(lone.core)
+def _awake(single: SingleServer) -> Raft:
+    assert single.core is not None
+    raft = pickle.loads(single.core)
     assert isinstance(raft, Raft)
     return raft
 

@@ -10,9 +10,9 @@ from casty.testing.sim.process import Process
 from tests.simulation.core.violation import Violation
 
 LATE_SECONDS = 0.25
-"""After its timeout, until a call has ended: callbacks take time, and come in turn."""
+"""After its timeout, until a call has ended: callbacks take time, and run one after another."""
 
-PATIENCE_SECONDS = 15.0
+CALL_SECONDS_MAX = 15.0
 """A call without a timeout ends sooner: its node or a connection is given up by then."""
 
 
@@ -34,7 +34,7 @@ class Call:
         return f"{self.kind} {self.number} on {where}, at {self.began:.3f}, timeout {self.timeout}"
 
 
-class Account:
+class History:
     """All calls, and the one order of commands that there may be."""
 
     def __init__(self) -> None:
@@ -98,7 +98,7 @@ class Account:
 
     def _require_in_time(self, call: Call) -> None:
         process = call.process
-        limit = PATIENCE_SECONDS if call.timeout is None else call.timeout
+        limit = CALL_SECONDS_MAX if call.timeout is None else call.timeout
         took = process.host.clock.now - call.began - process.paused_since(call.began)
         if took > limit + LATE_SECONDS:
             self.violate("calls end in time", f"{call} has taken {took:.3f} s")

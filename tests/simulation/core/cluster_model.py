@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Configuration, Entry, EntryKind, Members, ServerId
-from tests.simulation.core.trail import Configured, Link, Remembered, Trail, link
+from tests.simulation.core.log_hash_chain import Configured, Link, LogHashChain, Remembered, link
 from tests.simulation.core.violation import Violation
 
 
@@ -24,7 +24,7 @@ def describe(configuration: Configuration) -> str:
     return ", ".join(f"{name} {' '.join(map(str, servers))}" for name, servers in lists if servers)
 
 
-class Settled(NamedTuple):
+class CommittedEntry(NamedTuple):
     """A committed entry: it can never change."""
 
     entry: Entry
@@ -34,7 +34,7 @@ class Settled(NamedTuple):
 
 
 @dataclass(slots=True)
-class Realm:
+class ClusterModel:
     """Everything ever seen of the cluster that these servers formed, whoever its members are now.
 
     There can be several in one run: a node that lost its disk is another server, and may found another cluster.
@@ -51,13 +51,13 @@ class Realm:
         default_factory=dict[tuple[int, int], "tuple[Link, Entry]"]
     )
     """By index and term."""
-    settled: list[Settled] = field(default_factory=list[Settled])
+    settled: list[CommittedEntry] = field(default_factory=list[CommittedEntry])
     """By index, from 1."""
     configured: list[Configured] = field(default_factory=list[Configured])
     """The committed configurations, oldest first."""
     leaders: dict[int, tuple[ServerId, int]] = field(default_factory=dict[int, "tuple[ServerId, int]"])
     """By term: the server, and which of its boots."""
-    trails: dict[int, Trail] = field(default_factory=dict[int, Trail])
+    chains: dict[int, LogHashChain] = field(default_factory=dict[int, LogHashChain])
     """By term: the leader's log; as it was when it ceased to lead, if it did."""
     states: dict[int, tuple[int, int]] = field(default_factory=dict[int, tuple[int, int]])
     """By index: the number and the digest of the commands up to there."""
@@ -77,7 +77,7 @@ class Realm:
         """The leader of `leader_term` announces a commit that nobody announced before."""
         assert index == len(self.settled) + 1
         entry = self.entries[index, term][1]
-        self.settled.append(Settled(entry, there, leader_term))
+        self.settled.append(CommittedEntry(entry, there, leader_term))
         if entry.kind is EntryKind.MEMBERS:
             self.configured.append(Configured(index, decode_configuration(entry.data)))
 
@@ -89,7 +89,7 @@ class Realm:
         """Whether the server has, or had, that entry on its disk."""
         memories = (self.remembered.get(server), self.forgotten.get(server))
         return any(
-            memory is not None and (memory.trail.link_at(index) == there or memory.trail.base >= index)
+            memory is not None and (memory.chain.link_at(index) == there or memory.chain.base >= index)
             for memory in memories
         )
 
@@ -110,15 +110,15 @@ class Realm:
 
     def leader_link(self, term: int, index: int) -> Link | None:
         """The link at `index` in the log of the leader of `term`; None where it had no such entry."""
-        trail = self.trails.get(term)
-        if trail is None:
+        chain = self.chains.get(term)
+        if chain is None:
             return None
-        if index < trail.base:
+        if index < chain.base:
             return self.settled[index - 1].link
-        return trail.link_at(index)
+        return chain.link_at(index)
 
-    def holds(self, trail: Trail) -> bool:
+    def holds(self, chain: LogHashChain) -> bool:
         """Whether this log is one of this cluster's: its first entry that is known here is in it."""
-        index = trail.base + 1 if trail.links else trail.base
-        there, term = trail.link_at(index), trail.term_at(index)
+        index = chain.base + 1 if chain.links else chain.base
+        there, term = chain.link_at(index), chain.term_at(index)
         return term is not None and self.entries.get((index, term), (None,))[0] == there

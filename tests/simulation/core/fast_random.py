@@ -1,4 +1,4 @@
-"""The standard library's dice, with fewer calls for each throw: a run throws thousands."""
+"""A `Random` that needs fewer calls for each number, because a run draws thousands."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ if TYPE_CHECKING:
     from _typeshed import SupportsLenAndGetItem
 
 
-class Dice(Random):
-    """Shows what `Random` shows, for the same seed."""
+class FastRandom(Random):
+    """Returns the same numbers as `Random` for the same seed."""
 
     @override
     def randint(self, a: int, b: int) -> int:

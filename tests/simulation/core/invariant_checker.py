@@ -1,4 +1,4 @@
-"""The observer: after every step of every server, what must hold does (paper, Figure 3, and our own rules)."""
+"""Checks the invariants after every step of every server (paper, Figure 3, and our own rules)."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from casty.raft.types import (
     base_after,
 )
 from tests.simulation.core.bounds import require_bounds
+from tests.simulation.core.cluster_model import ClusterModel, describe, has_quorum
+from tests.simulation.core.log_hash_chain import Configured, Delta, Remembered
 from tests.simulation.core.promises import Promises
-from tests.simulation.core.realm import Realm, describe, has_quorum
 from tests.simulation.core.states import situation
 from tests.simulation.core.steps import require_step
 from tests.simulation.core.tally import Tally
-from tests.simulation.core.trail import Configured, Delta, Remembered
 from tests.simulation.core.violation import Violation
 
 if TYPE_CHECKING:
@@ -35,13 +35,13 @@ if TYPE_CHECKING:
 CAMPAIGNING = (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
 
-class Watch:
+class InvariantChecker:
     """Knows everything of all servers and all their runs, and compares each new fact with what it knows."""
 
     def __init__(self, clients: Clients, tally: Tally) -> None:
         self.clients = clients
         self.tally = tally
-        self.realms: dict[Members, Realm] = {}
+        self.models: dict[Members, ClusterModel] = {}
         """By origin."""
         self.clusters: dict[ClusterId, Members] = {}
         """The origin of each cluster that has committed anything."""
@@ -61,19 +61,19 @@ class Watch:
             self.remembered.setdefault(process.server, Remembered(hard))
         memory = self.remembered.setdefault(process.server, Remembered())
         memory.on_the_way.clear()
-        trail = memory.trail
+        chain = memory.chain
         found = (
             recovered.hard_state,
             _covered(recovered),
             recovered.base.index,
             recovered.last_index - recovered.base.index,
         )
-        if found != (memory.hard_state, trail.covered, trail.base, len(trail.links)):
+        if found != (memory.hard_state, chain.covered, chain.base, len(chain.links)):
             raise Violation("the disk remembers", f"{process.server} finds {found}, not {memory.hard_state}")
-        process.trail = trail.copy()
-        process.realm = self._realm_of(process)
+        process.chain = chain.copy()
+        process.model = self._model_of(process)
         process.status = status = process.raft.status()
-        process.commit = trail.covered
+        process.commit = chain.covered
         if (status.term, status.voted_for) != (hard.term, hard.voted_for):
             raise Violation("the server remembers", f"{status} after {hard}")
         self._compare_status(process, status, status)
@@ -87,14 +87,14 @@ class Watch:
     def ready(self, process: Process, ready: Ready) -> None:
         """What a server did since the last time, before any of it takes effect on others."""
         status = process.raft.status()
-        before, led, configuration = process.status, process.led, process.trail.configuration
+        before, led, configuration = process.status, process.led, process.chain.configuration
         if process.led and (status.role is not Role.LEADER or status.term != process.led):
             self.left(process)
         if ready.write is not None or status != before or not self._has_same_log(process):
             self._compare_status(process, before, status)
             if ready.write is not None:
                 self._wrote(process, ready.write, status)
-                if led and process.realm is not None:
+                if led and process.model is not None:
                     require_step(process, ready.write, led, status)
             self._compare_log(process, status)
             self._require_right_to_campaign(process, status)
@@ -115,8 +115,8 @@ class Watch:
 
     def left(self, process: Process) -> None:
         """A leader ceased to be one: its log as it is now is what its followers' promises are held against."""
-        if process.led and process.realm is not None and process.realm.trails.get(process.led) is process.trail:
-            process.realm.trails[process.led] = process.trail.copy()
+        if process.led and process.model is not None and process.model.chains.get(process.led) is process.chain:
+            process.model.chains[process.led] = process.chain.copy()
         process.led = 0
 
     def _compare_status(self, process: Process, before: Status, status: Status) -> None:
@@ -131,7 +131,7 @@ class Watch:
 
     def _require_right_to_campaign(self, process: Process, status: Status) -> None:
         """Only voters campaign, and those whose logs may hold more than is committed (spec MEMBERS-5)."""
-        configuration = process.trail.configuration
+        configuration = process.chain.configuration
         if status.role not in CAMPAIGNING or configuration is None or configuration.has_vote(process.server):
             return
         if status.last_log_index <= status.commit_index:
@@ -140,45 +140,45 @@ class Watch:
 
     def _wrote(self, process: Process, write: Write, status: Status) -> None:
         """Takes over how the log changed, and holds a leader to its own log (Figure 3: leader append-only)."""
-        trail = process.trail
+        chain = process.chain
         if write.entries or write.snapshot is not None:
-            realm = process.realm = self._realm_of(process)
-            if realm is not None and process.server in realm.origin and not process.raft._state.hard.lock:
+            model = process.model = self._model_of(process)
+            if model is not None and process.server in model.origin and not process.raft._state.hard.lock:
                 raise Violation("first members are locked", f"{process.server} has a log, and never voted")
-        if process.led == status.term and write.first_index is not None and write.first_index <= trail.last:
-            text = f"{process.server} rewrites {write.first_index} of {trail.last} in its term {status.term}"
+        if process.led == status.term and write.first_index is not None and write.first_index <= chain.last:
+            text = f"{process.server} rewrites {write.first_index} of {chain.last} in its term {status.term}"
             raise Violation("leader append-only", text)
         if write.hard_state is not None and write.hard_state.lock:
             self.promises.require_unanimity(process, write.hard_state)
         delta = self._delta(process, write)
-        trail.change(delta)
+        chain.change(delta)
         self.remembered[process.server].on_the_way.append(delta)
 
     def _delta(self, process: Process, write: Write) -> Delta:
         snapshot, covered, base, before = None, None, None, 0
-        trail, realm = process.trail, process.realm
+        chain, model = process.chain, process.model
         if write.snapshot is not None:
-            assert realm is not None
+            assert model is not None
             index, term = write.snapshot.last_included_index, write.snapshot.last_included_term
-            if index > len(realm.settled) or realm.settled[index - 1].entry.term != term:
+            if index > len(model.settled) or model.settled[index - 1].entry.term != term:
                 raise Violation(
                     "snapshots hold what is committed", f"{process.server} has one of {index}@{term}"
                 )
-            covered = realm.configuration_at(index)
-            if (write.snapshot.origin, write.snapshot.configuration) != (realm.origin, covered):
+            covered = model.configuration_at(index)
+            if (write.snapshot.origin, write.snapshot.configuration) != (model.origin, covered):
                 text = f"{process.server} has one of {index} with {describe(write.snapshot.configuration)}"
                 raise Violation("snapshots hold their configuration", f"{text}, not {describe(covered)}")
-            before = realm.settled[index - 1].link
+            before = model.settled[index - 1].link
             self._require_kept(process, write, index, before)
             snapshot = (index, term, before)
             kept = write.base or base_after(write.snapshot)
-            base = (kept.index, kept.term, realm.settled[kept.index - 1].link if kept.index else 0)
+            base = (kept.index, kept.term, model.settled[kept.index - 1].link if kept.index else 0)
         terms, links, configured = [], [], list[Configured]()
         if write.entries:
             assert write.first_index is not None
             at = int(write.first_index)
             if snapshot is None or at > snapshot[0] + 1:
-                before = trail.link_at(at - 1) or 0
+                before = chain.link_at(at - 1) or 0
             for entry in write.entries:
                 before = self._enter(process, before, at, entry)
                 terms.append(int(entry.term))
@@ -191,17 +191,17 @@ class Watch:
 
     def _require_kept(self, process: Process, write: Write, index: int, there: int) -> None:
         """A snapshot replaces a log that is not its own, and leaves one that is (spec SNAP-5, SNAP-6)."""
-        trail = process.trail
-        if write.first_index is None and trail.link_at(index) not in (None, there):
+        chain = process.chain
+        if write.first_index is None and chain.link_at(index) not in (None, there):
             raise Violation("log matching", f"snapshot of {index} over another history")
-        rewrites = write.first_index is not None and write.first_index <= trail.last
-        if rewrites and trail.link_at(index) == there and process.unseen <= 1:
-            raise Violation("a matching log is kept", f"snapshot of {index} cuts a log up to {trail.last}")
+        rewrites = write.first_index is not None and write.first_index <= chain.last
+        if rewrites and chain.link_at(index) == there and process.unseen <= 1:
+            raise Violation("a matching log is kept", f"snapshot of {index} cuts a log up to {chain.last}")
 
     def _enter(self, process: Process, before: int, at: int, entry: Entry) -> int:
-        if process.realm is None:
+        if process.model is None:
             raise Violation("entries belong to a cluster", f"{process.server} has {at} of no cluster")
-        there = process.realm.enter(before, at, entry)
+        there = process.model.enter(before, at, entry)
         if entry.kind is EntryKind.COMMAND:
             self.clients.appeared(entry.data)
         return there
@@ -209,51 +209,51 @@ class Watch:
     def _has_same_log(self, process: Process) -> bool:
         """Whether the core has the base and the configuration that `_compare_log` has seen."""
         raft = process.raft
-        return raft.configuration is process.configuration and raft.log.base_index == process.trail.base
+        return raft.configuration is process.configuration and raft.log.base_index == process.chain.base
 
     def _compare_log(self, process: Process, status: Status) -> None:
         """The log in memory is what the writes made it."""
-        trail = process.trail
+        chain = process.chain
         have = (status.snapshot_index, status.snapshot_term, status.last_log_index, status.last_log_term)
         begins = process.raft.log.base_index
-        if (begins, *have) != (trail.base, trail.covered, trail.covered_term, trail.last, trail.last_term):
-            text = f"{process.server}: {begins} {have}, written was {trail.base} {trail.covered}..{trail.last}"
-            raise Violation("every change is written", f"{text}@{trail.last_term}")
+        if (begins, *have) != (chain.base, chain.covered, chain.covered_term, chain.last, chain.last_term):
+            text = f"{process.server}: {begins} {have}, written was {chain.base} {chain.covered}..{chain.last}"
+            raise Violation("every change is written", f"{text}@{chain.last_term}")
         process.configuration = process.raft.configuration
-        if process.configuration != trail.configuration:
-            text = f"{process.server} uses {process.configuration}, its log says {trail.configuration}"
+        if process.configuration != chain.configuration:
+            text = f"{process.server} uses {process.configuration}, its log says {chain.configuration}"
             raise Violation("the last configuration is in force", text)
 
     # ------------------------------------------------------------------------------------ leaders and commits
 
     def _elected(self, process: Process, status: Status) -> None:
-        realm, term, me = process.realm, int(status.term), process.server
-        if realm is None:
+        model, term, me = process.model, int(status.term), process.server
+        if model is None:
             raise Violation("leaders have a cluster", f"{me} leads term {term}")
         process.world.copies.leads(process)
-        first = realm.leaders.setdefault(term, (me, process.boot))
+        first = model.leaders.setdefault(term, (me, process.boot))
         if first != (me, process.boot):
             raise Violation("election safety", f"{first[0]} and {me} both lead term {term}")
-        index, there = realm.last_settled_before(term)
-        if process.trail.base < index and process.trail.link_at(index) != there:
+        index, there = model.last_settled_before(term)
+        if process.chain.base < index and process.chain.link_at(index) != there:
             text = f"{me} leads term {term} without the committed entry {index}; its log ends at "
-            raise Violation("leader completeness", f"{text}{process.trail.last}@{process.trail.last_term}")
-        self._require_votes(process, realm, term)
+            raise Violation("leader completeness", f"{text}{process.chain.last}@{process.chain.last_term}")
+        self._require_votes(process, model, term)
         process.led = term
-        process.inherited = process.trail.base + bisect_left(process.trail.terms, term)
-        realm.trails[term] = process.trail
-        self.tally.elected(realm.origin, me)
+        process.inherited = process.chain.base + bisect_left(process.chain.terms, term)
+        model.chains[term] = process.chain
+        self.tally.elected(model.origin, me)
 
-    def _require_votes(self, process: Process, realm: Realm, term: int) -> None:
+    def _require_votes(self, process: Process, model: ClusterModel, term: int) -> None:
         """Everybody counted was asked, granted, and was counted once (spec VOTE-6, FORM-3)."""
         granted = {process.server} | process.granted.get(term, set())
         hard = self.remembered[process.server].hard_state
         if hard.term < term or (hard.term == term and hard.voted_for != process.server):
             raise Violation("own vote durable", f"{process.server} leads term {term}; its disk says {hard}")
-        formed = process.trail.base > 0 or process.trail.terms[0] < term
-        configuration = process.trail.configuration
+        formed = process.chain.base > 0 or process.chain.terms[0] < term
+        configuration = process.chain.configuration
         assert configuration is not None
-        if not (has_quorum(configuration, granted) if formed else granted.issuperset(realm.origin)):
+        if not (has_quorum(configuration, granted) if formed else granted.issuperset(model.origin)):
             names = ", ".join(sorted(map(str, granted)))
             text = f"{process.server} leads term {term} by {names}; members are {describe(configuration)}"
             raise Violation("elected by enough", text)
@@ -262,86 +262,86 @@ class Watch:
         self, process: Process, status: Status, led: int, configuration: Configuration | None
     ) -> None:
         """`configuration` was in force when it committed, because the next one waits for that."""
-        realm, trail = process.realm, process.trail
-        assert realm is not None
-        commit, known = int(status.commit_index), len(realm.settled)
-        for index in range(max(process.commit, trail.base) + 1, min(commit, known) + 1):
-            if trail.link_at(index) != realm.settled[index - 1].link:
+        model, chain = process.model, process.chain
+        assert model is not None
+        commit, known = int(status.commit_index), len(model.settled)
+        for index in range(max(process.commit, chain.base) + 1, min(commit, known) + 1):
+            if chain.link_at(index) != model.settled[index - 1].link:
                 raise Violation("state machine safety", f"{process.server} commits another entry {index}")
         if commit > known:
-            self._announced(process, realm, commit, led, configuration)
+            self._announced(process, model, commit, led, configuration)
         process.commit = commit
 
     def _announced(
-        self, process: Process, realm: Realm, commit: int, led: int, configuration: Configuration | None
+        self, process: Process, model: ClusterModel, commit: int, led: int, configuration: Configuration | None
     ) -> None:
         """A commit that nobody knew of: by a leader, in its term, with a majority of disks (spec COMMIT-1).
 
         Several events may lie between two looks at a server: it led in term `led` before them, or leads now.
         """
-        trail, known = process.trail, len(realm.settled)
-        term = trail.term_at(commit)
+        chain, known = process.chain, len(model.settled)
+        term = chain.term_at(commit)
         if not led and not process.led:
             raise Violation("leaders commit", f"{process.server} commits {commit}, which no leader announced")
         if term is None or term not in (led, process.led):
             text = f"{process.server} commits {commit}@{term}, leading in term {process.led or led}"
             raise Violation("only the own term is counted", text)
-        there = trail.link_at(commit)
+        there = chain.link_at(commit)
         assert there is not None
         assert configuration is not None
-        realm.require_durable(configuration, commit, there)
+        model.require_durable(configuration, commit, there)
         if known == 0:
-            self._require_one_cluster(realm, configuration)
+            self._require_one_cluster(model, configuration)
         for index in range(known + 1, commit + 1):
-            at, entry_term = trail.link_at(index), trail.term_at(index)
+            at, entry_term = chain.link_at(index), chain.term_at(index)
             assert at is not None
             assert entry_term is not None
-            realm.settle(index, at, entry_term, term)
-            self.clients.settled(index, realm.settled[-1].entry)
-            if realm.settled[-1].entry.kind is EntryKind.MEMBERS:
+            model.settle(index, at, entry_term, term)
+            self.clients.settled(index, model.settled[-1].entry)
+            if model.settled[-1].entry.kind is EntryKind.MEMBERS:
                 self.tally.add("configurations committed")
 
-    def _require_one_cluster(self, realm: Realm, first: Configuration) -> None:
+    def _require_one_cluster(self, model: ClusterModel, first: Configuration) -> None:
         """Two clusters that ever committed anything share neither servers nor ids (spec FORM-2, FORM-3)."""
-        if first != Configuration(first.cluster_id, realm.origin):
-            raise Violation("one cluster", f"{describe(first)} begins the cluster of {realm.origin}")
-        for other in self.realms.values():
-            shared = set(other.origin) & set(realm.origin)
-            if other is not realm and other.settled and shared:
-                raise Violation("one cluster", f"{realm.origin} and {other.origin} share {shared}")
-        if self.clusters.setdefault(first.cluster_id, realm.origin) != realm.origin:
-            raise Violation("one cluster", f"{realm.origin} has the id of {self.clusters[first.cluster_id]}")
+        if first != Configuration(first.cluster_id, model.origin):
+            raise Violation("one cluster", f"{describe(first)} begins the cluster of {model.origin}")
+        for other in self.models.values():
+            shared = set(other.origin) & set(model.origin)
+            if other is not model and other.settled and shared:
+                raise Violation("one cluster", f"{model.origin} and {other.origin} share {shared}")
+        if self.clusters.setdefault(first.cluster_id, model.origin) != model.origin:
+            raise Violation("one cluster", f"{model.origin} has the id of {self.clusters[first.cluster_id]}")
 
-    def _realm_of(self, process: Process) -> Realm | None:
+    def _model_of(self, process: Process) -> ClusterModel | None:
         origin = process.raft.origin
         if process.raft.configuration is None or origin is None:
             return None
-        if process.realm is not None and process.realm.origin != origin:
-            raise Violation("one cluster for ever", f"{process.server}: {process.realm.origin}, then {origin}")
-        if origin not in self.realms:
-            self.realms[origin] = Realm(origin, self.remembered, self.forgotten)
-        return self.realms[origin]
+        if process.model is not None and process.model.origin != origin:
+            raise Violation("one cluster for ever", f"{process.server}: {process.model.origin}, then {origin}")
+        if origin not in self.models:
+            self.models[origin] = ClusterModel(origin, self.remembered, self.forgotten)
+        return self.models[origin]
 
     # ---------------------------------------------------------------------------------------- state machines
 
     def _handed(self, process: Process, memory: Remembered, effect: Committed | Stored | Restored) -> None:
         """Only what is committed, durable here and next in order reaches a state machine (spec COMMIT-3)."""
         assert not isinstance(effect, Stored), "the process has read it"
-        realm = process.realm
-        assert realm is not None
+        model = process.model
+        assert model is not None
         if isinstance(effect, Restored):
             process.delivered_index = int(effect.snapshot.last_included_index)
-            if memory.trail.covered < process.delivered_index:
+            if memory.chain.covered < process.delivered_index:
                 raise Violation("applied is durable", f"snapshot {process.delivered_index} of {process.server}")
             return
         if effect.first_index != process.delivered_index + 1 or not effect.entries:
             text = f"{process.server} gets {effect.first_index}, after {process.delivered_index}"
             raise Violation("applied in order", text)
         for index, entry in enumerate(effect.entries, effect.first_index):
-            if index > len(realm.settled) or realm.settled[index - 1].entry != entry:
+            if index > len(model.settled) or model.settled[index - 1].entry != entry:
                 raise Violation("state machine safety", f"{process.server} gets another {index}")
         process.delivered_index += len(effect.entries)
-        if memory.trail.last < process.delivered_index:
+        if memory.chain.last < process.delivered_index:
             raise Violation(
                 "applied is durable", f"{process.server} gets {process.delivered_index} before its disk does"
             )
@@ -349,12 +349,12 @@ class Watch:
 
     def applied(self, process: Process) -> None:
         """Equal indexes, equal states, however they were reached."""
-        realm, machine = process.realm, process.machine
-        if realm is None:
+        model, machine = process.model, process.machine
+        if model is None:
             return
         state = (machine.commands, machine.digest)
-        if realm.states.setdefault(machine.applied, state) != state:
-            text = f"{process.server} at {machine.applied}: {state}, not {realm.states[machine.applied]}"
+        if model.states.setdefault(machine.applied, state) != state:
+            text = f"{process.server} at {machine.applied}: {state}, not {model.states[machine.applied]}"
             raise Violation("equal states at equal indexes", text)
 
 

@@ -43,7 +43,7 @@ class Delta(NamedTuple):
 
 
 @dataclass(slots=True)
-class Trail:
+class LogHashChain:
     """A log: the last entry that is gone, then one term and one link for each; and where its snapshot ends."""
 
     base: int = 0
@@ -113,10 +113,12 @@ class Trail:
         self.base, self.base_term, self.base_link = index, term, link
         self.last = max(self.last, index)
 
-    def copy(self) -> Trail:
+    def copy(self) -> LogHashChain:
         covered = self.covered, self.covered_term
         terms, links, configured = self.terms[:], self.links[:], self.configured[:]
-        return Trail(self.base, self.base_term, self.base_link, *covered, terms, links, configured, self.last)
+        return LogHashChain(
+            self.base, self.base_term, self.base_link, *covered, terms, links, configured, self.last
+        )
 
 
 @dataclass(slots=True)
@@ -124,7 +126,7 @@ class Remembered:
     """What one server's disk holds, durably. It outlives the disk: what was promised on its strength stands."""
 
     hard_state: HardState = field(default_factory=HardState)
-    trail: Trail = field(default_factory=Trail)
+    chain: LogHashChain = field(default_factory=LogHashChain)
     ever: set[Link] = field(default_factory=set[int])
     """Every link that was durable at some moment; a late acknowledgement may rest on a log since replaced."""
     on_the_way: list[Delta] = field(default_factory=list[Delta])
@@ -133,7 +135,7 @@ class Remembered:
     @property
     def configured(self) -> list[Configured]:
         """The configuration in force by what is durable, and those that are on the way."""
-        return self.trail.configured[-1:] + [each for delta in self.on_the_way for each in delta.configured]
+        return self.chain.configured[-1:] + [each for delta in self.on_the_way for each in delta.configured]
 
     def sync(self, token: int) -> None:
         """Everything up to `token` is durable. Each write was so by itself for a moment, in order."""
@@ -141,7 +143,7 @@ class Remembered:
             delta = self.on_the_way.pop(0)
             if delta.hard_state is not None:
                 self.hard_state = delta.hard_state
-            self.trail.change(delta)
+            self.chain.change(delta)
             self.ever.update(delta.links)
             if delta.snapshot is not None:
                 self.ever.add(delta.snapshot[2])
