@@ -59,7 +59,7 @@ def played(name: str, case_id: str, folder: Path) -> Outcome:
         command = fake_node(name)
     else:
         mutant = next(each for each in mutants(SUITE) if each.name == name)
-        mutant.plant(folder / "mutant")
+        mutant.write_to(folder / "mutant")
         command = ["env", f"PYTHONPATH={folder / 'mutant'}", "PYTHONSAFEPATH=1", *casty()]
     settings = Settings(
         command=tuple(command),

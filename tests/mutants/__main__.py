@@ -1,4 +1,4 @@
-"""`python -m tests.mutants`: plants every bug of `suite.toml` and sees that the cases it names find it.
+"""`python -m tests.mutants`: checks that each mutant of `suite.toml` is killed by the cases that it names.
 
     python -m tests.mutants                     all of them, two at a time
     python -m tests.mutants --only 'vote-*'     some
@@ -37,7 +37,7 @@ from conformance.outcome import HarnessError, Outcome, State
 from conformance.suite.probe import REFERENCE_PRELOAD, time_scale
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
-from tests.mutants.planting import LIBRARY
+from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
 from tests.mutants.table import SUITE, Mutant
 from tests.mutants.table import load as load_mutants
@@ -47,7 +47,7 @@ _NOT_PLAYED = (State.SKIP, State.UNSUPPORTED)
 PROGRAM = "from casty.__main__ import run\n\nraise SystemExit(run())\n"
 """A script beside the changed library, where Python looks first."""
 NODE = ("node", "--event-loop", "asyncio")
-"""Its arguments. uvloop is not planted, and hides some bugs: it sets TCP_NODELAY itself."""
+"""Its arguments. uvloop is not mutated, and hides some bugs: it sets TCP_NODELAY itself."""
 
 REFERENCE = ("node", str(LIBRARY.parent / "conformance" / "javascript" / "node.mjs"))
 """The other implementation of mixed clusters, unless another is named."""
@@ -134,13 +134,13 @@ def main() -> int:
 
 
 def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) -> Result:
-    """Plants one mutant and runs the cases that must find it, or that a benign one must pass."""
+    """Builds one mutant and runs the cases that must kill it, or that a benign one must pass."""
     cases = load()
     began = time.monotonic()
     with ExitStack() as cleanup:
         folder = Path(tempfile.mkdtemp(prefix="conformance-mutant-"))
         cleanup.callback(shutil.rmtree, folder)
-        mutant.plant(folder)
+        mutant.write_to(folder)
         (folder / "node.py").write_text(PROGRAM, encoding="utf-8")
         settings = Settings(
             command=(sys.executable, str(folder / "node.py"), *NODE),
@@ -159,7 +159,7 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         ]
         try:
             fork_server = ForkServer(settings.command, settings.preload, READY_SECONDS * scale)
-        except HarnessError as error:  # every case would fail, and none because of the bug
+        except HarnessError as error:  # every case would fail, and none because of the mutant
             outcomes = tuple(Outcome(id, State.HARNESS_ERROR, 0.0, "", reason=str(error)) for id in ids)
         else:
             with closing(fork_server):
@@ -182,7 +182,7 @@ def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:
-    """Whether scripted cases find it. With a live cluster, a bug may need several runs to show itself."""
+    """Whether scripted cases find it. With a live cluster, a mutant may need several runs to fail."""
     cases = load()
     return all(cases[id].layer is Layer.SCRIPTED and "nightly" not in cases[id].tags for id in mutant.killed_by)
 

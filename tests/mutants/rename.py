@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from casty_console import complain, program
-from tests.mutants.planting import DriftError, Library
+from tests.mutants.edits import DriftError, Library
 from tests.mutants.table import NODES, SIMULATOR, SUITE, load
 
 _CODE: Final = re.compile(

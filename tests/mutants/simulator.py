@@ -1,4 +1,4 @@
-"""Plants the bugs of a table and sees that a simulator finds them.
+"""Checks that a simulator kills the mutants of a table.
 
 `tools/simulate.py core --mutants` does so for the core, and `nodes --mutants` for what is around it.
 """
@@ -15,11 +15,11 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from tests.mutants.planting import LIBRARY
+from tests.mutants.edits import LIBRARY
 from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
 
 TOOLS = {SIMULATOR: "core", NODES: "nodes"}
-"""What runs the seeds that find the bugs of each table."""
+"""What runs the seeds that kill the mutants of each table."""
 
 SEEDS_MAX = 800
 """No mutant may need more."""
@@ -54,9 +54,9 @@ def run_mutants(jobs: int = 2, only: str | None = None, table: Path = SIMULATOR)
 
 
 def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOLS[SIMULATOR]) -> Result:
-    """Plants the bug in a copy of the library, and runs seeds on that until one fails."""
+    """Writes a mutated copy of the library, and runs seeds on it until one fails."""
     with TemporaryDirectory() as folder:
-        mutant.plant(Path(folder))
+        mutant.write_to(Path(folder))
         simulate = LIBRARY.parent / "tools" / "simulate.py"
         run = subprocess.run(
             [sys.executable, simulate, tool, f"{seeds.start}..{seeds.stop}", "--until-failure"],

@@ -1,4 +1,4 @@
-"""The tables of planted bugs: `suite.toml` for the conformance cases, `simulator.toml` and `nodes.toml` for
+"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml` and `nodes.toml` for
 the simulators of the core and of whole nodes."""
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from conformance.case import Case
-from tests.mutants.planting import LIBRARY, Edit, Library
+from tests.mutants.edits import LIBRARY, Edit, Library
 
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
@@ -22,7 +22,7 @@ STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "Type
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """One planted bug; in the suite's table, one without `killed_by` is benign: every case must pass it."""
+    """A deliberate bug. In the suite's table, one without `killed_by` is benign: every case must pass it."""
 
     name: str
     edits: tuple[Edit, ...]
@@ -40,7 +40,7 @@ class Mutant:
     """One of `STALE_ERRORS` that is the effect of the bug, as when the bug removes a check of types."""
 
     def stale_error(self, output: str) -> str | None:
-        """The line of the output which shows that the planted code no longer fits the code around it, if any.
+        """The line of the output which shows that the mutated code no longer fits the code around it, if any.
 
         A test then fails because of this error, and may be unable to find the bug itself.
         """
@@ -54,7 +54,7 @@ class Mutant:
         paths = [library.change(edit) for edit in self.edits]
         return {path: library.source(path) for path in paths}
 
-    def plant(self, folder: Path) -> None:
+    def write_to(self, folder: Path) -> None:
         """Copies the library into `folder` and changes the copy. Raises `DriftError`."""
         changed = self.changed()
         shutil.copytree(LIBRARY, folder / "casty")  # with its byte code, which is valid for unchanged modules
@@ -81,7 +81,7 @@ def load(path: Path) -> list[Mutant]:
 
 
 def note_seeds(path: Path, name: str, seeds: int) -> None:
-    """Writes into a simulator's table how many seeds it took to find that bug."""
+    """Writes into a simulator's table how many seeds it took to kill that mutant."""
     before, head, after = path.read_text(encoding="utf-8").partition(f'["{name}"]\n')
     entry, blank, rest = after.partition("\n\n")  # a second change follows after an empty line
     kept = [line for line in entry.splitlines() if not line.startswith("seeds = ")]

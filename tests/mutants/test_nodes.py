@@ -1,4 +1,4 @@
-"""The simulation of whole nodes finds bugs: a few here, all with `tools/simulate.py nodes --mutants`."""
+"""The simulation of whole nodes kills mutants: a few here, all with `tools/simulate.py nodes --mutants`."""
 
 from __future__ import annotations
 
@@ -20,6 +20,6 @@ MUTANTS = {mutant.name: mutant for mutant in load(NODES)}
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in QUICK], ids=QUICK)
-def test_a_planted_bug_is_found(mutant: Mutant) -> None:
+def test_the_mutant_is_killed(mutant: Mutant) -> None:
     first = QUICK[mutant.name]
     assert try_mutant(mutant, range(first, first + 8), TOOLS[NODES]).seed is not None

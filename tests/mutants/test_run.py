@@ -10,7 +10,7 @@ from conformance.case import Case
 from conformance.outcome import Outcome, State
 from conformance.suite.settings import Settings
 from tests.mutants.__main__ import run
-from tests.mutants.planting import Edit
+from tests.mutants.edits import Edit
 from tests.mutants.table import Mutant
 
 

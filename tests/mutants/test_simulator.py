@@ -1,4 +1,4 @@
-"""The simulator finds bugs: a few that it finds at once; `tools/simulate.py core --mutants` plants them all."""
+"""The simulator kills mutants: a few quick ones here, all with `tools/simulate.py core --mutants`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ MUTANTS = {mutant.name: mutant for mutant in load(SIMULATOR)}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in CHOSEN], ids=CHOSEN)
-def test_a_planted_bug_is_found(mutant: Mutant) -> None:
+def test_the_mutant_is_killed(mutant: Mutant) -> None:
     assert try_mutant(mutant, range(20)).seed is not None
 
 

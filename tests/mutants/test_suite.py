@@ -1,4 +1,4 @@
-"""The suite's table is whole: every rule that can be tested and every case has a planted bug."""
+"""The suite's table is complete: every rule that can be tested and every case has a mutant."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from typing import Literal
 
 import pytest
 
-from tests.mutants.planting import DriftError, Edit, Library, Place
+from tests.mutants.edits import DriftError, Edit, Library, Place
 from tests.mutants.rename import renamed, update_addresses
 from tests.mutants.table import NODES, SIMULATOR, SUITE, Mutant, load
 from tests.support import for_each
