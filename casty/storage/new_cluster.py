@@ -35,8 +35,8 @@ def begin_new_cluster(
 
     `chunks` are the data of the snapshot. `log` yields the entries after it, or all without one, in parts that
     fit into memory. What they
-    contain is committed as soon as the node starts, because nobody else votes. The directory must be empty or
-    missing. Returns the id of the new cluster. Raises UnusableStoreError and StorageError.
+    contain is committed as soon as the node starts, because it is the only voter. The directory must be empty
+    or missing. Returns the id of the new cluster. Raises UnusableStoreError and StorageError.
     """
     cluster_id = ClusterId(platform.current().random.randbytes(16))
     store = FileStore.open(place, node_id)

@@ -104,7 +104,7 @@ def test_code_is_found_where_it_has_moved(tmp_path: Path, modules: dict[str, str
         ({"a": "x = 1"}, "return 0", "bug: log:Log.end, which is nowhere, has 'return 0' 0 times, not once"),
     ],
 )
-def test_what_is_not_there_once_names_its_entry(
+def test_an_edit_without_exactly_one_match_names_its_entry(
     tmp_path: Path, modules: dict[str, str], find: str, message: str
 ) -> None:
     with pytest.raises(DriftError) as raised:

@@ -164,7 +164,7 @@ class Cluster:
         return [(self[a], [b for b in all_servers if a != b and {a, b} & cut]) for a in all_servers]
 
     def _announce(self) -> None:
-        """The connected servers tell each other which cluster they belong to, if that is news."""
+        """The connected servers tell each other which cluster they belong to, if that has changed."""
         clusters = {who: n.configuration.cluster_id for who, n in self.servers.items() if n.raft.configuration}
         for who, server in self.servers.items():
             reachable = {other for other in self.servers if other == who or not {who, other} & self._cut}

@@ -190,7 +190,7 @@ def test_the_end_of_an_old_connection_does_not_end_the_new_one() -> None:
     assert len(n1.appends(reborn)) == 1
 
 
-def test_a_connection_that_nobody_knew_may_end() -> None:
+def test_the_end_of_an_unknown_connection_is_ignored() -> None:
     """LEADER-7: also that of a node which is not on the list."""
     n1 = steady(1)
     n1.disconnects(server(9))

@@ -105,13 +105,13 @@ def test_a_leader_that_has_not_committed_in_its_term_does_not_know_what_is_commi
     asks(n1, via=NEW)
     n1.hears(N2, append(2, noop(2), prev=(3, 1), commit=1), via=NEW)
     n1.hears(N2, append(2, prev=(4, 2), commit=3), via=NEW)
-    assert n1.commit == 3  # 3 may have been committed by anybody; what else was, nobody has said
+    assert n1.commit == 3  # any leader may have committed 3; later commits are unknown
     assert passed(n1) == []
     n1.hears(N2, append(2, prev=(4, 2), commit=4), via=NEW)
     assert passed(n1) == [("key", 4)]
 
 
-def test_a_successor_does_as_well_as_the_leader_that_told() -> None:
+def test_the_commit_index_of_a_later_leader_also_passes_a_barrier() -> None:
     """COMMIT-1, §5.4: it has all that was committed; once it has committed anything, that lies below."""
     n1 = member(1, 1)
     asks(n1, via=NEW)
@@ -194,7 +194,7 @@ def test_a_server_without_a_cluster_passes_nothing() -> None:
 
 
 @pytest.mark.parametrize("how", ["an outsider", "a lower term", "a second leader", "a broken request"])
-def test_what_is_not_the_leaders_word_tells_nothing(how: str) -> None:
+def test_only_a_valid_request_of_the_leader_passes_a_barrier(how: str) -> None:
     """FORM-7, TERM-2, APPEND-10, APPEND-9."""
     n1 = member(1, 1, term=2)
     n1.hears(N2, append(2, noop(2), prev=(2, 1), commit=3), via=NEW)
@@ -211,7 +211,7 @@ def test_what_is_not_the_leaders_word_tells_nothing(how: str) -> None:
     assert passed(n1) == []
 
 
-def test_who_no_longer_waits_is_told_nothing() -> None:
+def test_a_cancelled_barrier_is_not_passed() -> None:
     """APPEND-5: the next question waits for a request of its own; each key is passed once."""
     n1 = member(1, 1)
     asks(n1, "gone", via=NEW)

@@ -166,7 +166,7 @@ def test_a_proposal_comes_back_with_its_own_entry() -> None:
     assert (before, proposals(n1)) == ({}, {3: b"a", 4: b"b"})
 
 
-def test_a_leader_that_steps_down_does_not_know_what_becomes_of_its_proposals() -> None:
+def test_the_proposals_of_a_leader_that_steps_down_have_an_unknown_outcome() -> None:
     """COMMIT-4: "when the server cannot know, it says so and never says failure"; each is told once."""
     n1 = steady(1)
     n1.proposes(b"a", b"b")

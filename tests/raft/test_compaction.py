@@ -371,7 +371,7 @@ def test_a_compacted_leader_without_an_entry_sends_its_snapshot_to_an_empty_foll
 
 
 def test_taking_a_snapshot_takes_no_time_from_the_leader() -> None:
-    """SNAP-9: saving the state is somebody else's work; its end is one event among others."""
+    """SNAP-9: the core does not save the state; it only gets an event when that is done."""
     n1 = steady(1)
     n1.compacts(snapshot(2, 2, bytes(1 << 20)))
     n1.tick()

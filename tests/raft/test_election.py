@@ -78,7 +78,7 @@ def test_a_vote_request_of_term_0_is_answered_too() -> None:
     assert (n1.says(N2), n1.term) == ([denied(5, asked=0)], 5)
 
 
-def test_a_late_vote_elects_nobody() -> None:
+def test_a_late_vote_is_not_counted() -> None:
     """TERM-3, §5.1: a vote of an election that is over is "for another term"."""
     n1, first = candidate(1)
     campaign(n1, 3)
@@ -87,14 +87,14 @@ def test_a_late_vote_elects_nobody() -> None:
     assert (n1.role, n1.term) == (Role.CANDIDATE, 3)
 
 
-def test_a_vote_for_another_question_elects_nobody() -> None:
+def test_a_vote_for_another_request_is_not_counted() -> None:
     """TERM-3: "whose seq it is not waiting for, changes nothing"."""
     n1, request = candidate(1)
     n1.hears(N2, granted(request.term, seq=request.seq + 1))
     assert n1.role is Role.CANDIDATE
 
 
-def test_a_vote_under_the_right_seq_of_the_wrong_term_elects_nobody() -> None:
+def test_a_vote_with_the_right_seq_and_the_wrong_term_is_not_counted() -> None:
     """TERM-3: "A response whose request_term is not the receiver's current term ... changes nothing"."""
     n1, request = candidate(1)
     n1.hears(N2, granted(1, seq=request.seq))
@@ -215,7 +215,7 @@ def test_a_leader_that_steps_down_keeps_its_vote_for_itself() -> None:
     assert n1.kept.hard_state.voted_for == N1
 
 
-def test_a_leader_grants_nobody_a_vote_in_its_term() -> None:
+def test_a_leader_grants_no_vote_in_its_term() -> None:
     """VOTE-5, VOTE-2: it voted for itself."""
     n1 = leader(1)
     n1.forget()
@@ -253,7 +253,7 @@ def test_a_vote_names_the_disk_and_not_only_the_node() -> None:
 # ------------------------------------------------------------------------------------------------ getting votes
 
 
-def test_a_follower_that_hears_nothing_asks_everybody_for_votes_in_the_next_term() -> None:
+def test_a_follower_that_hears_nothing_asks_all_voters_for_votes_in_the_next_term() -> None:
     """ELECT-3, Figure 2, Candidates: "Increment currentTerm; Vote for self; Send RequestVote RPCs to all other
     servers", with "candidate's last log entry"."""
     n1, request = candidate(1, 2, 2, term=4)
@@ -296,7 +296,7 @@ def test_one_voter_counts_once() -> None:
 
 
 def test_a_denial_is_no_vote() -> None:
-    """VOTE-6: four that say no elect nobody."""
+    """VOTE-6: four denied votes do not elect the candidate."""
     n1, request = candidate(1, size=5)
     for peer in (N2, N3, N4, N5):
         n1.hears(peer, no(request))
@@ -330,7 +330,7 @@ def test_the_vote_of_an_outsider_counts_for_nothing(outsider: ServerId) -> None:
 
 
 def test_a_pre_vote_is_no_vote() -> None:
-    """VOTE-6, PREVOTE-1: a pre-vote that comes late, or under a vote's seq, elects nobody."""
+    """VOTE-6, PREVOTE-1: a pre-vote that comes late, or under a vote's seq, is not counted as a vote."""
     n1, request = candidate(1)
     n1.hears(N2, yes(pre_vote(2, seq=request.seq)), yes(pre_vote(1, seq=request.seq)))
     assert n1.role is Role.CANDIDATE

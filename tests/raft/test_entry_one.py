@@ -53,7 +53,7 @@ def test_two_clusters_draw_two_ids() -> None:
 
 
 def test_entry_one_is_committed_by_a_majority() -> None:
-    """FORM-6, COMMIT-1: the election takes everybody; from then on a majority is enough."""
+    """FORM-6, COMMIT-1: the first election needs all servers; from then on a majority is enough."""
     n1 = formed()
     before = n1.commit
     acknowledge(n1, N2)
@@ -104,7 +104,7 @@ def test_a_locked_server_takes_no_snapshot_of_another_list(servers: Members) -> 
 
 
 def test_a_member_takes_no_snapshot_of_another_cluster() -> None:
-    """FORM-8, FORM-7: the same names, another cluster id: somebody else's data."""
+    """FORM-8, FORM-7: the same names with another cluster id belong to another cluster."""
     n1 = member(1)
     foreign = Configuration(ClusterId(b"d" * 16), THREE)
     n1.hears(N2, install(1, with_data(Snapshot(Index(5), Term(1), THREE, foreign), b"theirs")))
@@ -162,7 +162,7 @@ def test_a_member_takes_no_other_entry_one() -> None:
 
 
 def test_a_follower_hears_of_a_commit_with_the_answer_to_its_probe() -> None:
-    """COMMIT-1: what was committed while it was probed is news to it, and does not wait for a heartbeat."""
+    """COMMIT-1: commits made during a probe are sent to the follower before the next heartbeat."""
     n1 = leader(1)
     probe = n1.appends(N3)[0]
     acknowledge(n1, N2)

@@ -24,7 +24,7 @@ def make(terms: tuple[int, ...], base: int = 0) -> Log:
 
 
 def test_an_empty_log_ends_at_index_0_in_term_0() -> None:
-    """ELECT-3, §5.3: "(first index is 1)"; before the first entry, everybody agrees."""
+    """ELECT-3, §5.3: "(first index is 1)"; before the first entry, all logs match."""
     log = Log()
     assert (log.last_index, log.last_term, log.term_at(Index(0)), log.term_at(Index(1))) == (0, 0, 0, None)
 

@@ -133,7 +133,7 @@ def test_no_list_is_locked_before_a_unanimous_pre_vote() -> None:
 
 
 def test_a_locked_server_campaigns_for_its_own_list_whatever_it_discovers() -> None:
-    """FORM-2, FORM-3: "A member list, once locked, never changes", and it still takes everybody."""
+    """FORM-2, FORM-3: "A member list, once locked, never changes", and the election still needs all of them."""
     n1 = locked(3, term=4)
     n1.discovers(N1, N2, N4)
     ask = pre_votes(n1)
@@ -155,7 +155,7 @@ def test_a_member_campaigns_without_formation_and_needs_a_majority() -> None:
 
 
 def test_a_server_that_expects_only_itself_forms_alone() -> None:
-    """FORM-3, FORM-6: of a list of one, one is everybody."""
+    """FORM-3, FORM-6: in a list of one, the server's own vote is enough."""
     n1 = fresh(1)
     n1.tick()
     assert (n1.role, n1.membership_state, n1.commit) == (Role.LEADER, "member", 1)
@@ -223,7 +223,7 @@ def test_a_fresh_server_answers_for_no_other_list_and_no_other_kind(request_: Vo
     assert (n1.says(N2), n1.term, n1.membership_state) == ([], 0, "fresh")
 
 
-def test_a_fresh_server_answers_nobody_who_is_not_on_the_list() -> None:
+def test_a_fresh_server_answers_only_servers_on_the_list() -> None:
     """FORM-4, FORM-7: the candidate itself must be one of those it names."""
     n1 = fresh(3)
     n1.hears(N4, vote(1, formation=True))

@@ -17,7 +17,7 @@ def test_the_defaults_are_those_of_the_specification() -> None:
 
 
 @pytest.mark.parametrize("size", [0, -1])
-def test_a_cluster_of_nobody_is_refused(size: int) -> None:
+def test_a_cluster_without_servers_is_refused(size: int) -> None:
     """FORM-4: a list holds this server at least."""
     with pytest.raises(ValueError, match=f"expected_size must be at least 1, not {size}"):
         Options(expected_size=size)

@@ -70,7 +70,7 @@ def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, 
 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda m: type(m).__name__)
-def test_an_outsider_is_told_that_it_is_none_of_us(message: Message) -> None:
+def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
     """FORM-7, NOT_A_MEMBER: it tells the outsider's operator why nothing happens."""
     n1 = member(1)
     n1.hears(N4, message)
@@ -91,7 +91,7 @@ FROM_CLIENTS: list[Message] = [append(9, prev=(7, 9)), append(9, *log(1)), insta
 
 
 @pytest.mark.parametrize("message", FROM_CLIENTS, ids=["heartbeat", "entry 1", "snapshot"])
-def test_a_fresh_server_follows_nobody_who_said_no_hello_as_a_member(message: Message) -> None:
+def test_a_fresh_server_follows_only_a_server_that_said_hello_as_a_member(message: Message) -> None:
     """FORM-12: a client that says it leads, in the last term there is, must end no server before it began."""
     n1 = fresh(me=REBORN)
     n1.hears(N4, message)
@@ -180,7 +180,7 @@ def test_a_fresh_server_takes_no_log_before_something_is_committed() -> None:
     assert n4.warned("committed nothing")
 
 
-@pytest.mark.parametrize("formed", [(), (N3,)], ids=["nobody", "another server"])
+@pytest.mark.parametrize("formed", [(), (N3,)], ids=["no server", "another server"])
 def test_a_fresh_server_takes_a_log_only_from_a_server_of_that_cluster(formed: tuple[ServerId, ...]) -> None:
     """FORM-13: "if the sender has announced the cluster id that they contain"."""
     n4 = joining(formed=formed)

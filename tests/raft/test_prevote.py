@@ -113,7 +113,7 @@ def test_a_vote_is_no_pre_vote() -> None:
     assert n1.role is Role.PRE_CANDIDATE
 
 
-def test_a_pre_candidate_follows_a_leader_that_turns_up() -> None:
+def test_a_pre_candidate_follows_a_leader_that_appears() -> None:
     """PREVOTE-1, §5.2: to others it was a follower all along."""
     n1, request = pre_candidate(1)
     n1.hears(N3, append(1, prev=(1, 1)))
@@ -122,7 +122,7 @@ def test_a_pre_candidate_follows_a_leader_that_turns_up() -> None:
 
 
 def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
-    """PREVOTE-1, VOTE-2: it has given its vote to somebody who got further."""
+    """PREVOTE-1, VOTE-2: it has given its vote to a candidate that got further."""
     n1, request = pre_candidate(1, term=1)
     n1.hears(N3, vote(1, last=(1, 1)))
     n1.hears(N2, yes(request))
@@ -238,7 +238,7 @@ def test_a_long_log_of_an_old_term_beats_a_short_log_of_a_new_term_in_two_rounds
     assert (n1.role, n1.term) == (Role.CANDIDATE, 51)
 
 
-def test_a_rejoining_server_disturbs_nobody() -> None:
+def test_a_rejoining_server_does_not_disrupt_the_cluster() -> None:
     """PREVOTE-1, PREVOTE-2, thesis §9.6: cut off for a minute, it comes back with the term it left with."""
     lone, n2 = member(1, 1, me=N3), member(1, 1, me=N2)
     lone.wait(60_000)

@@ -53,7 +53,7 @@ def test_a_lower_term_is_refused_and_changes_nothing() -> None:
 
 
 def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
-    """APPEND-2: "Index 0 ... count[s] as had"; and whoever sends it is known as the leader."""
+    """APPEND-2: "Index 0 ... count[s] as had"; and the sender becomes the known leader."""
     n1 = locked()
     assert (answer(n1, append(1)), n1.raft.leader) == (success(1, 0), N2)
 
@@ -230,7 +230,7 @@ def committed() -> Server:
 
 
 def test_a_new_entry_in_place_of_a_committed_one_is_refused() -> None:
-    """APPEND-6, §5.4.3: "COMMITTED_CONFLICT: refused, the log untouched"; somebody broke Leader
+    """APPEND-6, §5.4.3: "COMMITTED_CONFLICT: refused, the log untouched"; the sender broke Leader
     Completeness."""
     n1 = committed()
     said = answer(n1, append(2, *commands(2, 2, 2), prev=(1, 1)))
@@ -274,7 +274,8 @@ def test_entries_whose_terms_no_log_can_have_are_malformed(request_: AppendEntri
 
 
 def test_a_second_leader_of_a_term_is_refused() -> None:
-    """APPEND-10, Figure 3: "at most one leader can be elected in a given term", so one of the two is none."""
+    """APPEND-10, Figure 3: "at most one leader can be elected in a given term", so one of the two is no
+    leader."""
     n1 = member(1, 1)
     n1.hears(N2, append(1, prev=(2, 1)))
     n1.hears(N3, append(1, command(2, 1), prev=(1, 1)), install(1, snapshot(9, 1)))
@@ -318,8 +319,8 @@ def test_a_server_without_a_log_forgets_a_silent_leader(is_locked: bool) -> None
 
 
 def test_a_term_has_one_leader_even_when_that_was_this_server() -> None:
-    """APPEND-10, LEADER-4: a leader without a majority steps down "in the same term", and nobody else can have
-    won that one."""
+    """APPEND-10, LEADER-4: a leader without a majority steps down "in the same term", and no other server can
+    have won that one."""
     n1 = leader(1)
     n1.wait(3 * ELECTION)
     n1.hears(N3, append(2, prev=(1, 1)))
@@ -346,7 +347,8 @@ def test_a_new_term_may_have_a_new_leader() -> None:
 
 
 def test_a_success_claims_no_more_than_the_request_covers() -> None:
-    """APPEND-7, Figure 2: "It is never the receiver's own last index"; entries 3 to 5 are somebody else's."""
+    """APPEND-7, Figure 2: "It is never the receiver's own last index"; entries 3 to 5 come from another
+    leader."""
     n1 = member(1, 1, 1, 1, 1)
     assert answer(n1, append(2, prev=(2, 1))) == success(2, 2)
 

@@ -32,7 +32,7 @@ from tests.raft.shorthand import (
 # --------------------------------------------------------------------------------------------------- heartbeats
 
 
-def test_a_new_leader_at_once_sends_its_no_op_to_everybody() -> None:
+def test_a_new_leader_at_once_sends_its_no_op_to_all_followers() -> None:
     """LEADER-1, LEADER-2, Figure 2, Leaders: "Upon election: send initial empty AppendEntries RPCs (heartbeat)
     to each server"; ours carries the no-op."""
     n1 = leader(1, 1, size=5)
@@ -42,7 +42,7 @@ def test_a_new_leader_at_once_sends_its_no_op_to_everybody() -> None:
     assert said == list(zip((N2, N3, N4, N5), first, strict=True))
 
 
-def test_heartbeats_are_repeated_each_interval_to_everybody() -> None:
+def test_heartbeats_go_to_all_followers_in_each_interval() -> None:
     """LEADER-1, §5.3: "again each heartbeat interval, to prevent elections", whether they are answered or
     not."""
     n1 = steady(1)
@@ -185,7 +185,7 @@ def test_a_refusal_is_a_sign_of_life() -> None:
     assert n1.role is Role.LEADER
 
 
-def test_the_answers_of_a_copy_keep_no_leader_in_office() -> None:
+def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
     """LEADER-4, MEMBERS-3: it does not count."""
     n1 = steady(1)
     n1.disconnects(N3)
@@ -220,7 +220,7 @@ def test_a_learner_in_a_members_place_does_not_end_a_leadership_at_once() -> Non
     assert n1.role is Role.LEADER
 
 
-def test_what_a_learner_said_is_no_sign_of_life_of_the_member_it_replaces() -> None:
+def test_answers_of_a_learner_do_not_count_for_the_member_it_replaces() -> None:
     """LEADER-4: for two election timeouts no member was heard; that one of them connects is no
     answer."""
     n1 = leader(1)

@@ -204,8 +204,8 @@ def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
 
 
 def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_heal() -> None:
-    """COMMIT-1, COMMIT-4, APPEND-3, §5.3: what it took meanwhile was never acknowledged, and nobody said it
-    was."""
+    """COMMIT-1, COMMIT-4, APPEND-3, §5.3: the entries that it accepted meanwhile were never reported as
+    committed."""
     cluster = formed_cluster(5)
     cluster.cut_off(N1)
     for data in (b"doomed 1", b"doomed 2"):
@@ -219,7 +219,7 @@ def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_h
     assert (cluster[N1].lost, cluster[N1].applied_data[-1]) == ([b"doomed 1", b"doomed 2"], b"kept")
 
 
-def test_a_follower_that_was_away_disturbs_nobody_when_it_returns() -> None:
+def test_a_returning_follower_does_not_disrupt_the_cluster() -> None:
     """PREVOTE-1, thesis §9.6: same leader, same term, and it has caught up."""
     cluster = formed_cluster()
     cluster.cut_off(N3)
@@ -296,7 +296,7 @@ def snapshot_of(cluster: Cluster, index: int) -> Snapshot:
     return with_data(Snapshot(Index(index), Term(1), now.voters, now), b"state")
 
 
-def test_everybody_applies_the_same_commands_in_the_same_order() -> None:
+def test_all_servers_apply_the_same_commands_in_the_same_order() -> None:
     """COMMIT-3, Figure 3, State Machine Safety: over two leaders and a crash."""
     cluster = formed_cluster()
     cluster.proposes(N1, b"a")

@@ -343,7 +343,7 @@ def test_a_newer_snapshot_may_overtake_one_that_is_not_durable_yet() -> None:
     )
 
 
-def test_a_snapshot_in_progress_keeps_the_leader_in_office() -> None:
+def test_a_snapshot_in_progress_maintains_leadership() -> None:
     """ELECT-2: an InstallSnapshot of the current leader restarts the election timer."""
     n1 = member(1, term=2)
     for offset in range(0, 10, 2):

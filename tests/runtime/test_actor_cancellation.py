@@ -32,7 +32,7 @@ async def test_an_actor_cancelled_in_on_error_stops() -> None:
     assert notes == ["starts", "stops"]
 
 
-def test_a_loop_that_is_closed_under_its_actors_wakes_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-29] There is no loop any more to tell anyone; asyncio says what there is to say."""
     notes: list[str] = []
 
@@ -110,7 +110,7 @@ def task_of(name: str) -> asyncio.Task[Any]:
 
 
 async def test_an_actor_cancelled_in_on_stop_is_over_at_once() -> None:
-    """[ACTOR-29] [ACTOR-24] Its children, too, though nobody waits for them any more."""
+    """[ACTOR-29] [ACTOR-24] Its children stop too, although it no longer waits for them."""
     system = ActorSystem()
     hanging = asyncio.Event()
 

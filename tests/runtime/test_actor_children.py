@@ -53,7 +53,7 @@ async def test_a_stopping_actor_spawns_no_children() -> None:
 
 
 async def test_a_child_that_is_starting_stops_with_its_parent() -> None:
-    """[ACTOR-24] [ACTOR-16] Whoever spawned it learns why it has no actor."""
+    """[ACTOR-24] [ACTOR-16] The caller of `spawn` gets the reason."""
     notes: list[str] = []
     async with ActorSystem() as system:
         actor = Noted(notes, "parent")
@@ -98,7 +98,7 @@ class Parent(Noted):
 
 
 async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again() -> None:
-    """[ACTOR-25] [ACTOR-33] Whoever holds a ref to the child needs no new one."""
+    """[ACTOR-25] [ACTOR-33] Existing refs to the child stay valid."""
     notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Parent, notes=notes, label="parent")
@@ -132,7 +132,7 @@ async def test_a_parent_hears_of_a_child_that_was_stopped() -> None:
         go.set()
         await settle()
         assert notes == ["parent goes on", "parent loses child: None", "parent handles a"]
-        # Stopped because its parent stops: that is no news.
+        # A child that stops with its parent is not reported.
         await parent.ask(spawn_child(notes))
         notes.clear()
     assert notes == ["child stops", "parent stops"]

@@ -30,8 +30,8 @@ def way(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-async def test_an_exception_that_lets_nobody_read_it_is_a_failure_like_any_other() -> None:
-    """[ACTOR-21]: pytest cannot show it either, so it is none of those above."""
+async def test_an_unreadable_exception_is_an_ordinary_failure() -> None:
+    """[ACTOR-21]: pytest cannot show it either, so it is not in the list above."""
     async with ActorSystem() as system:
         for way in WAYS:
             with pytest.raises(ActorStartError, match=r"on_start of actor @\d+ raised .*ClosedError"):
@@ -73,7 +73,7 @@ class Closed(Noted):
 
 
 async def is_over(system: ActorSystem, ref: ActorRef[Any]) -> None:
-    """The actor has stopped, answers nobody, and its name is free."""
+    """The actor has stopped, answers no ask, and its name is free."""
     await settle()
     with pytest.raises(ActorStoppedError):
         await ref.ask("late", timeout=None)
@@ -82,7 +82,7 @@ async def is_over(system: ActorSystem, ref: ActorRef[Any]) -> None:
 
 
 @pytest.mark.parametrize("verdict", [False, True])
-async def test_whatever_receive_raises_the_asker_is_told(error: BaseException, way: str, verdict: bool) -> None:
+async def test_any_exception_in_receive_fails_the_ask(error: BaseException, way: str, verdict: bool) -> None:
     """[ACTOR-8] [ACTOR-20] [ACTOR-21]"""
     async with ActorSystem() as system:
         ref = await system.spawn(Raising, name="a", error=error, way=way, verdict=verdict)
@@ -97,7 +97,7 @@ async def test_whatever_receive_raises_the_asker_is_told(error: BaseException, w
             await is_over(system, ref)
 
 
-async def test_whatever_receive_raises_those_behind_it_are_told(error: BaseException, way: str) -> None:
+async def test_any_exception_in_receive_fails_the_queued_asks(error: BaseException, way: str) -> None:
     """[ACTOR-9] Asks that are queued, and one that was handled without a reply."""
     async with ActorSystem() as system:
         ref = await system.spawn(Raising, name="a", error=error, way=way)
@@ -108,7 +108,7 @@ async def test_whatever_receive_raises_those_behind_it_are_told(error: BaseExcep
         await is_over(system, ref)
 
 
-async def test_whatever_on_start_raises_spawn_raises_its_own_error(error: BaseException, way: str) -> None:
+async def test_spawn_wraps_any_exception_of_on_start(error: BaseException, way: str) -> None:
     """[ACTOR-16]"""
 
     class Starting(Raising):
@@ -124,7 +124,7 @@ async def test_whatever_on_start_raises_spawn_raises_its_own_error(error: BaseEx
             await system.spawn(Noted, name=name, notes=[])
 
 
-async def test_whatever_a_constructor_raises_spawn_raises_its_own_error(error: BaseException) -> None:
+async def test_spawn_wraps_any_exception_of_a_constructor(error: BaseException) -> None:
     """[ACTOR-16]"""
 
     def construct() -> Actor[Any]:
@@ -137,7 +137,7 @@ async def test_whatever_a_constructor_raises_spawn_raises_its_own_error(error: B
 
 
 @pytest.mark.parametrize("by_fault", [False, True])
-async def test_whatever_on_stop_raises_the_actor_is_over(
+async def test_the_actor_ends_after_any_exception_in_on_stop(
     error: BaseException, way: str, by_fault: bool
 ) -> None:
     """[ACTOR-23] Of an idle actor and of one that fails."""
@@ -157,7 +157,7 @@ async def test_whatever_on_stop_raises_the_actor_is_over(
         await is_over(system, ref)
 
 
-async def test_whatever_on_error_raises_the_actor_is_over(error: BaseException, way: str) -> None:
+async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseException, way: str) -> None:
     """[ACTOR-20]"""
 
     class Deciding(Raising):
@@ -174,7 +174,7 @@ async def test_whatever_on_error_raises_the_actor_is_over(error: BaseException, 
         await is_over(system, ref)
 
 
-async def test_whatever_on_child_stopped_raises_is_a_failure(error: BaseException, way: str) -> None:
+async def test_any_exception_in_on_child_stopped_is_a_failure(error: BaseException, way: str) -> None:
     """[ACTOR-25]"""
 
     class Parent(Raising):
@@ -227,7 +227,7 @@ async def test_an_actor_that_cancels_its_own_task_stops(message: str) -> None:
         await is_over(system, ref)
 
 
-async def test_a_cancellation_that_is_taken_back_is_none() -> None:
+async def test_a_withdrawn_cancellation_does_not_stop_the_actor() -> None:
     """[ACTOR-29]"""
     async with ActorSystem() as system:
         ref = await system.spawn(Cancelling, name="a", notes=[])
@@ -251,7 +251,7 @@ async def test_an_actor_that_cancels_its_own_start_does_not_start() -> None:
 
 
 @pytest.mark.parametrize("hook", ["on_start", "on_stop", "on_error", "on_child_stopped", "receive"])
-async def test_what_a_cancelled_hook_raises_instead_hangs_nobody(hook: str) -> None:
+async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(hook: str) -> None:
     """[ACTOR-29] A cancellation from outside that the hook turns into another exception."""
     waiting = asyncio.Event()
 
@@ -347,7 +347,7 @@ def ends_program(
 
 @pytest.mark.parametrize("fatal", FATAL)
 @pytest.mark.parametrize("in_which", ["receive", "on_error", "on_stop", "on_child_stopped"])
-def test_what_ends_the_program_answers_the_askers_first(
+def test_a_fatal_exception_answers_the_askers_first(
     fatal: type[BaseException], in_which: str, way: str
 ) -> None:
     """[ACTOR-21] [ACTOR-9] It goes out of the loop, and through no asker. Then the system can be stopped."""
@@ -388,7 +388,7 @@ def test_what_ends_the_program_answers_the_askers_first(
 
 
 @pytest.mark.parametrize("fatal", FATAL)
-def test_what_ends_the_program_in_on_start_fails_the_spawn(fatal: type[BaseException], way: str) -> None:
+def test_a_fatal_exception_in_on_start_fails_the_spawn(fatal: type[BaseException], way: str) -> None:
     """[ACTOR-21] [ACTOR-16]"""
 
     class Fatal(Noted):
@@ -404,7 +404,7 @@ def test_what_ends_the_program_in_on_start_fails_the_spawn(fatal: type[BaseExcep
 
 
 @pytest.mark.parametrize("fatal", FATAL)
-def test_what_ends_the_program_while_it_shuts_down_leaves_no_actor_behind(fatal: type[BaseException]) -> None:
+def test_a_fatal_exception_during_shutdown_leaves_no_actor_behind(fatal: type[BaseException]) -> None:
     """[ACTOR-21] [ACTOR-26] The others' on_stop runs all the same."""
     notes: list[str] = []
 

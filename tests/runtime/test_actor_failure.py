@@ -48,7 +48,7 @@ async def test_on_error_can_keep_the_actor_and_its_state() -> None:
     assert notes == ["starts", sent, asked, "handles a", "stops"]
 
 
-async def test_a_failure_that_cannot_say_what_it_is_is_one_like_any_other() -> None:
+async def test_an_exception_without_a_text_is_an_ordinary_failure() -> None:
     """[ACTOR-8] [ACTOR-16] [ACTOR-20] [ACTOR-23]"""
     notes: list[str] = []
 
@@ -74,7 +74,7 @@ async def test_a_failure_that_cannot_say_what_it_is_is_one_like_any_other() -> N
 @pytest.mark.parametrize(("verdict", "goes_on"), [(True, True), (False, False), (1, True), (None, False)])
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_on_error_may_be_async(verdict: Any, goes_on: bool, is_async: bool) -> None:
-    """[ACTOR-20] A coroutine is true; an actor that is not to live on must not, because nobody awaited it."""
+    """[ACTOR-20] A coroutine is truthy, but one that was never awaited must not keep the actor alive."""
 
     class Deciding(Noted):
         def on_error(self, exc: Exception) -> Any:
@@ -125,7 +125,7 @@ async def test_a_cancelled_inner_task_is_a_failure_of_the_actor() -> None:
     assert notes[2].startswith('on_error RuntimeError("CancelledError left the actor')
 
 
-async def test_what_is_no_exception_stops_no_loop() -> None:
+async def test_a_base_exception_does_not_stop_the_loop() -> None:
     """[ACTOR-21] Such as the outcomes of test frameworks, which derive from BaseException."""
 
     class Outcome(BaseException):

@@ -112,7 +112,7 @@ def test_a_union_is_taken_apart(annotation: Any, expected: tuple[type, ...]) -> 
     "annotation",
     [Any, object, Any | Add, AnyT, Silent, Broken, 5, "NotDefinedAnywhere"],
 )
-def test_what_cannot_be_told_admits_everything(annotation: Any) -> None:
+def test_an_unresolvable_annotation_accepts_any_message(annotation: Any) -> None:
     """[ACTOR-6]"""
     assert message_types(Base[annotation]) is None
 
@@ -177,7 +177,7 @@ async def test_a_class_made_with_arguments_is_remembered_with_them() -> None:
         ]
 
 
-def test_a_class_whose_module_is_gone_admits_what_its_names_cannot_tell(
+def test_a_class_whose_module_is_gone_accepts_any_message_for_unresolvable_names(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """[ACTOR-6]"""

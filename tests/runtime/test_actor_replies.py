@@ -54,7 +54,7 @@ async def test_a_late_reply_is_dropped_and_counted() -> None:
         assert system.late_reply_count == 1
 
 
-async def test_a_reply_nobody_asked_for_does_nothing() -> None:
+async def test_a_reply_without_an_ask_does_nothing() -> None:
     """[ACTOR-11]"""
     async with ActorSystem() as system:
         server, ref = await spawn_server(system)

@@ -164,7 +164,7 @@ async def test_any_keyword_but_name_goes_to_the_constructor() -> None:
     assert notes == ["starts", "starts", "stops", "stops"]
 
 
-async def test_spawn_refuses_what_is_no_actor() -> None:
+async def test_spawn_refuses_an_object_that_is_not_an_actor() -> None:
     """[ACTOR-18]"""
     async with ActorSystem() as system:
         spawn: Any = system.spawn

@@ -155,7 +155,7 @@ async def test_an_on_stop_that_takes_too_long_is_cancelled(
     assert logged(caplog) == [f"actor a ended: {what} in on_stop; messages discarded: 0, asks refused: 0"]
 
 
-def test_five_seconds_is_what_an_on_stop_may_take() -> None:
+def test_on_stop_may_take_five_seconds() -> None:
     """[ACTOR-23]"""
     assert Actor.stop_timeout == 5.0
 
@@ -182,7 +182,7 @@ async def test_the_name_of_an_actor_is_taken_until_on_stop_has_returned() -> Non
 
 
 async def test_an_actor_that_has_stopped_keeps_no_state_alive() -> None:
-    """[ACTOR-33] However long somebody holds a ref to it."""
+    """[ACTOR-33] Also while a ref to it still exists."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         ref = await system.spawn(lambda: probe)

@@ -128,7 +128,7 @@ async def test_an_ask_given_up_after_it_was_started_is_not_interrupted() -> None
 def test_an_asker_cancelled_at_the_moment_of_a_failure_is_cancelled(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """[ACTOR-13] And asyncio has no reason to report an exception that nobody looked at."""
+    """[ACTOR-13] asyncio does not log "exception was never retrieved"."""
 
     async def ask_on(ref: ActorRef[Any]) -> None:
         for _ in range(256):  # the last of them pauses, with its answer in hand

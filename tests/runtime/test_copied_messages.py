@@ -24,7 +24,7 @@ class Changes(Actor[Tell]):
         ctx.reply(msg)
 
 
-async def test_what_an_actor_does_to_its_copy_the_sender_does_not_see() -> None:
+async def test_the_sender_does_not_see_changes_to_the_copy() -> None:
     """ACTOR rule on mutability: messages are passed by reference unless the system copies them."""
     async with ActorSystem(copy_messages=True) as system:
         ref = await system.spawn(Changes)

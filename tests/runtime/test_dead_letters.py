@@ -34,7 +34,7 @@ async def test_sending_after_the_system_has_shut_down_makes_a_dead_letter() -> N
     assert system.dead_letter_count == 1
 
 
-async def test_a_dead_letter_hook_that_raises_harms_nobody(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_dead_letter_hook_that_raises_does_no_harm(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-3]"""
 
     def hook(letter: DeadLetter) -> None:

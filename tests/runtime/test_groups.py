@@ -63,7 +63,7 @@ async def test_an_actor_that_does_not_start_is_no_member() -> None:
         assert system.group("workers").refs == ()
 
 
-async def test_each_member_gets_its_turn() -> None:
+async def test_members_get_messages_round_robin() -> None:
     """[ACTOR-55]."""
     async with ActorSystem() as system:
         workers = system.group("workers")

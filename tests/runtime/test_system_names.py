@@ -80,7 +80,7 @@ async def test_children_share_the_names_of_their_node() -> None:
 
 
 @pytest.mark.parametrize("name", ["a", "worker-1", "Größe 3", "演员", "x" * 255, "é" * 127, "a@b", " "])
-async def test_these_are_names(name: str) -> None:
+async def test_a_valid_name_is_accepted(name: str) -> None:
     """[ACTOR-31]"""
     async with ActorSystem() as system:
         ref = await system.spawn(Echo, name=name)
@@ -100,7 +100,7 @@ async def test_these_are_names(name: str) -> None:
         ("\ud800", "half a surrogate pair"),
     ],
 )
-async def test_these_are_none(name: str, text: str) -> None:
+async def test_an_invalid_name_is_refused(name: str, text: str) -> None:
     """[ACTOR-31]"""
     async with ActorSystem() as system:
         with pytest.raises(ValueError, match=text):
@@ -119,7 +119,7 @@ def test_a_name_is_text() -> None:
 
 
 async def test_an_actor_without_a_name_has_an_address() -> None:
-    """[ACTOR-31] Which is no name: nobody can look it up."""
+    """[ACTOR-31] The address is not a name, so `lookup` does not find it."""
     async with ActorSystem() as system:
         first, second = await system.spawn(Echo), await system.spawn(Echo)
         assert [first.name, second.name] == [None, None]
@@ -319,7 +319,7 @@ async def test_using_actors_from_a_foreign_loop_raises_in_debug_mode(use: str) -
 
 
 async def test_replying_from_a_foreign_thread_raises_in_debug_mode() -> None:
-    """[ACTOR-34] The asker is still there for whoever replies properly."""
+    """[ACTOR-34] The asker still waits for a valid reply."""
     asyncio.get_running_loop().set_debug(True)
     async with ActorSystem() as system:
         echo = await system.spawn(Echo)

@@ -152,7 +152,7 @@ async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
 
 
 async def test_an_asker_that_is_gone_is_not_refused_either() -> None:
-    """[ACTOR-13] Nobody is told twice."""
+    """[ACTOR-13] The asker gets no second outcome."""
     async with Node() as system:
         gone = Asker()
         gone.is_gone = True

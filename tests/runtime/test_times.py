@@ -45,7 +45,7 @@ def kind_of(wrong: object) -> type[Exception]:
 
 
 @pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
-def test_what_is_no_time_is_refused_with_its_value(wrong: Any) -> None:
+def test_an_invalid_time_is_refused_with_its_value(wrong: Any) -> None:
     """[ACTOR-37]: the text names the argument, and shows in few characters what was given."""
     with pytest.raises(kind_of(wrong), match=r"^delay must be .*, not ") as raised:
         checked_seconds("delay", wrong)
@@ -55,7 +55,7 @@ def test_what_is_no_time_is_refused_with_its_value(wrong: Any) -> None:
 
 
 @pytest.mark.parametrize("right", [0, 0.0, -0.0, 1, 5e-324, 2.5, SECONDS_MAX, int(SECONDS_MAX)])
-def test_what_is_a_time_is_one(right: float) -> None:
+def test_a_valid_time_is_accepted(right: float) -> None:
     """[ACTOR-37]: an int is as good as a float."""
     assert checked_seconds("delay", right) == right
     assert type(checked_timeout(right)) is float
@@ -63,7 +63,7 @@ def test_what_is_a_time_is_one(right: float) -> None:
 
 
 @pytest.mark.parametrize("wrong", [0, -1, 10, True, False, 2.0, math.nan, "5", None, 10**400])
-def test_what_is_no_count_is_refused(wrong: Any) -> None:
+def test_an_invalid_count_is_refused(wrong: Any) -> None:
     """[ACTOR-37]."""
     is_number = isinstance(wrong, int) and not isinstance(wrong, bool)
     with pytest.raises(ValueError if is_number else TypeError, match=r"^size must be "):
@@ -72,7 +72,7 @@ def test_what_is_no_count_is_refused(wrong: Any) -> None:
 
 
 @pytest.mark.parametrize("wrong", [0, 1, "no", None, []])
-def test_what_is_no_flag_is_refused(wrong: Any) -> None:
+def test_an_invalid_flag_is_refused(wrong: Any) -> None:
     """[ACTOR-37]: "no" would count as yes."""
     with pytest.raises(TypeError, match=r"^member must be True or False, not "):
         checked_flag("member", wrong)
@@ -99,7 +99,7 @@ TIMEOUTS: dict[str, Given] = {
     "ask here": lambda system, time: system.ref("n1", "here").ask("x", timeout=time),
     "ask elsewhere": lambda system, time: system.ref("n2", "there").ask("x", timeout=time),
     "lookup": lambda system, time: system.lookup("here", timeout=time),
-    "lookup of nobody": lambda system, time: system.lookup("nobody", timeout=time),
+    "lookup of an unknown name": lambda system, time: system.lookup("nobody", timeout=time),
     "stop": lambda system, time: system.stop(system.ref("n1", "here"), timeout=time),
     "append_command": lambda system, time: system.append_command("x", timeout=time),
     "wait_ready": lambda system, time: system.wait_ready(time),
@@ -109,7 +109,7 @@ TIMEOUTS: dict[str, Given] = {
 
 
 @pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
-async def test_a_call_with_a_timeout_that_is_none_does_nothing(wrong: Any) -> None:
+async def test_a_call_with_an_invalid_timeout_does_nothing(wrong: Any) -> None:
     """[ACTOR-37]: nothing is sent, appended or stopped, on a node that could."""
     fast: dict[str, Any] = {"heartbeat_interval": 0.01, "election_timeout": 0.02}
     async with DistributedActorSystem("127.0.0.1", 0, (), 1, node_id="n1", **fast) as system:
@@ -238,7 +238,7 @@ def test_a_node_has_no_such_sizes_counts_and_flags(options: dict[str, Any], word
         DistributedActorSystem(**{"host": "127.0.0.1", "port": 0, **options})
 
 
-async def test_what_names_no_actor_is_refused() -> None:
+async def test_an_invalid_actor_name_is_refused() -> None:
     """[ACTOR-37]: a number that is looked for would just not be found."""
     wrong: Any = 5
     for system in (ActorSystem(), DistributedActorSystem("127.0.0.1", 0, node_id="n1")):

@@ -137,7 +137,7 @@ async def test_the_node_of_the_test_has_the_options_that_all_must_share(cluster:
     assert await (await system.lookup("reader")).ask("which request?") == 7
 
 
-async def test_a_lost_majority_elects_nobody(cluster: Cluster) -> None:
+async def test_no_leader_is_elected_without_a_majority(cluster: Cluster) -> None:
     await cluster.start(3)
     await cluster.kill("n1")
     await cluster.kill("n2")

@@ -95,7 +95,7 @@ def run(main: Callable[[Process], Coroutine[Any, Any, object]]) -> Host:
     return host
 
 
-def test_what_a_cut_holds_up_arrives_in_order_after_the_mend() -> None:
+def test_delayed_data_arrives_in_order_after_a_cut_heals() -> None:
     pair = Pair()
     pair.network.cut("a", "b")
     for number in range(10):

@@ -87,7 +87,7 @@ def test_the_time_waits_for_to_thread() -> None:
     assert seconds < 0.01
 
 
-def test_what_is_real_is_refused_with_advice() -> None:
+def test_real_io_is_refused_with_advice() -> None:
     async def main() -> None:
         with pytest.raises(
             OSError, match=r"db\.example:5432 is not part of this test.* virtual time: replace it"

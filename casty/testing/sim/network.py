@@ -262,7 +262,7 @@ class SimulatedSocket:
 
     def accept(self) -> tuple[SimulatedSocket, Place]:
         if not self.backlog:
-            raise BlockingIOError(errno.EAGAIN, "nobody waits")
+            raise BlockingIOError(errno.EAGAIN, "no connection waits")
         end = self.backlog.popleft()
         return SimulatedSocket(self._interface, end), end.there
 

@@ -1,8 +1,8 @@
 """Requests to change the members and to hand the leadership over, and an exact record of their outcomes.
 
 DONE is true only if what was asked for has been committed since then. REFUSED and BUSY are true only if the
-request has put nothing into the log. A leader changes the members only if somebody has asked it to, and it has
-not answered yet.
+request has put nothing into the log. A leader changes the members only for a request that it has not answered
+yet.
 """
 
 from __future__ import annotations
@@ -252,7 +252,7 @@ class Changes:
                 raise Violation("honest outcomes", f"{request} is {request.result}, but entry {at} has it")
 
     def require_cause(self, process: Process, before: Configuration, after: Configuration) -> None:
-        """Somebody asked the leader for this change and waits for the outcome; or it replaces lost disks."""
+        """The leader has an open request for this change, or it replaces lost disks."""
         now, then = _lists(before), _lists(after)
         if now == then and after.voters == before.voters and set(after.newcomers) <= set(before.newcomers):
             return

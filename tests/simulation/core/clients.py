@@ -56,7 +56,7 @@ class Clients:
         return command
 
     def choose(self, processes: list[Process]) -> Process:
-        """Often somebody who believes to lead, else anybody."""
+        """Often a server that believes it leads, otherwise any server."""
         leaders = [process for process in processes if process.status.role is Role.LEADER]
         return self.rng.choice(leaders if leaders and self.rng.random() < 0.7 else processes)
 
@@ -129,7 +129,7 @@ class Clients:
         return next((each for each in self.commands if each.outcome is None and each.process.alive), None)
 
     def require_outcomes(self) -> None:
-        """In the end everybody got an answer, except where the server died with the question."""
+        """Every command gets an answer in the end, unless its server crashed first."""
         if (command := self.unanswered()) is not None:
             raise Violation(
                 "one outcome", f"command {command.number} to {command.process.server} has no outcome"

@@ -1,4 +1,4 @@
-"""One cluster as an all-knowing observer sees it: its terms, its one log, and what became of both."""
+"""The checker's model of one cluster: the leader of each term, and the committed log."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class CommittedEntry(NamedTuple):
 
 @dataclass(slots=True)
 class ClusterModel:
-    """Everything ever seen of the cluster that these servers formed, whoever its members are now.
+    """The history of the cluster that these servers formed, across all membership changes.
 
     There can be several in one run: a node that lost its disk is another server, and may found another cluster.
     Their origins must not share a server, though.
@@ -74,7 +74,7 @@ class ClusterModel:
         return there
 
     def settle(self, index: int, there: Link, term: int, leader_term: int) -> None:
-        """The leader of `leader_term` announces a commit that nobody announced before."""
+        """The leader of `leader_term` is the first to announce this commit."""
         assert index == len(self.settled) + 1
         entry = self.entries[index, term][1]
         self.settled.append(CommittedEntry(entry, there, leader_term))

@@ -31,7 +31,7 @@ class Bounds(NamedTuple):
 
 
 class SearchState(NamedTuple):
-    """Everything there is at a moment. `leaders` and `founded` are history that the future is held against."""
+    """The global state. `leaders` and `founded` record the past, to check later states against it."""
 
     servers: tuple[int, ...]
     """By machine, the number of its state."""
@@ -121,7 +121,7 @@ class Search:
         yield from self._meetings(state, machine)
 
     def _meetings(self, state: SearchState, machine: int) -> Iterator[Move]:
-        """It hears the hello of somebody who is there, in place of what it knew under that node id."""
+        """A server gets the hello of a running peer, which replaces the one with the same node id."""
         single = self._at(state, machine)
         for other in range(len(state.servers)):
             stranger = self._at(state, other)
@@ -140,7 +140,7 @@ class Search:
         return self._with(spent, machine, self.table.down(number, self.table.single[number].disk), sent)
 
     def _start(self, state: SearchState, machine: int, disk: Recovered) -> SearchState:
-        """It comes back, and has met everybody who is there."""
+        """A server restarts and knows all running peers."""
         single = self._at(state, machine)
         place = Place(machine, single.place.boot + 1)
         me = ServerId(single.me.node_id, disk.store_id)
@@ -213,7 +213,7 @@ class Search:
         return None
 
     def _is_bound(self, state: SearchState, members: Members) -> bool:
-        """Everybody on a leader's list is bound to it for ever, durably (spec FORM-3, FORM-5)."""
+        """Every server on a leader's list has durably locked that list (spec FORM-3, FORM-5)."""
         single = [self._at(state, machine) for machine in range(len(state.servers))]
         return all(one.disk.hard_state.lock == members for one in single if one.me in members)
 

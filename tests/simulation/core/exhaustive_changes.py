@@ -50,7 +50,7 @@ class Bounds(NamedTuple):
 
 
 class SearchState(NamedTuple):
-    """Everything there is between two moves. The last two are history that the future is held against."""
+    """The global state between two moves. The last two fields record the past, for later checks."""
 
     servers: tuple[int, ...]
     """By machine, the number of its state."""

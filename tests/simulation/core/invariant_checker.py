@@ -114,7 +114,7 @@ class InvariantChecker:
             self._handed(process, memory, effect)
 
     def left(self, process: Process) -> None:
-        """A leader ceased to be one: its log as it is now is what its followers' promises are held against."""
+        """A leader lost its leadership. Keeps a copy of its log, to check later acknowledgements."""
         if process.led and process.model is not None and process.model.chains.get(process.led) is process.chain:
             process.model.chains[process.led] = process.chain.copy()
         process.led = 0
@@ -245,7 +245,7 @@ class InvariantChecker:
         self.tally.elected(model.origin, me)
 
     def _require_votes(self, process: Process, model: ClusterModel, term: int) -> None:
-        """Everybody counted was asked, granted, and was counted once (spec VOTE-6, FORM-3)."""
+        """Each counted vote was requested, granted, and counted once (spec VOTE-6, FORM-3)."""
         granted = {process.server} | process.granted.get(term, set())
         hard = self.remembered[process.server].hard_state
         if hard.term < term or (hard.term == term and hard.voted_for != process.server):
@@ -275,7 +275,7 @@ class InvariantChecker:
     def _announced(
         self, process: Process, model: ClusterModel, commit: int, led: int, configuration: Configuration | None
     ) -> None:
-        """A commit that nobody knew of: by a leader, in its term, with a majority of disks (spec COMMIT-1).
+        """Checks a new commit: by a leader, in its term, on a majority of disks (spec COMMIT-1).
 
         Several events may lie between two looks at a server: it led in term `led` before them, or leads now.
         """

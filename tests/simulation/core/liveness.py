@@ -40,7 +40,7 @@ def require_liveness(world: World) -> str:
         for _ in range(world.rng.randint(1, 3)):
             changes: dict[Members, Request] = {}
             _until(world, timeout, "the members change", lambda: _change_members(world, changes))  # noqa: B023
-    _until(world, timeout, "everybody catches up", lambda: _all_caught_up(world))
+    _until(world, timeout, "all servers catch up", lambda: _all_caught_up(world))
     _until(world, timeout, "barriers are passed", lambda: _all_passed(world))
     _until(world, timeout, "removed servers know it", lambda: _all_informed(world))
     _require_quiet_leader(world)
@@ -111,7 +111,7 @@ def _progress(world: World) -> object:
 
 
 def _serve(world: World, commands: list[Command]) -> bool:
-    """One command at a time, to whoever leads; says whether enough are committed."""
+    """Sends one command at a time to the leader. Returns whether enough are committed."""
     if not commands or commands[-1].outcome is not None:
         leaders = _leaders(world)
         if leaders:
@@ -198,7 +198,7 @@ def _all_caught_up(world: World) -> bool:
 
 
 def _all_passed(world: World) -> bool:
-    """Nobody waits any more at a server that hears a leader."""
+    """No barrier is still open at a server that hears a leader."""
     return not any(process.readers for origin in electable(world) for process in _followers(world, origin))
 
 
@@ -289,7 +289,7 @@ def _prefers(process: Process, one: Process, other: Process) -> bool:
 
 
 def _require_quiet_leader(world: World) -> None:
-    """A cluster without faults keeps its leader, and nobody thinks of replacing it (spec LEADER-1, ELECT-2).
+    """A cluster without faults keeps its leader, and no server campaigns (spec LEADER-1, ELECT-2).
 
     Fresh servers that all members refuse may form a cluster of their own meanwhile (spec FORM-4). A removed
     leader of an earlier term may not have heard of its successor yet; it must step down in this time.
@@ -302,7 +302,7 @@ def _require_quiet_leader(world: World) -> None:
     if before != (after := _terms(_leaders(world), origins)):
         raise Violation("liveness: the leader stays", f"{before}, then {after}")
     if asked != _pre_votes(holders):
-        raise Violation("liveness: the leader is heard", "somebody asked for pre-votes all the same")
+        raise Violation("liveness: the leader is heard", "a server still asked for pre-votes")
 
 
 def _is_latest(leader: Process) -> bool:
@@ -353,7 +353,7 @@ def _is_electable(world: World, origin: Members, bound: dict[ServerId, Members |
 
 
 def _explain(world: World, healed_at: int) -> str:
-    """Nobody leads. Either that is what the rules make of it, or it is a failure."""
+    """There is no leader. That is a failure, unless the rules allow no election."""
     origins = electable(world)
     if origins:
         states = "; ".join(_in_short(process) for process in world.up())

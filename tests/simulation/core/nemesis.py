@@ -89,7 +89,7 @@ class Nemesis:
         return True
 
     def depose(self) -> None:
-        """Whoever leads is cut off for long enough that another one is elected, or restarted if it is alone."""
+        """Cuts the leader off long enough for an election, or restarts it if it is alone."""
         leader = self._leader()
         others = [host for host in self.world.hosts if host is not leader and host.up is not None]
         if leader is None:
@@ -525,7 +525,7 @@ class Nemesis:
         return len(hosts) > 2 and self._cut(_between(hosts[:middle], hosts[middle + 1 :]))
 
     def _ring(self) -> bool:
-        """Everybody sees a majority, no two see the same."""
+        """Each server sees a different majority."""
         hosts = self._shuffled()
         count = len(hosts)
         reach = count // 4 + (count % 4 > 1)

@@ -366,7 +366,7 @@ class Network:
                 self._give_up_now(connection, process)
 
     def left(self, process: Process, *, silently: bool) -> None:
-        """A process is gone. Its kernel says so, or with the power gone nobody does."""
+        """A process has ended. Its kernel closes the connections, except after a power loss."""
         for connection in [c for c in self.open if process in (c.dialler, c.acceptor)]:
             other = connection.other(process)
             self._close(connection, process)

@@ -218,7 +218,7 @@ class Process:
         self.raft_over()
 
     def raft_over(self) -> None:
-        """Nobody will ever again hear from this core."""
+        """Stops this core permanently."""
         self.world.checker.left(self)
 
     # ------------------------------------------------------------------------------------------ effects out

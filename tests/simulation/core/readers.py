@@ -1,4 +1,4 @@
-"""Those who wait until a server has all that was committed when they asked, and hold it to that (paper §8).
+"""Clients of read barriers. They check that the server has all earlier commits (paper §8).
 
 They look on and change nothing: a seed has the same history with them and without.
 """
@@ -32,7 +32,7 @@ class Reader:
 
     asked_at: int
     settled: dict[Members, int]
-    """How many entries of each cluster were committed then, as far as anybody knew."""
+    """How many entries of each cluster were committed then, as far as any server knew."""
     told: int | None = None
     """The term of the first leader whose request left after the question and was read."""
 
@@ -79,7 +79,7 @@ class Readers:
         """Nothing that was committed before the question may lie above, unless by a successor of who told."""
         for reader, index in passed:
             if not isinstance(reader, Reader) or reader not in process.readers:
-                raise Violation("barriers are passed once", f"{process.server} passes one that nobody set")
+                raise Violation("barriers are passed once", f"{process.server} passes one that was never set")
             process.readers.remove(reader)
             status, model = process.raft.status(), process.model
             term = status.term if status.role is Role.LEADER else reader.told

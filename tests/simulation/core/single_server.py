@@ -119,7 +119,7 @@ class StateTable:
         return self._steps[key][0]
 
     def step(self, number: int, event: Event, *, synced: bool, now: int = 0) -> tuple[int, frozenset[int]]:
-        """What becomes of the server, and what it sends. Without the sync, what it wrote has not arrived.
+        """Returns the server's next state and its messages. Without the sync, its writes are not durable.
 
         Its clock shows at least `now`.
         """
@@ -195,7 +195,7 @@ def _awake(single: SingleServer) -> Raft:
 
 
 def _remember(disk: Recovered, write: Write) -> Recovered:
-    """A disk after one more write. Nobody takes snapshots here."""
+    """A disk after one more write. The search takes no snapshots."""
     assert write.snapshot is None
     hard: HardState = write.hard_state or disk.hard_state
     entries = disk.entries

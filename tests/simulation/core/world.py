@@ -213,7 +213,7 @@ class World:
         self._repair()
 
     def _repair(self) -> None:
-        """What has its disk comes back, nobody is there twice, and nobody is there who is not needed."""
+        """Restarts the servers that have their disks, and stops duplicates and unneeded servers."""
         if self.trace is not None:
             self.trace.world("--- heal")
         self.network.heal_all()

@@ -1,4 +1,4 @@
-"""What the cluster's users were told, held against what became of it."""
+"""Records the calls of users, and checks their outcomes against the committed log."""
 
 from __future__ import annotations
 

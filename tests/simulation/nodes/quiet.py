@@ -95,7 +95,7 @@ class Quiet:
         )
 
     def _a_disk_is_replaced(self) -> bool:
-        """A member returns with an empty disk. Somebody adds it again, on any node, and it is ready."""
+        """A member returns with an empty disk. A call on any node adds it again, and it becomes ready."""
         cluster = self._cluster
         if not cluster.plan.change_every:
             return True

@@ -191,7 +191,7 @@ def test_at_most_one_node_acts(seed: int) -> None:
         assert len(world.tokens) > FAULTS // 5
 
 
-def test_how_long_nobody_acts() -> None:
+def test_how_long_no_node_acts() -> None:
     """[ACTOR-52], [ACTOR-53]: after a shutdown, a crash and a partition."""
     gaps: dict[str, float] = {}
     with running(0) as world:

@@ -68,7 +68,7 @@ class Reader(Actor[str]):
         ctx.reply(request.get())
 
 
-async def test_an_actor_has_the_context_variables_of_its_spawner_whoever_wakes_it() -> None:
+async def test_an_actor_always_has_the_context_variables_of_its_spawner() -> None:
     """[ACTOR-15]"""
     async with ActorSystem() as system:
         request.set("the spawner's")
@@ -90,7 +90,7 @@ async def test_an_idle_actor_has_no_task() -> None:
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_asking_an_idle_actor_takes_no_turn_of_the_loop() -> None:
+async def test_asking_an_idle_actor_takes_no_loop_iteration() -> None:
     """[ACTOR-15]"""
     async with ActorSystem() as system:
         recorder = await system.spawn(Recorder)
