@@ -24,11 +24,14 @@ def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
 def test_every_case_is_seen_to_fail() -> None:
     """A case that no mutant names may be one that cannot fail. There is no exception, and none is foreseen."""
     named = {id for mutant in HARMFUL for id in mutant.killed_by}
-    assert sorted(load().keys() - named) == []
+    cases = load()
+    assert cases
+    assert sorted(cases.keys() - named) == []
 
 
 def test_a_mutant_breaks_only_rules_of_the_cases_that_find_it() -> None:
     cases = load()
+    assert any(mutant.rules for mutant in HARMFUL)
     for mutant in HARMFUL:
         assert set(mutant.killed_by) <= cases.keys(), mutant.name
         cited = {rule for id in mutant.killed_by for rule in cases[id].rules}
@@ -38,6 +41,7 @@ def test_a_mutant_breaks_only_rules_of_the_cases_that_find_it() -> None:
 def test_a_benign_mutant_leaves_out_no_more_than_what_a_should_asks_for() -> None:
     cases = load()
     assert len(BENIGN) >= 2
+    assert any(mutant.nonstrict for mutant in BENIGN)
     for mutant in BENIGN:
         assert mutant.rules == (), mutant.name
         for case in map(cases.__getitem__, mutant.nonstrict):

@@ -40,6 +40,7 @@ def cited() -> dict[str, set[str]]:
                 found[f"{path.name}::{node.name}"] = set(
                     re.findall(r"\b[A-Z]+-\d+\b", ast.get_docstring(node) or "")
                 )
+    assert len(found) > 100, "the search finds the tests of this folder"
     return found
 
 
@@ -50,13 +51,13 @@ def rules() -> dict[str, str]:
 
 
 def test_every_test_cites_a_rule_that_exists() -> None:
-    """A test without a rule is a rumour."""
+    """Each test cites at least one rule, and no unknown one."""
     storage = re.findall(r"\bSTORE-\d+\b", (DOCS / "internals" / "storage.md").read_text(encoding="utf-8"))
     known = {*rules(), *storage}
     assert [test for test, ids in cited().items() if not ids or not ids <= known] == []
 
 
 def test_every_rule_of_raft_is_cited_by_a_test() -> None:
-    """A rule without a test is a wish; those that are no matter of the core are named above."""
+    """`ELSEWHERE` lists the rules that the core does not implement."""
     known = set().union(*cited().values())
     assert {rule for rule, page in rules().items() if page == "raft"} - known == set(ELSEWHERE)

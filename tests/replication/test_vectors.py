@@ -67,6 +67,11 @@ async def run(index: int, command: bytes | None, before: bytes | None = None) ->
         await asyncio.gather(working, return_exceptions=True)
 
 
+def test_the_vectors_have_each_kind_of_expectation() -> None:
+    """REQUEST-1 to REQUEST-5: the next test compares a field only if the entry has it."""
+    assert {"status", "value", "error"} <= {key for each in VALID for entry in each["entries"] for key in entry}
+
+
 @pytest.mark.parametrize("vector", VALID, ids=id_of)
 async def test_each_entry_of_the_vectors_has_its_response(vector: Vector) -> None:
     """REQUEST-1 to REQUEST-5, SESSION-1 to SESSION-6: with a snapshot restored between any two entries."""

@@ -54,10 +54,8 @@ def test_closing_the_loop_under_running_actors_wakes_no_task(caplog: pytest.LogC
     del loop, kept
     gc.collect()
     assert notes == ["starts", "waits", "starts"]
-    assert all(
-        message.startswith("Task was destroyed but it is pending!")
-        for message in logged(caplog, by="asyncio", level=logging.ERROR)
-    )
+    errors = logged(caplog, by="asyncio", level=logging.ERROR)
+    assert {error.splitlines()[0] for error in errors} == {"Task was destroyed but it is pending!"}
 
 
 async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest.LogCaptureFixture) -> None:
@@ -99,7 +97,7 @@ async def test_a_cancelled_task_stops_its_actor() -> None:
     with pytest.raises(ActorStoppedError):
         await question
     await settle()
-    assert all(task.cancelled() for task in everything)
+    assert {task.cancelled() for task in everything} == {True}
     assert notes == ["starts", "other starts", "waits", "stops"]
 
 

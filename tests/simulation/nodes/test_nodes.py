@@ -39,5 +39,6 @@ def test_a_seed_has_one_history() -> None:
         ).stdout
         for seed in ("1", "2")
     )
+    assert first.count("\n") > 100, "the output contains the trace"
     assert first == second
     assert first.endswith("no failure\n")
