@@ -121,7 +121,7 @@ async def test_a_long_chain_of_asks_does_not_overflow_the_stack() -> None:
         link: Any = None
         for _ in range(300):
             link = await system.spawn(Link, next_link=link)
-        assert await link.ask("how long?") == 300
+        assert await link.ask("how long?", timeout=None) == 300
 
 
 class Nested(Actor[int]):

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 
 import pytest
 
 from casty.system import ActorSystem
 from casty.testing import Probe
-from tests.support import logged
+from casty.testing.sim.loop import SimulatedLoop
+from tests.support import logged, settle
 
 
-async def test_send_after_delivers_to_the_actor_itself() -> None:
+async def test_send_after_delivers_to_the_actor_itself(virtual_time: None) -> None:
     """[ACTOR-28]"""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -22,7 +22,7 @@ async def test_send_after_delivers_to_the_actor_itself() -> None:
         await probe.expect("tick")
 
 
-async def test_send_after_can_be_cancelled() -> None:
+async def test_send_after_can_be_cancelled(virtual_time: None) -> None:
     """[ACTOR-28]"""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -33,7 +33,7 @@ async def test_send_after_can_be_cancelled() -> None:
         assert probe.unread == 0
 
 
-async def test_timers_end_with_their_actor() -> None:
+async def test_timers_end_with_their_actor(virtual_time: None) -> None:
     """[ACTOR-28] They are cancelled, and neither they nor later ones become dead letters."""
     async with ActorSystem() as system:
         probe = Probe[str]()
@@ -62,19 +62,22 @@ async def test_a_timer_that_fires_as_its_actor_stops_is_silent(caplog: pytest.Lo
     assert logged(caplog, by="asyncio", level=logging.ERROR) == []
 
 
-async def test_an_interval_sends_at_a_fixed_rate() -> None:
+async def test_an_interval_sends_at_a_fixed_rate(virtual_time: None) -> None:
     """[ACTOR-28] Times that pass while the loop is blocked are left out."""
     async with ActorSystem() as system:
         probe = Probe[str]()
         await system.spawn(lambda: probe)
         loop = asyncio.get_running_loop()
+        assert isinstance(loop, SimulatedLoop)
         begin = loop.time()
         timer = probe.context.send_every(0.01, "tick")
         for _ in range(3):
             await probe.expect("tick")
         assert loop.time() >= begin + 0.03
-        time.sleep(0.05)  # noqa: ASYNC251 - the loop is blocked
+        loop.block(0.05)
         await probe.expect("tick")
+        assert loop.time() >= begin + 0.08
+        await settle()
         before = timer.is_over
         timer.cancel()
         assert (before, timer.is_over) == (False, True)

@@ -107,7 +107,7 @@ async def test_other_keys_are_refused(key: Any) -> None:
             system.group("workers").by_key(key)
 
 
-async def test_all_members_get_a_message() -> None:
+async def test_all_members_get_a_message(virtual_time: None) -> None:
     """[ACTOR-55]: other tasks run now and then (ACTOR-4)."""
     async with ActorSystem() as system:
         probes = [Probe[str]() for _ in range(300)]
@@ -171,7 +171,7 @@ async def test_a_group_has_a_limited_size(monkeypatch: pytest.MonkeyPatch) -> No
         assert len(listeners.refs) == 2
 
 
-async def test_a_slow_receiver_does_not_delay_the_others() -> None:
+async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> None:
     """[ACTOR-55]: `send` waits for a full mailbox; the others get the message at once."""
     async with ActorSystem(mailbox_size=1) as system:
         gate = asyncio.Event()

@@ -97,7 +97,7 @@ async def test_an_actor_that_no_longer_watches_learns_nothing() -> None:
         assert watcher.events.empty()
 
 
-async def test_an_actor_on_another_node_is_watched_like_one_here() -> None:
+async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: None) -> None:
     """WATCH-1: the reasons are the same; a lost node is one more."""
     async with pair() as (a, b):
         watcher = Watcher()
@@ -116,7 +116,7 @@ async def test_an_actor_on_another_node_is_watched_like_one_here() -> None:
         assert (await within(a.ref("nowhere", "x").terminated())).reason == "unreachable"
 
 
-async def test_a_shutdown_ends_actors_for_sure() -> None:
+async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
     """[ACTOR-47], WATCH-1: their watchers on other nodes need not fear that they still live."""
     async with client(node_id="a") as a:
         b = client(a, node_id="b")
@@ -131,7 +131,7 @@ async def test_a_shutdown_ends_actors_for_sure() -> None:
         assert [(await within(end)).reason for end in ends] == ["stopped", "stopped"]
 
 
-async def test_a_watcher_learns_that_a_node_is_gone() -> None:
+async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
     """WATCH-1: the actor may still live, and the event says so."""
     async with client(node_id="a") as a:
         b = client(a, node_id="b")

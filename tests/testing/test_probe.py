@@ -10,7 +10,7 @@ from casty.system import ActorSystem
 from casty.testing import Probe
 
 
-async def test_a_probe_compares_what_it_is_sent() -> None:
+async def test_a_probe_compares_what_it_is_sent(virtual_time: None) -> None:
     """The helper for users' tests, not a rule."""
     async with ActorSystem() as system:
         probe = Probe[str]()

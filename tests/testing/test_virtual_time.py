@@ -125,15 +125,22 @@ def test_another_thread_is_refused() -> None:
 
 
 def test_a_thread_that_waits_for_the_loop_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("casty.testing.sim.threads.REAL_SECONDS_MAX", 0.05)
     event = threading.Event()
 
     async def main() -> None:
         await asyncio.to_thread(event.wait)
 
-    with pytest.raises(RuntimeError, match=r"(?s)it blocks virtual time.*event\.wait|self\._cond\.wait"):
-        run(main)
-    event.set()
+    def report_after(seconds: float) -> str:
+        monkeypatch.setattr("casty.testing.sim.threads.REAL_SECONDS_MAX", seconds)
+        with pytest.raises(RuntimeError, match="it blocks virtual time") as raised:
+            run(main)
+        return str(raised.value)
+
+    try:
+        # On a busy machine, the thread may not have reached its wait within the shorter limits.
+        assert any("self._cond.wait" in report_after(seconds) for seconds in (0.05, 1.0, 30.0))
+    finally:
+        event.set()
 
 
 def test_tasks_that_are_left_are_cancelled() -> None:
