@@ -27,6 +27,7 @@ from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
 from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
 from casty.cluster.services.events import Events
+from casty.cluster.services.leader import Leader
 from casty.cluster.services.leases import LeaseClient
 from casty.cluster.services.log_client import LogClient
 from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
@@ -58,12 +59,15 @@ class Parts:
         self.spawning = Spawning(node, self.remote)
         self.raft_host = RaftHost(node, self.mesh, commands, types)
         checked = commands if options.member else values  # others do not know which types all members admit
-        self.log_client = LogClient(node, self.remote, self.raft_host, checked, values)
+        self.leader = Leader(node, self.remote, self.raft_host.peers)
+        self.log_client = LogClient(node, self.leader, self.raft_host, checked, values)
         states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
-        self.replicas = Replicas(node, self.remote, self.raft_host, self.log_client, states, values)
+        self.replicas = Replicas(
+            node, self.remote, self.raft_host, self.leader, self.log_client, states, values
+        )
         self.leases = LeaseClient(node, self.raft_host, self.log_client)
         self.singletons = Singletons(node, self.remote, self.leases)
-        self.leader_calls = LeaderCalls(node, self.mesh, self.remote, self.raft_host)
+        self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)
         self.cluster_events = Events(self.mesh, self.raft_host)
         self._watchdog: LoopWatchdog | None = None
 
@@ -127,6 +131,7 @@ class Parts:
         self.node.is_ending = True
         if self._watchdog is not None:
             self._watchdog.end()
+        self.leader.end(SystemStoppedError("this node has shut down"))
         self.log_client.end(SystemStoppedError("this node has shut down"))
         self.cluster_events.end()
         self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 from casty.cli.admin.report import Listed
 from casty.cli.admin.status import look, look_at_one_cluster, shown
-from casty.cluster.services.admin import PAUSE_SECONDS
+from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
 

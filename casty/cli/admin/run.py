@@ -15,7 +15,8 @@ from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import ANSWER_SECONDS, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
-from casty.cluster.services.admin import ACTOR, PAUSE_SECONDS
+from casty.cluster.services.admin import ACTOR
+from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
 from casty_console import complain

@@ -8,7 +8,8 @@ import json
 import time
 
 from casty.cli.admin.report import Report, Status, conclusions, several_clusters, table
-from casty.cluster.services.admin import ACTOR, PAUSE_SECONDS
+from casty.cluster.services.admin import ACTOR
+from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import CastyError, ChangeRefusedError
 from casty_console import is_coloured, is_live

@@ -10,6 +10,7 @@ from casty.actor import Actor, Context
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
+from casty.cluster.remote.service import Service
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ApplyError,
@@ -142,25 +143,16 @@ SECONDS = 5.0
 """How long a request may take."""
 
 
-class KV(Actor[dict[str, Any]]):
+class KV(Service):
     """Answers requests to the store. Several requests are in the log at the same time."""
 
     def __init__(self, system: DistributedActorSystem, replica: Replica) -> None:
+        super().__init__()
         self._system = system
         self._replica = replica
-        self._tasks: set[asyncio.Task[None]] = set()
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        task = asyncio.ensure_future(self._answer(msg, ctx))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-
-    async def on_stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-
-    async def _answer(self, request: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        ctx.reply(await self._outcome(request))
+        self.reply_later(ctx, self._outcome(msg))
 
     async def _outcome(self, request: dict[str, Any]) -> dict[str, Any]:
         try:

@@ -1,5 +1,5 @@
-"""`$actors`, an actor on every node: what other nodes ask about the actors of this one, and spawn here (spec
-WATCH-1, GROUP-1, SPAWN-1)."""
+"""`Service`, the base class of the actors that a node offers to others, and `$actors`, which every node has
+(spec WATCH-1, GROUP-1, SPAWN-1)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Coroutine
 from typing import Any, Final, cast
 
 from casty.actor import Actor, Context
+from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR
@@ -27,18 +28,40 @@ type Place = tuple[str, str, str]
 """The node that asks, the op and what it is about."""
 
 
-class ActorService(Actor[dict[str, Any]]):
-    """Answers each ask when there is something to say. Many are open at the same time."""
+class Service(Actor[dict[str, Any]]):
+    """An actor that works on many asks at the same time. A wrong message does not stop it."""
+
+    def __init__(self) -> None:
+        self._replies: OrderedSet[asyncio.Task[None]] = OrderedSet()
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+    def reply_later(
+        self, ctx: Context[dict[str, Any]], answer: Coroutine[Any, Any, object]
+    ) -> asyncio.Task[None]:
+        """Replies from a task that ends with this actor. It begins in this call, so answers begin in order."""
+        task = asyncio.Task(_reply(answer, ctx), loop=asyncio.get_running_loop(), eager_start=True)
+        if not task.done():
+            self._replies.add(task)
+            task.add_done_callback(self._replies.discard)
+        return task
+
+    async def on_stop(self) -> None:
+        for task in self._replies:
+            task.cancel()
+
+
+class ActorService(Service):
+    """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
 
     def __init__(self, registry: Registry, spawning: Spawning) -> None:
+        super().__init__()
         self._registry = registry
         self._spawning = spawning
         self.open: dict[Place, tuple[MessageContext, asyncio.Task[None]]] = {}
         self._sweep_size = SWEEP_SIZE_MIN
         self._spawned = 0
-
-    def on_error(self, exc: Exception) -> bool:
-        return True
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         self._make_room()
@@ -72,7 +95,7 @@ class ActorService(Actor[dict[str, Any]]):
         """
         if place in self.open:
             self.open[place][1].cancel()
-        task = asyncio.Task(_reply(answer, ctx), loop=asyncio.get_running_loop(), eager_start=True)
+        task = self.reply_later(ctx, answer)
         if not task.done():
             self.open[place] = cast("MessageContext", ctx), task
             task.add_done_callback(lambda done: self._forget(place, done))
@@ -97,13 +120,12 @@ class ActorService(Actor[dict[str, Any]]):
             await groups.changed(name)
 
     async def on_stop(self) -> None:
-        """Tells first who watches here that the actors of this node have ended, which they all have."""
+        """Answers the open watches first, because all actors of this node have ended."""
         watches = [task for (_, op, _), (_, task) in self.open.items() if op == "watch"]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)
-        for _, task in list(self.open.values()):
-            task.cancel()
+        await super().on_stop()
 
 
-async def _reply(answer: Coroutine[Any, Any, Any], ctx: Context[dict[str, Any]]) -> None:
+async def _reply(answer: Coroutine[Any, Any, object], ctx: Context[dict[str, Any]]) -> None:
     ctx.reply(await answer)

@@ -1,4 +1,4 @@
-"""Calls that only the leader can carry out, from any node: changes of the members, and of the leader itself.
+"""The administration of a cluster, from any node: its members, their changes, and the transfer of leadership.
 
 Each member has an actor `$cluster`, which carries out the requests that other nodes send. All requests may be
 repeated, because a change that is already true changes nothing.
@@ -6,23 +6,26 @@ repeated, because a change that is already true changes nothing.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
-from casty.actor import Actor, Context
+from casty.actor import Context
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.remote.service import Service
+from casty.cluster.services.leader import Leader
 from casty.errors import (
     ActorUnavailableError,
     AskTimeoutError,
     ChangeRefusedError,
     CommitUncertainError,
     HandshakeError,
+    NotExecutedError,
     SystemStoppedError,
 )
 from casty.raft.configuration import encode_configuration
@@ -85,21 +88,27 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
 
 ACTOR: Final = "$cluster"
 
-PAUSE_SECONDS = 0.1
-"""Between two attempts, while there is no leader, or while the leader is busy."""
 
-ATTEMPT_SECONDS = 1.0
-"""How long a node that does not lead has to say so."""
+@dataclass(slots=True)
+class _Call:
+    """One request, and what its attempts have shown."""
+
+    request: dict[str, Any]
+    deadline: float
+    attempts: int = 0
+    is_certain: bool = True
+    """No attempt can have had an effect."""
+    reason: str = "no leader is known"
 
 
 class LeaderCalls:
     """Finds the leader and repeats a request until the leader has carried it out."""
 
-    def __init__(self, node: Node, mesh: Mesh, remote: RemoteMessaging, host: RaftHost) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, host: RaftHost, leader: Leader) -> None:
         self._node = node
-        self._mesh = mesh
         self._remote = remote
         self._host = host
+        self._leader = leader
 
     async def transfer(self, to: NodeId | None, seconds: float) -> None:
         """Lets another voter lead, and waits until this node follows it."""
@@ -115,49 +124,59 @@ class LeaderCalls:
     async def call(self, request: dict[str, Any], seconds: float) -> None:
         """Raises ChangeRefusedError if nothing has changed, and CommitUncertainError if that is not known."""
         await self._node.require_running("this call")
-        deadline = self._node.loop.time() + seconds
-        reason, is_certain, turn = "no leader is known", True, 0
-        hint: str | None = None  # the leader, according to the node that was asked last
-        while (rest := deadline - self._node.loop.time()) > 0:
-            target, was_hint = hint or self._candidate(turn), hint is not None
-            turn, hint = turn + 1, None
-            if target is not None:
-                answer = await self._ask(target, {**request, "seconds": rest}, rest)
-                result = answer["result"]
-                if result == Result.DONE:
-                    return
-                if result == Result.REFUSED:
-                    raise ChangeRefusedError(answer["reason"])
-                if result == Result.UNCERTAIN or answer["leader"] == target:
-                    reason = answer["reason"]
-                is_certain = is_certain and result == Result.BUSY
-                hint = answer["leader"] if answer["leader"] != target else None
-                if hint is not None and not was_hint:
-                    continue
-            await asyncio.sleep(min(PAUSE_SECONDS, rest))
-        if is_certain:
-            raise ChangeRefusedError(f"not done within {seconds:g} s: {reason}")
-        raise CommitUncertainError(
-            f"not known to be done within {seconds:g} s: {reason}; you may repeat the call"
-        )
+        call = _Call(request, self._node.loop.time() + seconds)
+        try:
+            await self._leader.retry(lambda: self._attempt(call), seconds)
+        except NotExecutedError:
+            if call.is_certain:
+                raise ChangeRefusedError(f"not done within {seconds:g} s: {call.reason}") from None
+            text = f"not known to be done within {seconds:g} s: {call.reason}; you may repeat the call"
+            raise CommitUncertainError(text) from None
+        except SystemStoppedError as error:
+            if call.is_certain:
+                raise
+            raise CommitUncertainError(f"not known to be done: {error}") from None
 
-    def _candidate(self, turn: int) -> NodeId | None:
-        """The node to ask: the leader if it is known, then the connected nodes in turn, then all again."""
-        routes, leader = self._mesh.routes, self._host.peers.leader_id
+    async def _attempt(self, call: _Call) -> None:
+        """Asks one node, and then the leader that it names. Raises NotExecutedError if neither has done it."""
+        target = self._candidate(call.attempts)
+        call.attempts += 1
+        for _ in range(2):
+            if target is None or self._node.loop.time() >= call.deadline:
+                break
+            was_certain, reason = call.is_certain, call.reason
+            call.is_certain, call.reason = False, self._unfinished(target)  # if the deadline ends the wait
+            answer = await self._ask(target, call)
+            result, leader = answer["result"], answer["leader"]
+            if result == Result.DONE:
+                return
+            if result == Result.REFUSED:
+                raise ChangeRefusedError(answer["reason"])
+            call.is_certain = was_certain and result == Result.BUSY
+            call.reason = answer["reason"] if result == Result.UNCERTAIN or leader == target else reason
+            target = leader if leader != target else None
+        raise NotExecutedError(call.reason)
+
+    def _unfinished(self, target: str) -> str:
+        is_here = target == self._node.identity.node_id
+        return "this node leads, and has not finished it" if is_here else f"node {target} has not answered"
+
+    def _candidate(self, attempt: int) -> NodeId | None:
+        """The node to ask: the leader if it is known, then each connected node, then all again."""
+        routes, leader = self._host.mesh.routes, self._host.peers.leader_id
         nodes = sorted({node_id for node_id, _ in [*routes.dialled, *routes.accepted]} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
-        return candidates[turn % len(candidates)] if candidates else None
+        return candidates[attempt % len(candidates)] if candidates else None
 
-    async def _ask(self, target: str, request: dict[str, Any], rest: float) -> dict[str, Any]:
+    async def _ask(self, target: str, call: _Call) -> dict[str, Any]:
+        rest = max(0.0, call.deadline - self._node.loop.time())
+        request = {**call.request, "seconds": rest}
+        if target == self._node.identity.node_id:
+            return await self.perform(request)
         try:
-            if target == self._node.identity.node_id:
-                async with asyncio.timeout(rest):
-                    return await self.perform(request)
             answer: dict[str, Any] = await self._remote.ref(NodeId(target), ACTOR).ask(request, timeout=rest)
         except (ActorUnavailableError, AskTimeoutError) as error:
             return _answer(Result.UNCERTAIN, str(error))
-        except TimeoutError:
-            return _answer(Result.UNCERTAIN, "this node leads, and has not finished it")
         return answer
 
     async def perform(self, request: dict[str, Any]) -> dict[str, Any]:
@@ -200,25 +219,27 @@ SNAPSHOT_SECONDS = 30.0
 """How long this node may take to apply everything before it makes a snapshot for a backup."""
 
 
-class Operations(Actor[dict[str, Any]]):
+class Operations(Service):
     """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
 
     def __init__(self, host: RaftHost, calls: LeaderCalls) -> None:
+        super().__init__()
         self._host = host
         self._calls = calls
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def on_error(self, exc: Exception) -> bool:
-        return True
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         if msg.get("op") == "status":
             ctx.reply(status(self._host))
-            return
-        answer = self._part(msg) if msg.get("op") == "snapshot" else self._calls.perform(msg)
-        task = asyncio.ensure_future(_reply(ctx, answer))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        else:
+            self.reply_later(ctx, self._answer(msg))
+
+    async def _answer(self, request: dict[str, Any]) -> dict[str, Any]:
+        try:
+            return await (
+                self._part(request) if request.get("op") == "snapshot" else self._calls.perform(request)
+            )
+        except Exception as error:
+            return _answer(Result.REFUSED, str(error) or repr(error))
 
     async def _part(self, request: dict[str, Any]) -> dict[str, Any]:
         """A part of a snapshot. Without an index, it is a new one with all that is committed now."""
@@ -243,18 +264,6 @@ class Operations(Actor[dict[str, Any]]):
             "checksum": snapshot.checksum,
             "data": data,
         }
-
-    async def on_stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-
-
-async def _reply(ctx: Context[dict[str, Any]], answer: Awaitable[dict[str, Any]]) -> None:
-    """Replies when the answer is there. Meanwhile the actor answers others."""
-    try:
-        ctx.reply(await answer)
-    except Exception as error:
-        ctx.reply({"result": "refused", "reason": str(error) or repr(error), "leader": None})
 
 
 def status(host: RaftHost) -> dict[str, Any]:

@@ -13,16 +13,16 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final, NoReturn
 
+from casty.base.futures import fail, resolve
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.applier import NOTHING, Applied
 from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.services.leader import PAUSE_SECONDS, Leader
 from casty.cluster.services.log_service import ACTOR, applied_of, index_of, message_of
 from casty.errors import (
-    ActorUnavailableError,
     ApplyError,
     CastyError,
     CommitUncertainError,
@@ -34,7 +34,7 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
-from casty.raft.types import Index, Millis, NodeId
+from casty.raft.types import Index, Millis
 from casty.replication.requests import SESSIONS, ClientRequest
 from casty.replication.sessions import Response, Status
 from casty.wire.packing import pack
@@ -71,9 +71,6 @@ class SendWindow:
         return min(size, waiting)
 
 
-PAUSE_SECONDS = 0.05
-"""Until the next attempt, if no leader becomes known before."""
-
 LAST_SHARE: Final = 0.1
 """A command stops waiting for an overloaded leader when only this share of its timeout is left. A later attempt
 would often end as uncertain."""
@@ -83,8 +80,7 @@ SENT_MAX = 1000
 session must not forget a response before its client has it (`Limits.responses`)."""
 
 START_BATCH_SIZE = 128
-"""So many commands of one call begin in a turn of the event loop. With thousands, this node could lose its
-office."""
+"""`execute_many` starts at most this many commands per loop iteration, so that heartbeats are not delayed."""
 
 IDLE_SECONDS = 1800.0
 """A session that was not used for so long is replaced, because members may soon end it (`Limits.idle`)."""
@@ -161,14 +157,14 @@ class LogClient:
     def __init__(
         self,
         node: Node,
-        remote: RemoteMessaging,
+        leader: Leader,
         host: RaftHost,
         commands: ValueCodec,
         results: ValueCodec,
     ) -> None:
         """`commands` encodes what this node executes, `results` decodes what the state machines return."""
         self._node = node
-        self._remote = remote
+        self._leader = leader
         self._host = host
         self._commands = commands
         self._results = results
@@ -186,8 +182,6 @@ class LogClient:
         """The requests that wait for the next attempt, by session and serial."""
         self._timer: asyncio.TimerHandle | None = None
         self._window = SendWindow()
-        self._asked: dict[asyncio.Timeout, NodeId] = {}
-        """The questions to leaders that have no answer yet."""
         self._ended: CastyError | None = None
         host.peers.leader_observers.append(self._follow_leader)
 
@@ -386,49 +380,21 @@ class LogClient:
 
     async def _forward(self, message: object, deadline: float | None) -> Applied:
         """Sends a request to another node, which leads."""
-        leader = self._leader()
         try:
-            return applied_of(await self._ask(leader, message, deadline=deadline))
+            return applied_of(await self._leader.ask(ACTOR, message, deadline))
         except MessageTooLargeError as error:  # the answer: `encode` has checked the size of the command
             raise CommitUncertainError(str(error)) from None
-
-    async def _ask(
-        self, leader: NodeId, message: object, actor: str = ACTOR, *, deadline: float | None = None
-    ) -> object:
-        """Asks the leader. Raises TimeoutError at the deadline, and CommitUncertainError if another node takes
-        over before it answers."""
-        scope = asyncio.timeout_at(deadline)
-        try:
-            async with scope:
-                self._asked[scope] = leader
-                return await self._remote.ref(leader, actor).ask(message, timeout=None)
-        except TimeoutError:
-            if scope.when() == deadline:
-                raise
-            raise CommitUncertainError(f"node {leader} no longer leads") from None
-        finally:
-            self._asked.pop(scope, None)
-
-    def _leader(self) -> NodeId:
-        """The leader. Raises NotExecutedError if there is none that can be asked."""
-        leader = self._host.peers.leader_id
-        if leader is None:
-            raise NotExecutedError("no leader is known")
-        if leader != self._node.identity.node_id and not self._remote.reaches(leader):
-            raise NotExecutedError(f"the leader, {leader}, is not connected")
-        return leader
 
     async def _open_session(self) -> None:
         """Opens a session. If that fails for good, the commands that wait for it get the error."""
         self._opening = _Attempts()
         try:
             while (applied := await self._attempt(_OPEN, self._opening)) is None:
-                await self._pause(_OPEN)
+                await self._leader.pause()
         except CastyError as error:
             waiting, self._queue = self._queue, deque()
             for waiter, _, _ in waiting:
-                if not waiter.done():
-                    waiter.set_exception(error)
+                fail(waiter, error)
         else:
             self._opening.reason = ""
             self._session = _Session(applied.index, self._node.loop.time())
@@ -452,55 +418,33 @@ class LogClient:
         except TimeoutError:
             raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
 
-    async def ask_leader(self, actor: str, query: object, seconds: float) -> Any:
-        """Asks an actor of the leader, and that of the next leader if necessary. The query must change nothing.
-
-        Raises NotExecutedError if no leader has answered within `seconds`.
-        """
-        await self._node.require_running("ask()")
-        reason = "there is no answer yet"
-        try:
-            async with asyncio.timeout(seconds):
-                while True:
-                    try:
-                        return await self._ask(self._leader(), query, actor)
-                    except (NotExecutedError, CommitUncertainError, ActorUnavailableError) as error:
-                        reason = str(error)
-                        await self._pause(_READ)
-        except TimeoutError:
-            raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}") from None
-
     async def _read_for_all(self) -> None:
         """Asks the leader for all reads that have come, again and again while there are more."""
         self._is_reading = True
         try:
             while self._read is not None:
                 waiting, self._read = self._read, None
-                await _settle(waiting, self._read_index())
+                try:
+                    resolve(waiting, await self._leader.retry(self._read_index, None))
+                except CastyError as error:
+                    fail(waiting, error)
         finally:
             self._is_reading = False
 
     async def _read_index(self) -> Index:
         """The leader's commit index, confirmed by a majority after this call (thesis §6.4)."""
-        while True:
-            try:
-                leader = self._leader()
-                if leader == self._node.identity.node_id:
-                    return await self._host.read_index()
-                return index_of(await self._ask(leader, {"op": "read"}))
-            except (NotExecutedError, CommitUncertainError, ActorUnavailableError):
-                await self._pause(_READ)
+        if self._leader.require() == self._node.identity.node_id:
+            return await self._host.read_index()
+        return index_of(await self._leader.ask(ACTOR, {"op": "read"}))
 
-    # ------------------------------------------------------------------------------------------- the leader
+    # ---------------------------------------------------------------------------------------------- retries
 
-    async def _pause(self, request: ClientRequest, deadline: float | None = None) -> None:
+    async def _pause(self, request: ClientRequest, deadline: float | None) -> None:
         """Waits until the leader changes, or for a moment. Raises TimeoutError at the deadline."""
         if self._ended is not None:
             raise self._ended
         place = request.session, request.serial
-        waiter = self._paused.get(place)
-        if waiter is None:
-            waiter = self._paused[place] = self._node.loop.create_future()
+        waiter = self._paused[place] = self._node.loop.create_future()
         if self._timer is None:
             self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._resume)
         async with asyncio.timeout_at(deadline):
@@ -514,23 +458,16 @@ class LogClient:
             self._timer.cancel()
             self._timer = None
         paused = self._paused
-        if (shared := paused.pop((0, 0), None)) is not None:  # reads, and the request that opens a session
-            shared.set_result(None)
         for place in sorted(paused)[: self._window.release(len(paused))]:
             paused.pop(place).set_result(None)
         if paused:
             self._timer = self._node.loop.call_later(PAUSE_SECONDS, self._resume)
 
     def _follow_leader(self) -> None:
-        """Gives up what a former leader was asked, because it may never answer, and asks the new one."""
-        leader = self._host.peers.leader_id
-        if leader is None:
-            return
-        for scope, asked in self._asked.items():
-            if asked != leader and not scope.expired():
-                scope.reschedule(self._node.loop.time())
-        self._window.is_limited = False
-        self._resume()
+        """Sends the paused requests to a new leader."""
+        if self._host.peers.leader_id is not None:
+            self._window.is_limited = False
+            self._resume()
 
 
 def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoReturn:
@@ -545,19 +482,6 @@ def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoRe
     raise error
 
 
-async def _settle[T](future: asyncio.Future[T], work: Awaitable[T]) -> None:
-    """Ends the future with what the work returns or raises."""
-    try:
-        result = await work
-    except CastyError as error:
-        if not future.done():
-            future.set_exception(error)
-            future.exception()  # marks it as seen: asyncio must not log it if nothing waits
-    else:
-        if not future.done():
-            future.set_result(result)
-
-
 _OPEN: Final = ClientRequest(pack(None), Millis(0), SESSIONS)
 """Opens a session."""
 
@@ -566,6 +490,3 @@ _REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError)
 
 _DONE: Final = (Status.OK, Status.FAILED)
 """Of a request that has taken effect."""
-
-_READ: Final = ClientRequest(b"", Millis(0))
-"""Stands for the reads among the paused requests."""

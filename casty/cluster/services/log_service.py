@@ -3,13 +3,13 @@ SESSION-7)."""
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any, Final
 
-from casty.actor import Actor, Context
+from casty.actor import Context
 from casty.base.text import shown
 from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.service import Service
 from casty.errors import (
     CastyError,
     CommitUncertainError,
@@ -37,43 +37,34 @@ _ERRORS: Final[dict[str, type[CastyError]]] = {
 """The codes of requests that have no response. After the second one the request may still take effect."""
 
 
-class LogService(Actor[dict[str, Any]]):
+class LogService(Service):
     """Passes requests to the log if this node leads. Several are in the log at the same time."""
 
     def __init__(self, host: RaftHost) -> None:
+        super().__init__()
         self._host = host
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    def on_error(self, exc: Exception) -> bool:
-        return True
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        task = asyncio.ensure_future(self._answer(msg, ctx))  # they begin in the order of the messages
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self.reply_later(ctx, self._answer(msg))
 
-    async def on_stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-
-    async def _answer(self, message: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+    async def _answer(self, message: dict[str, Any]) -> dict[str, Any]:
         try:
             match message:
                 case {"op": "read"}:
-                    ctx.reply({"index": await self._host.read_index()})
+                    return {"index": await self._host.read_index()}
                 case {"op": "execute"}:
                     request, seconds = _request_in(message), _seconds_in(message)
                     self._host.proposals.check(request.machine, request.command)
                     self._host.proposals.require_leading()
                     applied = await self._host.proposals.execute(request, None, seconds, is_remote=True)
                     status, data = applied.response
-                    ctx.reply({"index": applied.index, "status": str(status), "data": data})
+                    return {"index": applied.index, "status": str(status), "data": data}
                 case _:
                     raise SerializationError(f"{ACTOR} takes the op execute or read, not {shown(message)}")
         except CastyError as error:
             fault = SerializationError(str(error)) if isinstance(error, MessageTooLargeError) else error
             code = next((code for code, kind in _ERRORS.items() if isinstance(fault, kind)), "uncertain")
-            ctx.reply({"code": code, "text": str(error)})
+            return {"code": code, "text": str(error)}
 
 
 def message_of(request: ClientRequest, seconds: float | None = None) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from casty.base.arguments import SECONDS_MAX
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.services.leader import Leader
 from casty.cluster.services.log_client import LogClient
 from casty.dead_letters import DeadLetter
 from casty.errors import (
@@ -81,6 +82,7 @@ class Replicas:
         node: Node,
         remote: RemoteMessaging,
         host: RaftHost,
+        leader: Leader,
         client: LogClient,
         states: ValueCodec,
         values: ValueCodec,
@@ -88,6 +90,7 @@ class Replicas:
         """`states` encodes the states of actors, `values` their replies."""
         self._node = node
         self._host = host
+        self._leader = leader
         self._client = client
         self._states = states
         self._values = values
@@ -136,7 +139,8 @@ class Replicas:
                 if self._sent:
                     seconds = await self._follow_sent(address, seconds)
                 if name not in self._entity_types or self._host.raft is None:
-                    return await self._client.ask_leader(address, message, seconds)
+                    await self._node.require_running("ask()")
+                    return await self._leader.retry(lambda: self._leader.ask(address, message), seconds)
                 response = await self._read(name, key, message, seconds)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
