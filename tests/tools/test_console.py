@@ -9,18 +9,30 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from casty.cli.demo.view import LiveView, PlainView, Row, Tally, open_view
-from casty_console import argument, complain, is_coloured, json_text
+from casty_console import PLAIN, argument, complain, is_coloured, json_text
 from tests.support import ROOT, syntax_tree
 
 DATA = ROOT / "tests" / "tools" / "wire_dump" / "data"
 
 PLACES = ("casty", "conformance", "tools", "spec")
+OUR_OWN = {
+    "conformance/harness/process_reaper.py": "writes nothing",
+    "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
+    "conformance/fake_nodes.py": "its nodes break the rules on purpose",
+    "casty/__main__.py": "calls casty.cli.main",
+    "conformance/minimal/node.py": "uses nothing of this project",
+    "conformance/minimal/disk.py": "uses nothing of this project",
+    "conformance/minimal/peers.py": "uses nothing of this project",
+}
+"""Programs that need no console, and why."""
+
 CASTY = [sys.executable, "-m", "casty"]
 CONFORMANCE = [sys.executable, "-m", "conformance"]
 DUMP = [sys.executable, str(ROOT / "tools" / "wire-dump")]
@@ -195,7 +207,7 @@ def test_text_files_and_pipes_have_an_explicit_encoding() -> None:
     wrong: list[str] = []
     opened_as_text = re.compile(r"(?:^|\.)(?:open|fdopen)\((?:.*, )?['\"](?:r|w|a|x|r\+|w\+)['\"]")
     telling = re.compile(r"(?:read_text|write_text|open)\(|\btext=")
-    paths = [path for place in PLACES for path in sorted((ROOT / place).rglob("*.py"))]
+    paths = source_files()
     assert len(paths) > 100
     for path in paths:
         tree = syntax_tree(path) if telling.search(path.read_text(encoding="utf-8")) else ast.Module([], [])
@@ -224,3 +236,39 @@ def test_characters_that_a_stream_lacks_are_replaced(monkeypatch: pytest.MonkeyP
     assert json_text({"a": "é"}) == '{"a": "é"}'
     assert json_text({"a": "é\udcff"}) == '{"a": "\\u00e9\\udcff"}'
     assert argument("\udcff é") == "\\xff é"
+
+
+def source_files() -> list[Path]:
+    return sorted(path for place in PLACES for path in (ROOT / place).rglob("*.py"))
+
+
+def test_each_of_our_characters_has_an_ascii_equivalent() -> None:
+    """A new one in a text of the programs is put into the table, or is an example of what users write."""
+    examples = {"ß", "ö", "ñ", "é", "☃", "𝄞", "😀", "́", "\uffff", "\u202e", "\ufdfd", "\ud800"}
+    known = {*map(chr, range(128)), *PLAIN, *examples}
+    found: dict[str, str] = {}
+    for path in source_files():
+        text = path.read_text(encoding="utf-8")
+        may_have_others = {*text} - known or re.search(r"\\(?:[uUN]|x[89a-fA-F]|[2-7][0-7])", text)
+        for node in ast.walk(syntax_tree(path)) if may_have_others else ():
+            if isinstance(node, ast.Constant) and isinstance(node.value, str):
+                place = f"{path}:{node.lineno}"
+                found |= {sign: place for sign in node.value if ord(sign) > 127}
+    assert {sign: place for sign, place in found.items() if sign not in known} == {}
+    assert all(instead.isascii() for instead in PLAIN.values())
+
+
+def test_every_program_uses_the_console_module() -> None:
+    """What can be started as a script or a module, or is installed as a command."""
+    scripts = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]
+    installed = [place.partition(":")[0].replace(".", "/") for place in scripts.values()]
+    is_main = '__name__ == "__main__"'
+    started = {path for path in source_files() if is_main in path.read_text(encoding="utf-8")}
+    started |= {path for path in source_files() if any(str(path).endswith(f"/{name}.py") for name in installed)}
+    programs = {path for path in started if str(path.relative_to(ROOT)) not in OUR_OWN}
+    assert ROOT / "conformance" / "cli.py" in programs
+    for path in programs:
+        mains = [
+            node for node in syntax_tree(path).body if isinstance(node, ast.FunctionDef) and node.name == "main"
+        ]
+        assert [ast.unparse(mark) for main in mains for mark in main.decorator_list] == ["program"], path
