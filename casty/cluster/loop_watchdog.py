@@ -12,9 +12,10 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from casty.base import platform
-from casty.cluster.node.log_limiter import LogLimiter
+from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.raft_host.applier import Applier
 from casty.runtime.cell import Cell
+from casty.runtime.tracing import TracedActor
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +33,7 @@ class Culprit(NamedTuple):
 
 
 class LoopWatchdog:
-    """Looks from another thread whether the loop turns. Logs each actor and callback that blocks it for longer
+    """Looks from another thread whether the loop runs. Logs each actor and callback that blocks it for longer
     than two heartbeats."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, heartbeat: float, node: str) -> None:
@@ -40,17 +41,17 @@ class LoopWatchdog:
         self._loop = loop
         self._seconds = max(heartbeat, SECONDS_MIN)
         self._node = node
-        self._limiter = LogLimiter()
+        self._log = LimitedLogger(logger)
         self._thread_id = threading.get_ident()
-        self._turned_at = time.monotonic()
+        self._ran_at = time.monotonic()
         self._culprit: Culprit | None = None
-        """What ran when the loop did not turn."""
+        """What ran when the loop was blocked."""
         self._ended = platform.current().event()
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Begins to look. Called in the loop."""
-        self._turn()
+        self._beat()
         platform.current().thread(self._look, "casty-watchdog").start()
 
     def end(self) -> None:
@@ -59,28 +60,27 @@ class LoopWatchdog:
         if self._timer is not None:
             self._timer.cancel()
 
-    def _turn(self) -> None:
-        """Notes that the loop turns, and logs how long it did not."""
+    def _beat(self) -> None:
+        """Notes that the loop runs, and logs how long it did not."""
         now = time.monotonic()
-        blocked, culprit = now - self._turned_at, self._culprit
-        self._turned_at, self._culprit = now, None
+        blocked, culprit = now - self._ran_at, self._culprit
+        self._ran_at, self._culprit = now, None
         if blocked > 2 * self._seconds:
-            self._log(blocked, culprit or Culprit("", "unknown code"), now)
-        self._timer = self._loop.call_later(self._seconds, self._turn)
+            self._warn(blocked, culprit or Culprit("", "unknown code"))
+        self._timer = self._loop.call_later(self._seconds, self._beat)
 
-    def _log(self, seconds: float, culprit: Culprit, now: float) -> None:
-        added = self._limiter.allow((culprit.owner,), "", now)
-        if added is None:
-            return
+    def _warn(self, seconds: float, culprit: Culprit) -> None:
         if culprit.owner:
             text = f" by {culprit.owner} ({culprit.place}); run such work in a thread (to_thread)"
         else:
             text = f": the machine is overloaded, or code outside of actors takes too long ({culprit.place})"
-        logger.warning("the event loop of node %s was blocked for %.2f s%s%s", self._node, seconds, text, added)
+        self._log.warning(
+            f"the event loop of node {self._node} was blocked for {seconds:.2f} s{text}", key=(culprit.owner,)
+        )
 
     def _look(self) -> None:
         while not self._ended.wait(self._seconds / 2):
-            if self._culprit is None and time.monotonic() - self._turned_at > 1.5 * self._seconds:
+            if self._culprit is None and time.monotonic() - self._ran_at > 1.5 * self._seconds:
                 self._culprit = culprit_in(frames_of_threads().get(self._thread_id))
 
 
@@ -91,16 +91,20 @@ def culprit_in(frame: FrameType | None) -> Culprit:
     """The actor or the callback whose code is running in that frame, and the line."""
     places: list[str] = []
     while frame is not None:
-        owner = frame.f_locals.get("self") if frame.f_code.co_qualname in _CALLERS else None
+        code = frame.f_code
+        owner = frame.f_locals.get(code.co_varnames[0]) if code in _CALLERS else None
         if isinstance(owner, Cell):
             return Culprit(f"actor {owner.ref}", places[-1] if places else "between two messages")
         if isinstance(owner, Applier):
             return Culprit("the apply callback", places[-1] if places else "between two commands")
-        if frame.f_code.co_qualname != "TracedActor.receive":
-            places.append(f"{frame.f_code.co_filename}:{frame.f_lineno}, {frame.f_code.co_qualname}")
+        if code is not TracedActor.receive.__code__:
+            places.append(f"{code.co_filename}:{frame.f_lineno}, {code.co_qualname}")
         frame = frame.f_back
     return Culprit("", places[0] if places else "unknown code")
 
 
-_CALLERS = frozenset({"Cell._run", "Cell._start", "Cell._finish", "Applier._apply_one"})
-"""The functions that call the code of actors and callbacks."""
+_CALLERS = frozenset(
+    function.__code__
+    for function in (Cell._run, Cell._start, Cell._finish, Applier._apply_one)  # pyright: ignore[reportPrivateUsage] (only their code)
+)
+"""The methods that call the code of actors and callbacks."""

@@ -8,8 +8,10 @@ from typing import Any
 
 from casty.actor import ActorRef, Envelope, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
+from casty.base.futures import fail
 from casty.errors import ActorStoppedError, AskTimeoutError, CastyError, MailboxFullError, SerializationError
 from casty.runtime.cell import STOPPED, Cell
+from casty.runtime.deadlocks import Wait, note_wait
 from casty.runtime.host import Host
 from casty.runtime.mailbox import ASKS_MAX, YIELD_SIZE, BoundedMailbox
 
@@ -77,6 +79,7 @@ class LocalRef[M](ActorRef[M]):
                 host.asks_until_pause = ASKS_MAX
                 await asyncio.sleep(0)
             return ask.result()
+        note_wait(ask, cell)
         timer = None if timeout is None else host.loop.call_later(timeout, self._give_up, ask, msg, timeout)
         try:
             return await ask
@@ -174,7 +177,7 @@ def make_room(cell: Cell, *, can_wait: bool) -> None:
         raise MailboxFullError(text)
 
 
-class LocalAsk(asyncio.Future[Any]):
+class LocalAsk(Wait):
     """An asker in this process: the future that `ask` awaits, with the progress of the message."""
 
     __slots__ = ("progress",)
@@ -182,9 +185,12 @@ class LocalAsk(asyncio.Future[Any]):
     progress: Progress
     reply = asyncio.Future[Any].set_result
 
+    @property
+    def is_blocked(self) -> bool:
+        return not self.done() and self.progress != "handled without a reply"
+
     def fail(self, error: CastyError, /) -> None:
-        self.set_exception(error)
-        self.exception()  # marks it as retrieved, so that asyncio logs nothing if the asker is cancelled now
+        fail(self, error)
 
 
 class CheckedAsk(LocalAsk):

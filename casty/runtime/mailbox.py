@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any
 
 from casty.actor import Envelope, Mailbox, WhenFull
-from casty.runtime.deadlocks import Worker, circle_to_caller
+from casty.base.futures import resolve
+from casty.runtime.deadlocks import Wait, Worker, circle_to_caller, note_wait
 
 BATCH_SIZE = 128
 """How many messages an actor handles before it lets other tasks run. With half as many, small messages are
@@ -55,18 +56,21 @@ class BoundedMailbox(deque[Envelope]):
         """
         if len(self) - len(self._waiting) <= self.size:
             return []
-        room: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        room = Wait()
+        note_wait(room, owner)
         self._waiting.append(room)
         try:
             circle = await circle_to_caller(owner.task) if owner.task is not None else []
             if circle and room in self._waiting:
                 self._waiting.remove(room)
+                room.set_result(None)
                 return [task.get_name() for task in circle]
             await room
         except asyncio.CancelledError:
             if not room.done() or room.cancelled():
                 if room in self._waiting:
                     self._waiting.remove(room)
+                room.cancel()
                 self._remove(envelope)
                 self._let_in()
             raise
@@ -74,9 +78,7 @@ class BoundedMailbox(deque[Envelope]):
 
     def _let_in(self) -> None:
         while self._waiting and len(self) - len(self._waiting) < self.size:
-            room = self._waiting.popleft()
-            if not room.done():
-                room.set_result(None)
+            resolve(self._waiting.popleft(), None)
 
     def _remove(self, envelope: Any) -> None:
         # By identity, because an equal message may come from another sender.
