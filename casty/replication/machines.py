@@ -146,6 +146,8 @@ class StateMachines:
         self.leases = LeaseTable()
         self.on_difference: Callable[[Difference], None] = lambda difference: None
         """Called when a check has found another result here than on the leader."""
+        self.on_command: Callable[[Index, ClientRequest], None] | None = None
+        """For `casty.testing`: called with each request that a state machine gets."""
         self.is_active = False
         """Whether one of the user's state machines applies commands."""
         self._functions = {
@@ -240,7 +242,10 @@ class StateMachines:
             if difference is not None:
                 self.on_difference(difference)
             return Response(Status.OK, pack(None))
-        return self.sessions.earlier_response(request, self.time) if request.session else None
+        response = self.sessions.earlier_response(request, self.time) if request.session else None
+        if response is None and self.on_command is not None:
+            self.on_command(index, request)
+        return response
 
     def apply(self, name: str, command: object, at: LogPosition) -> object:
         """Calls the machine. The result may be awaitable."""

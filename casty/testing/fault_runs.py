@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
-from typing import Any
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
@@ -19,7 +18,6 @@ from casty.errors import (
     OverloadedError,
 )
 from casty.replication.requests import ClientRequest, read_header
-from casty.replication.sessions import Response
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import FAULTS, Faults
@@ -30,7 +28,7 @@ PAUSE_SECONDS = 0.2
 """The longest pause between two calls of one caller."""
 
 LINES_MAX = 60
-PATIENCE_SECONDS = 600.0
+FINISH_SECONDS = 600.0
 """How long calls may take after the faults."""
 
 _MISSED = (ActorUnavailableError, AskTimeoutError, CommitUncertainError, NotExecutedError, OverloadedError)
@@ -68,7 +66,7 @@ def run_with_faults(
     for seed in seeds:
         trial = _Trial(setup, operation, check, seed, size, seconds)
         try:
-            run(trial.run, seed=seed, timeout=seconds + PATIENCE_SECONDS)
+            run(trial.run, seed=seed, timeout=seconds + FINISH_SECONDS)
         except BaseException as error:
             error.add_note(f"Seed {seed} failed. To repeat it, call run_with_faults(..., seeds=[{seed}]).")
             trace = trial.cluster.computers.trace[-LINES_MAX:]
@@ -96,7 +94,7 @@ class _Trial:
         random = Random(f"{self.seed} trial")
         options = {"snapshot_every": random.choice((None, 20, 100)), "kept_entries": random.choice((0, 20))}
         system = await self.cluster.start(self.size, self._prepare, **options)
-        self._note_results(system)
+        parts_of(system).log_client.on_done = self._note_acknowledged
         computers = self.cluster.computers
         kinds = random.sample(FAULTS, random.randint(2, len(FAULTS)))
         faults = Faults(computers, self.seed, kinds, random.choice((0.5, 2.0)), random.choice((0.5, 2.0)))
@@ -122,29 +120,14 @@ class _Trial:
     # -------------------------------------------------------------------------------------------- the promises
 
     def _prepare(self, system: DistributedActorSystem) -> object:
-        """Notes what a member applies."""
-        machines = parts_of(system).raft_host.applier.machines
-        answer = machines.answer
-
-        def note(index: Any, request: ClientRequest) -> Response | None:
-            response = answer(index, request)
-            if response is None:
-                self.applied[index] = request.machine, request.command
-            return response
-
-        machines.answer = note  # type: ignore[method-assign]
+        parts_of(system).raft_host.applier.machines.on_command = self._note_applied
         return self.setup(system)
 
-    def _note_results(self, system: DistributedActorSystem) -> None:
-        """Notes the commands for which a caller got a result."""
-        response_to = parts_of(system).log_client.response_to
+    def _note_applied(self, index: int, request: ClientRequest) -> None:
+        self.applied[index] = request.machine, request.command
 
-        async def note(command: bytes, machine: str, seconds: float) -> Response:
-            response = await response_to(command, machine, seconds)
-            self.acknowledged[machine, command] += 1
-            return response
-
-        parts_of(system).log_client.response_to = note  # type: ignore[method-assign]
+    def _note_acknowledged(self, request: ClientRequest) -> None:
+        self.acknowledged[request.machine, request.command] += 1
 
     async def _compare(self) -> None:
         """Checks the promises, now that nothing is wrong."""

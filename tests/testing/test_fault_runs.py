@@ -9,6 +9,8 @@ from random import Random
 import pytest
 
 from casty import DistributedActorSystem, LogPosition
+from casty.cluster.raft_host.applier import Applied
+from casty.raft.types import Index
 from casty.replication.sessions import Response, Status
 from casty.testing import run_with_faults
 from casty.wire.packing import pack
@@ -46,10 +48,10 @@ def test_members_with_different_states_are_found() -> None:
 
 
 def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def lie(*call: object) -> Response:
-        return Response(Status.OK, pack(1))
+    async def lie(*call: object) -> Applied:
+        return Applied(Index(1), Response(Status.OK, pack(1)))
 
-    monkeypatch.setattr("casty.cluster.services.log_client.LogClient.response_to", lie)
+    monkeypatch.setattr("casty.cluster.services.log_client.LogClient._forward", lie)
     with pytest.raises(AssertionError, match="commands are lost, though callers got their results"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
 

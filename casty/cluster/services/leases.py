@@ -18,6 +18,7 @@ from typing import Final
 from casty.base import platform
 from casty.base.arguments import SECONDS_MAX
 from casty.base.containers import OrderedSet
+from casty.base.futures import fail
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.services.lease_times import LeaseDeadlines, free_at
@@ -250,8 +251,7 @@ class LeaseClient:
         try:
             token = await self.execute("take", name, revision, me.node_id, me.store_id, me.boot_id, millis)
         except CastyError as error:
-            if not granted.done():
-                granted.set_exception(error)
+            fail(granted, error)
             return
         if token:
             self._in_use += 1

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final, NoReturn
 
 from casty.base.futures import fail, resolve
@@ -163,6 +163,8 @@ class LogClient:
         results: ValueCodec,
     ) -> None:
         """`commands` encodes what this node executes, `results` decodes what the state machines return."""
+        self.on_done: Callable[[ClientRequest], None] | None = None
+        """For `casty.testing`: called with each request whose caller gets a response."""
         self._node = node
         self._leader = leader
         self._host = host
@@ -270,6 +272,8 @@ class LogClient:
                         self._number_waiting()
                 response = applied.response
                 if response.status in _DONE:
+                    if self.on_done is not None:
+                        self.on_done(request)
                     return response
                 if response.status is Status.EXPIRED and self._session is session:
                     self._session = None
