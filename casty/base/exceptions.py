@@ -68,7 +68,8 @@ def is_torn_down(exc: BaseException, task: asyncio.Task[Any] | None) -> bool:
 
 
 def raise_from_loop(exc: BaseException) -> None:
-    """Raises an exception that ends the program from the event loop, in its next turn, not in the caller."""
+    """Raises an exception that ends the program from the event loop, in its next iteration, not in the
+    caller."""
     asyncio.get_running_loop().call_soon(_raise, exc)
 
 

@@ -223,10 +223,8 @@ class ElectionMixin(ClusterSystem):
         - HandshakeError if no leader is known and all seeds and this node refuse each other, because they
           differ in cluster, size or version, or because the node id is in use; also if a member reports that
           this node's data directory is an older copy;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
         - ReentrancyError in a callback of the state machine;
-        - TypeError or ValueError for an invalid timeout;
-        - RuntimeError on a node with `member=False`, before the start, and outside the node's event loop.
+        - RuntimeError on a node with `member=False`, and the common errors (see `DistributedActorSystem`).
         """
         await self._parts.raft_host.readiness.wait(checked_timeout(timeout))
 
@@ -239,9 +237,7 @@ class ElectionMixin(ClusterSystem):
         - ChangeRefusedError if that node does not take over in time; the old leader leads on;
         - CommitUncertainError if the outcome is not known after `timeout` seconds;
         - ReentrancyError in a callback of the state machine;
-        - TypeError or ValueError for an invalid argument;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - RuntimeError before the start and outside the node's event loop.
+        - the common errors (see `DistributedActorSystem`).
         """
         target = checked_node_id(checked_text("to", to)) if to is not None else None
         seconds = checked_seconds("timeout", timeout)
@@ -279,9 +275,7 @@ class MembershipMixin(ClusterSystem):
         - ChangeRefusedError if nothing has changed, with the reason: for example, a new node did not get the
           log within `timeout` seconds;
         - CommitUncertainError if the outcome is not known, because the leader changed or was not reached;
-        - TypeError or ValueError for invalid arguments;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - RuntimeError before the start and outside the node's event loop.
+        - the common errors (see `DistributedActorSystem`).
         """
         given = {"add": add, "learn": learners, "remove": remove}
         lists = {name: checked_texts(name, ids, "node ids") for name, ids in given.items()}
@@ -387,9 +381,7 @@ class LogReplicationMixin(ClusterSystem):
         - NotExecutedError: no leader took it in time. It has no effect, now or later;
         - OverloadedError: the leader had too much to do for nine tenths of `timeout`. It has no effect;
         - SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it has no effect;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - TypeError or ValueError for an invalid argument;
-        - RuntimeError before the start and outside the node's event loop.
+        - the common errors (see `DistributedActorSystem`).
         """
         return await self._parts.log_client.execute(
             command, _own_machine(to), checked_seconds("timeout", timeout)
@@ -453,9 +445,7 @@ class LogReplicationMixin(ClusterSystem):
         - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
           fit a frame;
         - ReentrancyError in a callback of the state machine, because the call would wait for that callback;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - TypeError or ValueError for an invalid timeout;
-        - RuntimeError before the start and outside the node's event loop.
+        - the common errors (see `DistributedActorSystem`).
         """
         return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout)) is not None
 
@@ -476,9 +466,8 @@ class LogReplicationMixin(ClusterSystem):
         - TimeoutError if this node does not get the lease within `timeout` seconds; None means no limit;
         - LeaseLostError, as above;
         - OverloadedError and CommitUncertainError, as `execute`;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - RuntimeError on a node without the log (`member=False`), before the start, and outside the node's
-          event loop.
+        - RuntimeError on a node without the log (`member=False`), and the common errors (see
+          `DistributedActorSystem`).
 
         Raises TypeError or ValueError for an invalid argument.
         """
@@ -539,9 +528,8 @@ class SnapshotMixin(ClusterSystem):
           than the members accept;
         - OSError if the disk cannot store the snapshot; the log is unchanged and Raft continues;
         - ReentrancyError in a callback of the state machine;
-        - StorageError if Raft has failed here, and SystemStoppedError after the shutdown;
-        - RuntimeError without callbacks, on a node with `member=False`, before the start, and outside the
-          node's event loop.
+        - RuntimeError without callbacks or on a node with `member=False`, and the common errors (see
+          `DistributedActorSystem`).
         """
         return await self._parts.raft_host.create_snapshot()
 

@@ -86,6 +86,10 @@ class DistributedActorSystem(
     another loop or thread raise RuntimeError. Any thread may read the properties.
 
     Raises TypeError and ValueError for invalid options, and for options that contradict each other.
+
+    The methods that use the log have these common errors. TypeError or ValueError for an invalid argument, and
+    RuntimeError before the start or outside the node's event loop, are the caller's fault. StorageError means
+    that Raft has failed on this node, and SystemStoppedError that the node has shut down.
     """
 
     def __init__(

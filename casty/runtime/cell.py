@@ -1,8 +1,8 @@
 """The cell of one actor: its mailbox, its life cycle, and the task that runs it while it has messages.
 
 How an actor runs. An idle cell has no mailbox and no task. The first message creates both. The task (`_run`)
-calls `receive` for one message at a time and ends when the mailbox is empty. `post` starts it in the next turn
-of the loop; `ask` starts it at once, inside the asker's own step, and often returns with the answer.
+calls `receive` for one message at a time and ends when the mailbox is empty. `post` starts it in the next loop
+iteration; `ask` starts it at once, inside the asker's own step, and often returns with the answer.
 
 How it ends. `State` only moves forward. `close` refuses new messages. The task then handles or discards what is
 queued, stops the children, the youngest first, and calls `on_stop` (`_finish`). `_mark_stopped` is always the
@@ -150,7 +150,7 @@ class Cell(TreeNode["Cell"]):
             self._launch_soon()
 
     def ask(self, envelope: Envelope) -> None:
-        """Like `post`, for a message with an asker. An idle actor runs at once, to save a turn of the loop."""
+        """Like `post`, for a message with an asker. An idle actor runs at once, to save a loop iteration."""
         if self.inbox is None:
             if self.state is not LIVE:
                 raise self.stopped_error()
@@ -192,7 +192,7 @@ class Cell(TreeNode["Cell"]):
     def _launch(self) -> asyncio.Task[None] | None:
         """Starts the actor's task, unless one is running, and runs its first step at once.
 
-        If too many first steps run inside one another already, the task starts in the loop's next turn.
+        If too many first steps run inside one another already, the task starts in the next loop iteration.
         """
         host = self.host
         if self._queue is None or (self.task is not None and not self.task.done()):

@@ -184,7 +184,7 @@ class SharedGroup(Group[Any]):
             async with asyncio.timeout(checked_timeout(timeout)):
                 while len(self.refs) < count:
                     if host.is_closed:
-                        raise SystemStoppedError(f"the system is shut down; nobody else joins {self.name!r}")
+                        raise SystemStoppedError(f"the system is shut down; no other actor joins {self.name!r}")
                     await self._groups.changed(self.name)
         except TimeoutError:
             text = f"group {self.name!r} has {len(self.refs)} of {count} members after {timeout or 0:g} s"

@@ -23,8 +23,8 @@ HOOKS: dict[str, tuple[str, ...]] = {
 
 async def call_on_error(actor: Actor[Any], exc: BaseException) -> bool:
     """Calls `on_error`, sync or async, and returns whether the actor continues. Raises what the hook raises."""
-    verdict = actor.on_error(for_actor(exc))
-    return bool(await verdict if inspect.isawaitable(verdict) else verdict)
+    goes_on = actor.on_error(for_actor(exc))
+    return bool(await goes_on if inspect.isawaitable(goes_on) else goes_on)
 
 
 async def call_on_stop(actor: Actor[Any]) -> None:

@@ -109,6 +109,19 @@ def test_every_link_leads_somewhere() -> None:
     assert missing == []
 
 
+def test_every_module_that_a_page_names_exists() -> None:
+    """By its whole path or by the end of it."""
+    modules = [
+        f"/{path}"
+        for top in ("casty", "conformance", "spec", "tests", "tools")
+        for path in (ROOT / top).rglob("*.py")
+    ]
+    text = (DOCS / "internals" / "architecture.md").read_text() + (ROOT / "CONTRIBUTING.md").read_text()
+    named = re.findall(r"(?<![\w/.…*])\w[\w/]*\.py\b", text)
+    assert "parts.py" in " ".join(named)
+    assert [name for name in named if not any(module.endswith(f"/{name}") for module in modules)] == []
+
+
 def has_anchor(file: Path, anchor: str) -> bool:
     text = file.read_text()
     titles = [

@@ -148,10 +148,10 @@ class Report:
     def summary(self) -> dict[str, Any]:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
-        verdict = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
+        conclusion = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
         if len(self.clusters) > 1:
-            verdict = dict.fromkeys(verdict)
-        return {**verdict, "clusters": len(self.clusters), "nodes": self.nodes}
+            conclusion = dict.fromkeys(conclusion)
+        return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
 
 
 # ------------------------------------------------------------------------------------------------- the table
@@ -197,19 +197,19 @@ def _aligned(row: Sequence[str], widths: Sequence[int]) -> str:
 def conclusions(report: Report, options: str) -> Iterator[str]:
     """Whether the cluster works, and what to do. `options` complete the commands that this proposes."""
     if not report.members:
-        outlooks = dict.fromkeys(status["outlook"] for status in report.nodes.values() if status)
-        yield from (_sentence(outlook) for outlook in outlooks or ["no node answers"])
+        diagnoses = dict.fromkeys(status["outlook"] for status in report.nodes.values() if status)
+        yield from (_sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
         return
     if report.is_changing:
         yield "The members are being changed."
     working, total, needed = report.voters
     if report.spare < 0:
-        verdict = "it accepts no commands"
+        conclusion = "it accepts no commands"
     elif report.leader is None:
-        verdict = "they are electing a leader"
+        conclusion = "they are electing a leader"
     else:
-        verdict = f"{report.spare or 'none'} may fail"
-    yield f"The cluster has {working} of {total} voters and needs {needed}: {verdict}."
+        conclusion = f"{report.spare or 'none'} may fail"
+    yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
     others = iter(report.others)
     for node_id, state in report.troubles.items():
         yield f"\n{node_id} {state}. {_advice(report, node_id, state, others, options)}"
@@ -234,9 +234,9 @@ def several_clusters(report: Report) -> str | None:
     return "\n".join([*lines, advice])
 
 
-def _sentence(outlook: str) -> str:
-    """The outlook of a node, with each reason on a line of its own."""
-    first, *reasons = outlook.split("; ")
+def _sentence(diagnosis: str) -> str:
+    """The diagnosis of a node, with each reason on a line of its own."""
+    first, *reasons = diagnosis.split("; ")
     return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])
 
 

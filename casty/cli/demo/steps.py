@@ -32,7 +32,7 @@ PERIOD = 0.1
 PAUSE = 1.0
 """Seconds between two steps in the live view."""
 
-PATIENCE = 12.0
+STEP_SECONDS = 12.0
 """Time limit of one step, in seconds."""
 
 
@@ -56,13 +56,13 @@ def run_demo(arguments: argparse.Namespace) -> int:
                 complain(f"casty demo: {error}")
                 return EXIT_USAGE
         try:
-            verdict = asyncio.run(_run(folder, view))
+            summary = asyncio.run(_run(folder, view))
         except (DemoFailedError, RuntimeError, TimeoutError) as error:
             view.close()
             complain(f"\nThe demonstration failed: {error}")
             return 1
         view.close()
-        print(verdict)
+        print(summary)
         return 0
 
 
@@ -184,19 +184,19 @@ class _Show:
         self._statuses.pop(lost, None)
         self._view.event(f"the machine of {lost} is lost for good: its disk is deleted", "bad")
         await _start(self._nodes, [new], self._folder, self._view)
-        await self._system.change_members([new], [lost], timeout=PATIENCE)
+        await self._system.change_members([new], [lost], timeout=STEP_SECONDS)
         del self._nodes[lost]
         self._view.event(f"{new} has got the log from the others, and takes the place of {lost}", "good")
 
     async def _grow(self, *new: str) -> None:
         await _start(self._nodes, new, self._folder, self._view)
-        await self._system.change_members(new, timeout=PATIENCE)
+        await self._system.change_members(new, timeout=STEP_SECONDS)
         self._view.event(f"the cluster has grown to {len(self._nodes)}: {', '.join(self._nodes)}", "good")
 
     async def _shrink(self) -> None:
         """Removes the machines that are left of the first ones."""
         old = [who for who in FIRST if who in self._nodes]
-        await self._system.change_members(remove=old, timeout=PATIENCE)
+        await self._system.change_members(remove=old, timeout=STEP_SECONDS)
         for who in old:
             await self._nodes.pop(who).stop()
             self._statuses.pop(who, None)
@@ -289,8 +289,8 @@ class _Show:
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:
-            async with asyncio.timeout(PATIENCE):
+            async with asyncio.timeout(STEP_SECONDS):
                 while not condition():
                     await asyncio.sleep(PERIOD / 2)
         except TimeoutError:
-            raise DemoFailedError(f"waited {PATIENCE:g} s for {what}") from None
+            raise DemoFailedError(f"waited {STEP_SECONDS:g} s for {what}") from None

@@ -30,7 +30,7 @@ PLACES_MAX = 4
 """Limit of addresses of one host in one attempt. The others follow when these have failed."""
 
 REMEMBERED_MAX = 1024
-"""Limit of hosts whose failed addresses are remembered, and of finished DNS lookups that nobody has used."""
+"""Limit of hosts whose failed addresses are remembered, and of finished DNS lookups that were not used."""
 
 
 class Dialler:

@@ -24,7 +24,7 @@ from casty.cluster.node.address import Address
 logger = logging.getLogger(__name__)
 
 BACKLOG = 128
-"""Length of the kernel's queue of new connections, and limit of those accepted in one turn of the loop."""
+"""Length of the kernel's queue of new connections, and limit of those accepted in one loop iteration."""
 
 RETRY_SECONDS = 0.5
 """How long nothing is accepted after the last file descriptor is used."""

@@ -502,8 +502,8 @@ class Mesh:
         may be wrong. Its operator must check (spec HELLO-11)."""
         if not self.node.identity.member:
             return
-        if (news := self.refusals.note_stale(who, text)) is not None:
-            logger.error("%s: %s", self.node.known_as, news)
+        if (line := self.refusals.note_stale(who, text)) is not None:
+            logger.error("%s: %s", self.node.known_as, line)
         self._announce_refusal()
 
     def _note_refusal(self, dial: Dial | None, code: str, text: str) -> None:

@@ -5,9 +5,9 @@ How it works. A directory's revision rises with each write and with each start o
 only after it is durable. So a process must start with at least the revision that the last process reported; a
 lower one means that the directory was replaced by an older copy.
 
-If somebody writes to a copy, its revision can rise to any number. So a hello also lists the latest boots of the
-directory, each with the revision at its start. The list must contain the last boot that this node knows, with
-all that it wrote, and must not contain a boot that was refused.
+If a process writes to a copy, its revision can rise to any number. So a hello also lists the latest boots of
+the directory, each with the revision at its start. The list must contain the last boot that this node knows,
+with all that it wrote, and must not contain a boot that was refused.
 """
 
 from __future__ import annotations
