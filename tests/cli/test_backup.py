@@ -124,14 +124,14 @@ def test_a_recovery_follows_a_link_and_refuses_a_mount_point(
     place = tmp_path / "disk" / "n1"
     place.parent.mkdir()
     begin_new_cluster(place, NodeId("n1"), Term(3), SNAPSHOT, [b"state"], ())
-    (tmp_path / "connection").symlink_to(place)
+    (tmp_path / "link").symlink_to(place)
     with monkeypatch.context() as patch:
         patch.setattr(Path, "is_mount", lambda self: self == place)
-        assert main(["recover", str(tmp_path / "connection"), "--new-cluster", "--yes"]) == 78
+        assert main(["recover", str(tmp_path / "link"), "--new-cluster", "--yes"]) == 78
     assert "a mount point cannot be renamed; copy" in capsys.readouterr().err
-    assert main(["recover", str(tmp_path / "connection"), "--new-cluster", "--yes"]) == 0
+    assert main(["recover", str(tmp_path / "link"), "--new-cluster", "--yes"]) == 0
     assert sorted(path.name for path in place.parent.iterdir()) == ["n1", "n1.before-recovery"]
-    assert (tmp_path / "connection").is_symlink()
+    assert (tmp_path / "link").is_symlink()
 
 
 def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:

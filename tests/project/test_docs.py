@@ -88,7 +88,7 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    """Under 900 words: the rest is in the pages it connections to."""
+    """Under 900 words: the rest is in the pages it links to."""
     assert len(README.split()) < 900
 
 

@@ -33,7 +33,7 @@ ANSWER_SECONDS = 60.0
 
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Saves all that is committed now, with a checksum, in one file."""
-    path = absolute(arguments.file, "the file").resolve()  # the file behind a connection
+    path = absolute(arguments.file, "the file").resolve()  # the file behind a symbolic link
     if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
         raise ValueError(f"{path}: expected a new file or an older backup; a backup replaces nothing else")
     leader = (await look_at_one_cluster(system)).leader
@@ -111,7 +111,7 @@ def _recover(arguments: argparse.Namespace) -> int:
     """Makes a cluster of its own of one stopped node, because a majority of the disks is lost for good."""
     place = absolute(
         arguments.directory, "the directory"
-    ).resolve()  # behind a connection, and on the same disk
+    ).resolve()  # behind a symbolic link, and on the same disk
     if not _is_store(place):
         raise UnusableStoreError(f"{place}: not the data directory of a node")
     if place.is_mount():
