@@ -17,6 +17,9 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
+STEADY = ("cluster", "cli", "project/test_docs.py", "project/test_services_page.py", "runtime/test_watch.py")
+"""The tests that run real nodes in their own process."""
+
 # Containers often forbid byte code. Each worker and each node would then compile every module again.
 sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -57,11 +60,19 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("event_loop", ["asyncio", uvloop])
 
 
+def _has_nodes_in_this_process(test: pytest.Function) -> bool:
+    """Whether the test runs on `SteadyLoop`, so that a busy machine makes no timeout of its nodes expire."""
+    is_listed = any(test.path.is_relative_to(support.ROOT / "tests" / path) for path in STEADY)
+    return is_listed and test.get_closest_marker("processes") is None
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     """Runs the coroutine; leaves every other test to pytest."""
     callspec = getattr(pyfuncitem, "callspec", None)
     support.event_loop = "asyncio" if callspec is None else callspec.params.get("event_loop", "asyncio")
+    if support.event_loop == "asyncio" and _has_nodes_in_this_process(pyfuncitem):
+        support.event_loop = "steady"
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
     arguments = inspect.signature(pyfuncitem.obj).parameters

@@ -15,7 +15,7 @@ import pytest
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
 from tests.cluster.network.test_tls import authority
-from tests.processes.nodes import ALONE, NodeProcess, kv, node
+from tests.processes.nodes import ALONE, STABLE, NodeProcess, kv, node
 from tests.support import ROOT
 
 pytestmark = pytest.mark.processes
@@ -66,10 +66,9 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
 
 async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
     """TRANSFER-2: the capability `members` is not needed for that. The command asks the others who leads."""
-    pair = ("--size", "2", "--election-ms", "500", "--heartbeat-ms", "100")
-    async with node(tmp_path, *pair) as n1:
+    async with node(tmp_path, "--size", "2", *STABLE) as n1:
         await n1.ready()
-        settings = ("CF_NODE_ID=n2", "CF_N=2", "CF_ELECTION_MS=5000", f"CF_SEEDS={n1.listen}")
+        settings = ("CF_NODE_ID=n2", "CF_N=2", "CF_ELECTION_MS=60000", f"CF_SEEDS={n1.listen}")
         under = ("env", f"PYTHONPATH={MINIMAL}", *settings)
         async with node(tmp_path, node_id="n2", under=under, module="node") as n2:
             await n2.ready()
@@ -81,7 +80,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
 
 async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
     """MEMBERS-7: each command prints the members as they are afterwards."""
-    async with node(tmp_path, *ALONE) as n1:
+    async with node(tmp_path, "--size", "1", *STABLE) as n1:
         await n1.ready()
         seeds = ("--seeds", n1.listen)
         await casty_until(0, "status", *seeds)

@@ -16,12 +16,16 @@ from casty import DistributedActorSystem
 from casty.cluster.mixins import LogReplicationMixin
 from casty.cluster.network.connection import Connection
 from casty.raft.types import NodeId
+from tests import support
 
 CLUSTER = f"test {os.getpid()}"
 """Another one for each process, because a node may dial a port that a node of another test has by now."""
 
 BOUND = 20.0
 """Seconds within which whatever is waited for has happened, even on a machine with much else to do."""
+
+REAL_ELECTION_SECONDS = 2.0
+"""The election timeout of nodes that do not run on `SteadyLoop`. A busy machine delays no answer so long."""
 
 
 def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any) -> DistributedActorSystem:
@@ -30,7 +34,9 @@ def node(*seeds: object, size: int = 3, host: str = "127.0.0.1", **options: Any)
     It keeps nothing behind a snapshot: logs are short here.
     """
     addresses = [str(seed.listen if isinstance(seed, DistributedActorSystem) else seed) for seed in seeds]
-    heartbeat, election = (0.01, 0.02) if size == 1 else (0.05, 0.5)  # alone, nobody can be faster
+    heartbeat, election = (0.01, 0.02) if size == 1 else (0.05, 0.5)  # a single node needs no answers
+    if size > 1 and support.event_loop == "uvloop":
+        election = REAL_ELECTION_SECONDS
     options.setdefault("cluster", CLUSTER)
     options.setdefault("kept_entries", 0)
     options.setdefault("heartbeat_interval", heartbeat)

@@ -20,8 +20,9 @@ class Sleeper(Actor[float]):
         ctx.reply(None)
 
 
-def blocks(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [record.getMessage() for record in caplog.records if "event loop" in record.getMessage()]
+def blocks(caplog: pytest.LogCaptureFixture, words: str = " s by ") -> list[str]:
+    """The lines that name an actor or a callback. A busy machine causes others at any time."""
+    return [line for line in caplog.messages if "event loop" in line and words in line]
 
 
 async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
@@ -30,10 +31,10 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
     watchdog.start()
     try:
         time.sleep(0.5)  # noqa: ASYNC251
-        await until(lambda: blocks(caplog))
+        await until(lambda: blocks(caplog, ""))
     finally:
         watchdog.end()
-    assert "the machine is overloaded, or code outside of actors takes too long (" in blocks(caplog)[0]
+    assert "the machine is overloaded, or code outside of actors takes too long (" in blocks(caplog, "")[0]
 
 
 async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCaptureFixture) -> None:

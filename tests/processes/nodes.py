@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from tests.cluster.harness import REAL_ELECTION_SECONDS
 from tests.support import ROOT
 from tests.support.peers import Peer
 
@@ -118,6 +119,9 @@ async def node(
 
 ALONE = ("--size", "1", "--election-ms", "100", "--heartbeat-ms", "30")
 """Arguments of a node that soon leads itself."""
+
+STABLE = ("--election-ms", str(round(REAL_ELECTION_SECONDS * 1000)), "--heartbeat-ms", "100")
+"""Arguments of nodes that must keep their leader, also on a busy machine."""
 
 
 async def kv(peer: Peer, number: int, **request: Any) -> dict[str, Any]:

@@ -12,7 +12,7 @@ import pytest
 
 from casty.cluster.network.listener import RESERVE_MIN
 from casty.wire import _protocol as p
-from tests.processes.nodes import NodeProcess, limited, node
+from tests.processes.nodes import STABLE, NodeProcess, limited, node
 from tests.support import run
 from tests.support.peers import Peer, gone
 
@@ -23,7 +23,7 @@ IDLE = 220
 """Far more than there are descriptors, and than PENDING_HELLOS_MAX."""
 
 FEW = limited("RLIMIT_NOFILE", DESCRIPTORS)
-TWO = ("--size", "2", "--election-ms", "400", "--heartbeat-ms", "100")
+TWO = ("--size", "2", *STABLE)
 
 
 class Crowd:

@@ -15,6 +15,9 @@ from typing import Any, Final
 
 import pytest
 
+from casty.base import platform
+from tests.support.steady_loop import SteadyLoop, SteadyPlatform
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 """The checkout."""
 DOCS: Final = ROOT / "casty" / "docs"
@@ -25,7 +28,7 @@ def _uvloop() -> asyncio.AbstractEventLoop:
     return made
 
 
-LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop}
+LOOPS: Final = {"asyncio": asyncio.new_event_loop, "uvloop": _uvloop, "steady": SteadyLoop}
 event_loop = "asyncio"
 """The loop that `run` makes. A test with the mark `event_loops` runs once with each."""
 
@@ -35,6 +38,8 @@ def run[T](main: Coroutine[Any, Any, T], *, timeout: float = 120.0) -> T:
     times what any test takes, also where ten others run."""
 
     async def bounded() -> T:
+        if isinstance(loop := asyncio.get_running_loop(), SteadyLoop):
+            platform.active.set(SteadyPlatform(loop))
         async with asyncio.timeout(timeout):
             return await main
 

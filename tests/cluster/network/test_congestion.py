@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -15,6 +14,7 @@ from casty.wire import _protocol as p
 from tests.cluster.actors import Echo, Keeper, Mute, Odd, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
 from tests.support.peers import Listener, clogged, peer_of
+from tests.support.steady_loop import block
 
 pytestmark = pytest.mark.event_loops
 
@@ -140,7 +140,7 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
         sending = asyncio.create_task(ref.send(bytes(15 << 20)))
         connection = dialled(b, str(a.node_id))
         await until(lambda: connection.out.is_busy)
-        time.sleep(0.3)  # noqa: ASYNC251 (a callback that blocks the event loop)
+        block(0.3)
         connection.out.check_progress()  # as the sweep does, which may come before the loop writes again
         await within(asyncio.gather(sending, ref.send("next")))
         assert len(await renewer.until(2)) == 2
@@ -271,7 +271,7 @@ async def test_closing_does_not_wait_for_ever_for_a_peer_that_does_not_read(
 @pytest.mark.slow
 async def test_asks_do_not_delay_raft() -> None:
     """MSG-6: a leader stays leader under a heavy load of asks."""
-    async with cluster(election_timeout=0.8) as nodes:
+    async with cluster() as nodes:
         leader = next(node for node in nodes if node.is_leader)
         other = others(nodes, leader)[0]
         await leader.spawn(Echo, name="echo")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-import time
 from typing import Any
 
 import pytest
@@ -17,6 +16,7 @@ from tests.cluster.harness import until, within
 from tests.cluster.raft_host.appliers import bench
 from tests.support import UnspeakableError, run
 from tests.support.raising import ClosedError, OutcomeError
+from tests.support.steady_loop import block
 
 
 async def test_callbacks_may_be_plain_or_async_and_get_only_commands() -> None:
@@ -260,7 +260,7 @@ async def test_slow_commands_let_other_tasks_run() -> None:
     """MSG-6: 64 blocking callbacks in a row would cause an election."""
     async with bench() as b:
         turns: list[int] = []
-        b.applier.set_apply_callback(lambda command: time.sleep(0.02))
+        b.applier.set_apply_callback(lambda command: block(0.02))
         b.commit(1, *range(8))
         while b.applier.last_applied < 8:
             turns.append(b.applier.last_applied)

@@ -148,7 +148,7 @@ async def test_a_slow_callback_is_waited_for_and_the_timeout_counts(tmp_path: Pa
 
 async def test_a_request_that_left_before_the_call_is_not_enough() -> None:
     """[ACTOR-38], PEER-6: it does not have what was committed meanwhile."""
-    async with cluster(election_timeout=5.0) as nodes:
+    async with cluster() as nodes:
         machines = {each.node_id: Recorder(each) for each in nodes}
         leader = await append(nodes, "first")
         late = others(nodes, leader)[0]
@@ -346,7 +346,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
 
 async def test_the_pong_of_a_regular_ping_is_not_an_answer() -> None:
     """PEER-8: it proves nothing about the time since the call."""
-    async with cluster(election_timeout=5.0) as nodes:
+    async with cluster() as nodes:
         leader = await leader_of(nodes)
         follower = others(nodes, leader)[0]
         connection = accepted(follower, str(leader.node_id), "raft")

@@ -86,9 +86,9 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
         ref = b.ref("a", "mute")
         with pytest.raises(
             AskTimeoutError,
-            match=r"^actor mute on node a gave no answer to int in 0\.02 s: sent; node a was last",
+            match=r"^actor mute on node a gave no answer to int in 0\.5 s: sent; node a was last",
         ):
-            await ref.ask(1, timeout=0.02)
+            await ref.ask(1, timeout=0.5)  # the ask must not expire before the actor gets it
         assert len(b._parts.remote.asks) == 0
         patient = asyncio.create_task(ref.ask(2, timeout=None))
         await until(lambda: len(mute.asked) == 2)
