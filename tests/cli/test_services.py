@@ -15,7 +15,7 @@ from casty import DistributedActorSystem
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
 from casty.wire import _protocol as p
-from tests.cluster.harness import cluster, leader_of, others, until
+from tests.cluster.harness import cluster, leader_of, until
 from tests.support.peers import Peer, peer_of
 
 
@@ -34,29 +34,6 @@ async def kv(peer: Peer, **request: object) -> dict[str, Any]:
     answer = await peer.ask("$kv", request, timeout_ms=9000)
     value: dict[str, Any] = answer["value"]
     return value
-
-
-async def test_a_request_is_answered_when_it_is_committed_and_applied() -> None:
-    """KV-1, KV-2: each op, with value, index and term."""
-    async with served() as (leader, peer):
-        steps: list[tuple[dict[str, object], object]] = [
-            ({"op": "put", "key": "k", "value": "a"}, None),
-            ({"op": "get", "key": "k"}, "a"),
-            ({"op": "get", "key": "none"}, None),
-            ({"op": "cas", "key": "k", "expect": "b", "value": "c"}, False),
-            ({"op": "cas", "key": "k", "expect": "a", "value": "c"}, True),
-            ({"op": "append", "key": "k", "value": "de"}, 3),
-            ({"op": "incr", "key": "n", "value": 5}, 5),
-            ({"op": "incr", "key": "n", "value": -7}, -2),
-            ({"op": "delete", "key": "k"}, True),
-            ({"op": "delete", "key": "k"}, False),
-        ]
-        assert leader._parts.raft_host.raft is not None
-        term = leader._parts.raft_host.raft.status().term
-        index = 1
-        for request, value in steps:
-            index += request["op"] != "get"  # a read needs no entry in the log
-            assert await kv(peer, **request) == {"ok": True, "value": value, "index": index, "term": term}
 
 
 async def test_several_requests_are_in_the_log_at_the_same_time() -> None:
@@ -97,24 +74,6 @@ async def test_an_invalid_request_is_definitely_without_effect() -> None:
         assert (await kv(peer, op="get", key="s"))["value"] == "text"
         answer = await peer.ask("$kv", "not a map", 5)
         assert (answer["code"], answer["error_type"]) == ("ACTOR_FAILED", "UnhandledMessage")
-
-
-async def test_a_follower_names_the_leader() -> None:
-    """KV-2: not_leader is definite."""
-    async with cluster() as nodes:
-        for system in nodes:
-            await offer(system)
-        leader = await leader_of(nodes)
-        follower = others(nodes, leader)[0]
-        async with peer_of(follower) as peer:
-            answer = await kv(peer, op="put", key="k", value=1)
-            assert answer == {
-                "ok": False,
-                "code": "not_leader",
-                "definite": True,
-                "leader": leader.node_id,
-                "text": "ask the leader",
-            }
 
 
 async def test_the_outcome_of_an_uncertain_request_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from casty.cluster.network.listener import RESERVE_MIN
-from casty.wire import _protocol as p
 from tests.processes.nodes import STABLE, NodeProcess, limited, node
 from tests.support import run
 from tests.support.peers import Peer, gone
@@ -27,28 +26,23 @@ TWO = ("--size", "2", *STABLE)
 
 
 class Crowd:
-    """A mesh that does nothing."""
+    """Connections that do nothing."""
 
     def __init__(self, crowded: NodeProcess) -> None:
         self.open: list[Peer] = []
         self.refused = 0
         self._node = crowded
 
-    async def grow(self, *, greeting: bool) -> None:
+    async def grow(self) -> None:
         """One more, which the node may accept or close."""
         peer = await self._node.connect(f"idle{len(self.open) + self.refused}")
         try:
-            if greeting:
-                await peer.greet()
+            await peer.greet()
             self.open.append(peer)
         except (AssertionError, ConnectionError):
             self.refused += 1
             peer.close()
             await gone(peer)
-
-    async def closed(self) -> list[str | None]:
-        """Waits until the node has closed them all; with which ERROR each."""
-        return list(await asyncio.gather(*(peer.refused() for peer in self.open)))
 
     async def leave(self) -> None:
         for peer in self.open:
@@ -104,7 +98,7 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
             term = (await status(at_rich))["term"]
             crowd = Crowd(poor)
             for _ in range(IDLE):
-                await crowd.grow(greeting=True)
+                await crowd.grow()
             assert crowd.refused > IDLE - DESCRIPTORS + RESERVE_MIN
             assert len(crowd.open) > DESCRIPTORS // 2
 
@@ -117,43 +111,9 @@ def test_idle_connections_take_no_descriptor_that_raft_needs(tmp_path: Path) -> 
 
             await crowd.leave()
             while crowd.open == []:
-                await crowd.grow(greeting=True)
+                await crowd.grow()
             await crowd.leave()
             assert poor.log.count("new connections") == 1
-
-    run(main(), timeout=120)
-
-
-def test_connections_without_a_hello_are_bounded_in_number_and_time(tmp_path: Path) -> None:
-    """HELLO-3, limits pending_hellos_max and hello_seconds_max: peers with a hello are accepted afterwards."""
-
-    async def main() -> None:
-        async with two_nodes(tmp_path) as (poor, rich, at_poor, at_rich):
-            await committed(at_poor, at_rich)
-            began = asyncio.get_running_loop().time()
-            crowd = Crowd(poor)
-            for _ in range(IDLE):
-                await crowd.grow(greeting=False)
-            codes = await crowd.closed()
-            passed = asyncio.get_running_loop().time() - began
-            assert codes.count("HELLO_TIMEOUT") == p.PENDING_HELLOS_MAX
-            assert codes.count(None) == IDLE - p.PENDING_HELLOS_MAX
-            assert passed >= p.HELLO_SECONDS_MAX
-            await crowd.leave()
-            await crowd.grow(greeting=True)
-            assert len(crowd.open) == 1
-            await crowd.leave()
-            late = (
-                await poor.connect("late0"),
-                await rich.connect("late1"),
-            )  # the others were silent too long
-            for peer in late:
-                await peer.greet()
-            await committed(*late)
-            for peer in late:
-                peer.close()
-                await gone(peer)
-            assert "Traceback" not in poor.log
 
     run(main(), timeout=120)
 

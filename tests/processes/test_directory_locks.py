@@ -1,4 +1,4 @@
-"""The lock of a data directory: one process holds it, and it is free as soon as that process is dead."""
+"""The lock of a data directory: one process holds it, and a second one is refused."""
 
 from __future__ import annotations
 
@@ -10,25 +10,6 @@ import pytest
 from tests.processes.nodes import ALONE, kv, node
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
-
-
-async def test_the_lock_of_a_killed_process_is_free_at_once(tmp_path: Path) -> None:
-    """PERSIST-5: whatever the file still contains. Acknowledged commands are there."""
-    async with node(tmp_path, *ALONE) as killed:
-        await killed.ready()
-        peer = await killed.connect()
-        await peer.greet()
-        assert (await kv(peer, 1, op="put", key="a", value=1))["ok"]
-        killed.signal(signal.SIGKILL)
-        assert await killed.ended() == -signal.SIGKILL
-        peer.close()
-        assert (tmp_path / "n1" / "lock").read_text().strip() == str(killed.pid)
-        async with node(tmp_path, *ALONE) as next_one:
-            await next_one.ready()
-            peer = await next_one.connect()
-            await peer.greet()
-            assert (await kv(peer, 1, op="get", key="a"))["value"] == 1
-            peer.close()
 
 
 @pytest.mark.slow

@@ -173,24 +173,3 @@ async def test_a_member_with_an_older_copy_is_refused_and_nothing_is_lost(leads:
             while (status := await three.status(victim))["last_applied"] < wanted:
                 await asyncio.sleep(0.02)
         assert status["standing"] == "member"
-
-
-@pytest.mark.slow
-async def test_a_restarted_cluster_remembers_reported_revisions(tmp_path: Path) -> None:
-    """HELLO-11, STORE-19: the other members have stored them."""
-    async with cluster(tmp_path) as three:
-        copy = tmp_path / "n3-copy"
-        shutil.copytree(tmp_path / "n3", copy)
-        await three.tell("n3", copy, 5)
-        for name in NAMES:
-            three.nodes[name].signal(signal.SIGTERM)
-        for name in NAMES:
-            assert await three.nodes[name].ended() == 0
-    shutil.rmtree(tmp_path / "n3")
-    shutil.copytree(copy, tmp_path / "n3")
-    async with contextlib.AsyncExitStack() as stack:
-        three = Cluster(tmp_path, stack)
-        for name in reversed(NAMES):
-            await three.start(name)
-        await until(lambda: three.nodes["n3"].log.count("ERROR") >= 2, "both others to tell it")
-        await three.expect(6)

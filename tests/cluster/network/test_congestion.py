@@ -11,7 +11,7 @@ from casty.cluster.network import connection as connection_module
 from casty.cluster.network import mesh as mesh_module
 from casty.cluster.network import send_queue
 from casty.wire import _protocol as p
-from tests.cluster.actors import Echo, Keeper, Mute, Odd, spawned
+from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
 from tests.support.peers import Listener, clogged, peer_of
 from tests.support.steady_loop import block
@@ -214,25 +214,6 @@ async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pyt
             ctx.reply(bytes([number]) + bytes(1 << 20))
         assert accepted(a, "b").out.backlog > 4 << 20
         assert [answer[0] for answer in await within(asyncio.gather(*asking))] == list(range(16))
-
-
-async def test_replies_to_a_peer_that_does_not_read_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """MSG-10: the node reads no more asks from it, and continues to serve others."""
-    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)  # it may take its time to read again
-    async with client(node_id="a") as a:
-        await a.spawn(Odd, name="odd")
-        async with peer_of(a, "idle") as idle, peer_of(a, "busy") as busy:
-            idle.stop_reading()
-            for number in range(2000):
-                idle.say(p.ASK_REQ, "odd", {"id": number, "message": 1 << 20})
-            connection = accepted(a, "idle")
-            await until(lambda: connection.out.is_paused)
-            assert (await busy.ask("odd", 3))["value"] == bytes(3)
-            assert connection.out.backlog < 8 << 20
-            # It reads after all, and gets every answer.
-            idle.read_again()
-            for number in (0, 50):
-                assert len((await idle.answer(number)).payload["value"]) == 1 << 20
 
 
 async def test_a_peer_that_asks_and_never_reads_is_disconnected(

@@ -8,7 +8,7 @@ from casty import DistributedActorSystem
 from casty.raft.types import ServerId, StoreId
 from casty.wire import _protocol as p
 from tests.cluster.actors import Echo
-from tests.cluster.harness import client, cluster, dialled, free_port, leader_of, meshed, until, within
+from tests.cluster.harness import client, cluster, dialled, free_port, meshed, until, within
 from tests.support.peers import Listener, peer_of
 
 
@@ -45,26 +45,6 @@ async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> 
     return await here.ref(there._parts.node.identity.node_id, "echo").ask("hi")
 
 
-async def test_peers_are_listed_after_both_hellos() -> None:
-    """PEER-1, HELLO-2 (conformance D-02): and the listed nodes are dialled."""
-    async with Listener() as one, Listener() as two, client(node_id="a") as a:  # noqa: SIM117 (reads in the order it happens)
-        async with peer_of(a, "one", address=one.address, boot_id=one.boot_id):
-            await one.greeted("one")
-            async with peer_of(a, "two", greet=False) as other:
-                other.send(other.hello())
-                hello = await other.next()
-                assert (hello.name, hello.payload["lane"]) == ("a", "actor")
-                assert hello.payload["boot_id"] == a._parts.node.identity.boot_id
-                peers = await other.next()
-                assert (peers.name, peers.payload) == (
-                    "a",
-                    {"peers": [["one", one.address], ["two", "127.0.0.1:1"]]},
-                )
-                other.say(p.PEER_LIST, "two", {"peers": [["three", two.address]]})
-                met = await two.greeted("three")
-                assert met.node_id == "three"
-
-
 async def test_malformed_addresses_in_gossip_are_ignored() -> None:
     """PEER-5: so are invalid node ids; a host name that DNS cannot look up does no harm."""
     async with Listener() as listener, client(node_id="a") as a, peer_of(a, "x") as peer:
@@ -89,26 +69,6 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
         assert {who for who, _ in a._parts.mesh.address_book.known()} == {"x", "c", "d", "good"}
         await until(lambda: all(not tried.under_way for tried in a._parts.mesh.address_book._attempts.values()))
         assert await peer.ask("nobody", 1)
-
-
-async def test_ten_thousand_bogus_addresses_cost_little() -> None:
-    """PEER-5 (conformance D-05): attempts and remembered addresses are bounded; Raft continues."""
-    async with cluster(election_timeout=0.8) as nodes:
-        leader = await leader_of(nodes)
-        raft = leader._parts.raft_host.raft
-        assert raft is not None
-        term = raft.status().term
-        async with peer_of(leader, "x") as peer:
-            bogus = [[f"bogus{n}", f"127.{n % 200}.{n // 200}.9:9"] for n in range(10_000)]
-            peer.say(p.PEER_LIST, "x", {"peers": bogus})
-            await peer.ask("nobody", 1)
-            assert len(leader._parts.mesh.address_book.known()) <= 1024
-            under_way = sum(tried.under_way for tried in leader._parts.mesh.address_book._attempts.values())
-            assert under_way <= 64
-            for number in range(5):
-                assert await leader.append_command(number)
-        assert raft.status().term == term
-        assert leader.is_leader
 
 
 async def test_a_node_that_has_gone_is_not_passed_on() -> None:

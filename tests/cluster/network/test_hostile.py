@@ -17,7 +17,7 @@ from casty.wire import _protocol as p
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Point
 from tests.cluster.harness import cluster, within
-from tests.support.peers import Peer, frame, gone, peer_of
+from tests.support.peers import Peer, frame, peer_of
 
 pytestmark = pytest.mark.event_loops
 
@@ -35,29 +35,6 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
             assert await system.append_command("well")
             assert system._parts.node.failure.error is None
             assert system._parts.raft_host.raft.status().term == term
-
-
-@pytest.mark.parametrize(
-    "data",
-    [
-        b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n",
-        b"PING\r\n*1\r\n$4\r\nPING\r\n",
-        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(2000),
-        b"SSH-2.0-OpenSSH_9.6\r\n",
-        b"\x04\x00\x01x\xff\xff\xff\xff",
-        b"\x04\xff\xff" + b"x" * 100,
-        b"\x04\x00\x02\xff\xfe\x00\x00\x00\x01\xc0",
-        bytes(5000),
-        b"\xff" * 5000,
-    ],
-    ids=["http", "redis", "tls", "ssh", "huge payload", "huge name", "bad name", "zeros", "ones"],
-)
-async def test_other_protocols_are_refused(data: bytes) -> None:
-    """HELLO-1, FRAME-3, FRAME-4 (conformance X-01, F-07)."""
-    async with served() as (system, _), peer_of(system, greet=False) as stranger:
-        stranger.send(data)
-        code = await stranger.refused() if data[:3] != b"\x04\xff\xff" else "FRAME_TOO_LARGE"
-        assert code in ("HELLO_EXPECTED", "FRAME_TOO_LARGE", "BAD_NAME", None)
 
 
 def _replay(seed: int) -> str:
@@ -116,50 +93,8 @@ def _value(dice: random.Random, depth: int) -> Any:
     return {dice.choice(["id", "term", "x", "members"]): _value(dice, depth - 1) for _ in range(count)}
 
 
-_GOOD: dict[str, object] = {
-    "u63": 1,
-    "u64": 1,
-    "bool": True,
-    "str": "x",
-    "bin": b"x",
-    "bin16": bytes(16),
-    "value": 1,
-    "list<server>": [["x", bytes(16)]],
-    "list<entry>": [],
-    "list<peer>": [],
-}
-_WRONG: dict[str, list[object]] = {
-    "u63": [None, "1", True, 1.0, -1, 1 << 63, [], {}],
-    "u64": [None, "1", False, 1.5, -1, []],
-    "bool": [None, 0, "true"],
-    "str": [None, 1, b"x", []],
-    "bin": [None, "x", []],
-    "bin16": [None, "x" * 16, bytes(15), bytes(17)],
-    "value": [],
-    "list<server>": [None, {}, [1], [["x"]], [["x", b"short"]], [[1, bytes(16)]], [["no id", bytes(16)]]],
-    "list<entry>": [None, {}, [1], [{"term": 1}], [{"term": 1, "kind": "what", "data": b""}]],
-    "list<peer>": [None, {}, [1], [["x"]], [["x", 1]]],
-}
 _TYPES = [2, 3, 5, 6, 7, 8, 12, 13, 14, 15, 17, 18, 19]
-"""All but ERROR, which is never answered (ERROR-1): see test_hello."""
-
-
-@pytest.mark.parametrize("kind", _TYPES, ids=lambda kind: p.TYPE_NAMES[kind])
-async def test_a_field_of_the_wrong_kind_is_refused_and_the_next_frame_is_read(kind: int) -> None:
-    """PAYLOAD-1, PAYLOAD-2, PAYLOAD-3, PAYLOAD-4 (conformance X-05, X-06)."""
-    async with served() as (system, _), peer_of(system) as peer:
-        fields = p.SHAPES[p.TYPE_NAMES[kind]]
-        good = {field.name: _GOOD[field.kind] for field in fields}
-        name = "peer" if kind not in (2, 3, 5, 6, 17) else ""
-        wrong: list[object] = [None, 1, [], "x", {1: 2}]
-        for field in fields:
-            wrong += [{**good, field.name: value} for value in _WRONG[field.kind]]
-            if not field.optional:
-                wrong.append({key: value for key, value in good.items() if key != field.name})
-        for payload in wrong:
-            peer.say(kind, name, payload)
-            assert (await peer.error())[0] == "BAD_PAYLOAD", payload
-        assert await peer.ask("echo", 1, 7) == {"id": 7, "value": 1}
+"""All but ERROR, which is never answered (ERROR-1): see case F-21."""
 
 
 async def test_wrong_peer_lists_are_refused() -> None:
@@ -254,59 +189,3 @@ async def test_an_error_frame_is_logged_escaped_and_not_answered(caplog: pytest.
     assert "one\\ntwo\\x1b[31m" in line
     assert "\n" not in line
     assert len(line) < 1000
-
-
-async def test_frames_may_be_cut_anywhere() -> None:
-    """FRAME-2 (conformance F-02, F-03, F-04): byte by byte, and many in one segment."""
-    async with served() as (system, _), peer_of(system, greet=False) as peer:
-        for byte in peer.hello():
-            peer.send(bytes([byte]))
-            await asyncio.sleep(0)
-        assert (await peer.next()).type == p.PEER_LIST
-        assert (await peer.next()).type == p.PEER_LIST
-        peer.send(b"".join(frame(p.LOOKUP_REQ, "é" * 30, {"id": n}) for n in range(50)))
-        for number in range(50):
-            assert (await peer.next()).payload == {"id": number, "found": False}
-        request = frame(p.ASK_REQ, "echo", {"id": 1, "message": "slow"})
-        for byte in request:
-            peer.send(bytes([byte]))
-            await within(peer.writer.drain())
-            await asyncio.sleep(0)
-        assert (await peer.answer(1)).payload["value"] == "slow"
-        peer.send(request[:-1])
-        peer.writer.write_eof()
-        assert await peer.refused() is None
-
-
-async def test_unasked_raft_answers_change_nothing() -> None:
-    """TERM-3, FORM-7 (conformance X-07): the sender is not on the member list."""
-    async with served() as (system, _), peer_of(system, lane="raft", member=True, expected_size=1) as peer:
-        big = (1 << 63) - 1
-        common = {"term": big, "request_term": big, "seq": 1}
-        peer.say(p.VOTE_RESPONSE, "peer", {**common, "vote_granted": True})
-        peer.say(p.PRE_VOTE_RESPONSE, "peer", {**common, "vote_granted": True})
-        peer.say(p.APPEND_ENTRIES_RES, "peer", {**common, "success": True, "match_index": big})
-        peer.say(
-            p.INSTALL_SNAPSHOT_RES,
-            "peer",
-            {**common, "last_included_index": 1, "offset": 0, "installed": True},
-        )
-        request = {"term": big, "seq": 1, "prev_log_index": 0, "prev_log_term": 0, "leader_commit": big}
-        peer.say(p.APPEND_ENTRIES_REQ, "peer", {**request, "entries": []})
-        assert (await peer.error())[0] == "NOT_A_MEMBER"
-        assert await peer.ask("nobody", 1)
-
-
-async def test_half_closed_and_aborted_connections_are_closed() -> None:
-    """FRAME-8, ERROR-3."""
-    async with served() as (system, _):
-        for end in ("abort", "close"):
-            for data in (b"", b"\x04", frame(1, "echo", "x")):
-                async with peer_of(system, "hostile") as peer:
-                    peer.send(data)
-                    getattr(peer.writer.transport, end)()
-                    await gone(peer)
-        reader, writer = await asyncio.open_connection(*system.listen)
-        writer.write_eof()
-        assert await reader.read() == b""
-        writer.close()

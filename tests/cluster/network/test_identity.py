@@ -11,28 +11,6 @@ from tests.cluster.harness import accepted, client, node, until
 from tests.support.peers import frame, peer_of
 
 
-async def test_a_newer_connection_of_the_same_boot_and_lane_replaces_the_older() -> None:
-    """PEER-7 (conformance D-04)."""
-    async with client(node_id="a") as a, peer_of(a) as older, peer_of(a, boot_id=older.boot_id) as newer:
-        assert await older.refused() is None
-        assert await newer.ask("nobody", 1)
-        async with peer_of(a, boot_id=older.boot_id, lane="raft") as other_lane:
-            assert await other_lane.ask("nobody", 1)
-            assert await newer.ask("nobody", 1, 2)
-            assert {lane for _, lane in a._parts.mesh.routes.accepted} == {"actor", "raft"}
-
-
-async def test_a_living_process_keeps_its_node_id() -> None:
-    """HELLO-7."""
-    async with client(node_id="a") as a, peer_of(a) as holder:
-        async with peer_of(a, greet=False) as newcomer:
-            newcomer.send(newcomer.hello())
-            assert (await holder._frame()) is not None  # a ping
-            holder.say(p.PING, "", {"id": 0, "pong": True})
-            assert await newcomer.refused() == "NODE_ID_IN_USE"
-        assert await holder.ask("nobody", 1)
-
-
 async def test_a_new_process_gets_the_node_id_of_a_silent_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -1,8 +1,8 @@
 """Every limit of `spec/protocol.toml` that the cluster layer enforces: at the limit, and just above.
 
-The others have their tests elsewhere: hello_* and pending_hellos_max in `test_hello`, peers_max in
-`test_gossip` and `test_address_book`, ping_* in `test_pings`, batches and chunks in `test_address` and
-`test_restarts`.
+The others have their tests elsewhere: pending_hellos_max in `test_hello`, peers_max in `test_address_book`,
+depth_max in `test_refused_asks`, batches and chunks in `test_address` and `test_restarts`, hello_* and ping_*
+in the conformance cases D-34, D-35, D-42 and D-43.
 """
 
 from __future__ import annotations
@@ -65,23 +65,6 @@ async def test_a_message_of_the_limit_leaves_and_one_byte_more_does_not() -> Non
             await ref.ask(bytes(LIMIT - over + 1))
 
 
-async def test_the_asker_gets_an_error_for_a_reply_that_is_too_large() -> None:
-    """MSG-8, REPLY_TOO_LARGE: the asker's limit may be lower than the replier's."""
-    async with client(node_id="a", max_frame_size=LIMIT) as a:
-        await a.spawn(lambda: Doubling(), name="twice")
-        async with peer_of(a) as speaker:
-            assert len((await speaker.ask("twice", LIMIT - 30))["value"]) == LIMIT - 30
-            answer = await speaker.ask("twice", LIMIT - 10, 2)
-            assert (answer["code"], answer["error_type"]) == ("REPLY_TOO_LARGE", "MessageTooLargeError")
-
-
-class Doubling(Echo):
-    """Replies with so many bytes."""
-
-    async def receive(self, msg: int, ctx: object) -> None:
-        getattr(ctx, "reply")(bytes(msg))  # noqa: B009
-
-
 async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() -> None:
     """MSG-11, name_bytes_max: names have at most 255 bytes; a longer one names no actor (conformance F-08)."""
     async with pair() as (a, b):
@@ -98,21 +81,6 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
         with pytest.raises(MessageTooLargeError):
             await b._parts.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
         assert await b.ref("a", longest).ask(2) == 2
-
-
-async def test_values_nest_up_to_depth_max() -> None:
-    """PAYLOAD-6: 256 levels are accepted; one more is refused, and the connection stays open."""
-    async with client(node_id="a") as a:
-        await a.spawn(Echo, name="echo")
-        async with peer_of(a) as speaker:
-            deep: object = None
-            for _ in range(255):
-                deep = [deep]
-            speaker.send(frame(p.ASK_REQ, "echo", {"id": 1, "message": deep}))
-            assert (await speaker.answer(1)).payload["value"] == deep
-            speaker.send(frame(p.ASK_REQ, "echo", {"id": 2, "message": [deep]}))
-            assert (await speaker.error())[1] == "PAYLOAD-6"
-            assert (await speaker.ask("echo", 1, 3))["value"] == 1
 
 
 @pytest.mark.parametrize("number", [p.NUMBER_MAX, (1 << 64) - 1])

@@ -30,16 +30,6 @@ async def test_one_seed_is_enough_for_a_full_mesh() -> None:
         assert set(d.peers) == {"a", "b", "c"}
 
 
-async def test_a_seed_that_is_down_is_dialled_until_it_is_up() -> None:
-    """PEER-2 (conformance D-06): the start of a node does not wait for it."""
-    port = free_port()
-    async with client(f"127.0.0.1:{port}", node_id="b") as b:
-        assert not b.peers
-        await until(lambda: any(tried.failures > 1 for tried in b._parts.mesh.address_book._attempts.values()))
-        async with client(node_id="a", port=port) as a:
-            await meshed(a, b)
-
-
 async def test_slow_dns_lookups_do_not_use_the_threads_of_the_loop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -35,34 +35,11 @@ async def said(**options: Any) -> dict[str, Any]:
         return hello
 
 
-async def test_the_hello_of_a_member_with_a_directory_has_its_revision(tmp_path: Path) -> None:
-    """HELLO-10: it rises with each start, and the hello lists the latest boots."""
-    first = await said(persistence_dir=tmp_path)
-    second = await said(persistence_dir=tmp_path)
-    assert second["revision"] > first["revision"]
-    assert first["boots"] == [[first["boot_id"], first["revision"]]]
-    assert [boot for boot, _ in second["boots"]] == [second["boot_id"], first["boot_id"]]
-    assert second["boots"][0][1] - 1 >= first["revision"]
-
-
 @pytest.mark.parametrize("options", [{}, {"member": False}], ids=["in memory", "no member"])
 async def test_the_hello_of_a_client_has_no_revision(options: dict[str, Any], tmp_path: Path) -> None:
     """HELLO-10: others do not depend on its data."""
     directory = tmp_path if "member" in options else None
     assert not {"revision", "boots"} & (await said(persistence_dir=directory, **options)).keys()
-
-
-async def test_members_get_a_higher_revision(tmp_path: Path) -> None:
-    """PEER-11: in a peer list of its own."""
-    async with node(size=1, persistence_dir=tmp_path) as n1:
-        await n1.wait_ready(BOUND)
-        async with peer_of(n1, greet=False) as peer:
-            hello = await peer.greet(member=True, expected_size=1)
-            assert await within(n1.append_command("x"))
-            while (heard := await peer.next()).type != p.PEER_LIST:
-                pass
-            assert heard.payload["peers"] == []
-            assert heard.payload["revision"] > hello.payload["revision"]
 
 
 async def refused(n1: Any, store_id: bytes, **hello: Any) -> tuple[str, str] | None:
