@@ -58,7 +58,7 @@ BAD: dict[str, tuple[list[str], str]] = {
         ["CF_EVENT_LOOP=trio"],
         "CF_EVENT_LOOP: an event loop is one of auto, uvloop, asyncio",
     ),
-    "seed": (["CF_SEED=dice"], "CF_SEED must be a whole number from"),
+    "seed": (["CF_SEED=many"], "CF_SEED must be a whole number from"),
     "a certificate alone": (
         ["--tls-cert", "{}/a", "CF_TLS_CA={}/c"],
         "tls_cert, tls_key, tls_ca belong together: tls_key missing",

@@ -164,7 +164,7 @@ def test_the_table_shows_a_member_without_answer_in_red() -> None:
 
 
 def test_a_member_with_another_state_is_named() -> None:
-    """REQUEST-7: nobody but an operator can say which of the two is wrong."""
+    """REQUEST-7: only an operator can say which of the two is wrong."""
     nodes = cluster("n1", "n2", "n3")
     nodes["n3"] |= {"difference": "the result of entry 7 was not the same on n3 as on n1"}
     assert Report(nodes).troubles == {"n3": State.DIFFERS}

@@ -103,7 +103,7 @@ def accepted(here: DistributedActorSystem, there: str, lane: str = "actor") -> C
 
 
 async def until(condition: Callable[[], object], what: str = "") -> None:
-    """Lets the loop turn until the condition holds."""
+    """Runs the loop until the condition holds."""
     try:
         async with asyncio.timeout(BOUND):
             while not condition():
@@ -160,7 +160,7 @@ def durable(directory: Path) -> Callable[[int], dict[str, Any]]:
 
 
 async def append(nodes: Iterable[DistributedActorSystem], command: object) -> DistributedActorSystem:
-    """Has the command committed by whoever leads, and returns that node."""
+    """Commits the command on the current leader, and returns that node."""
     while True:
         leader = await leader_of(nodes)
         if await leader.append_command(command, timeout=BOUND):

@@ -38,7 +38,7 @@ async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptur
 
 
 async def test_the_log_names_the_actor_that_blocks_the_loop(caplog: pytest.LogCaptureFixture) -> None:
-    """A blocked leader loses its leadership, and without this line nobody knows why."""
+    """A blocked leader loses its leadership, and only this line says why."""
     variable = ContextVar[str]("variable")  # the code that sets it is not to blame
     async with cluster(1, heartbeat_interval=0.1, election_timeout=0.3, context=[variable]) as (alone,):
         sleeper = await alone.spawn(Sleeper, name="sleeper")

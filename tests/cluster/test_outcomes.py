@@ -261,7 +261,7 @@ async def test_a_local_system_belongs_to_its_loop_too() -> None:
         assert await here.ask("hi") == "hi"
 
 
-# ------------------------------------------------------------------------------------ who tries again and again
+# ------------------------------------------------------------------------------------ loops of retries
 
 
 async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
@@ -293,20 +293,20 @@ async def test_loops_of_failing_asks_let_other_tasks_run() -> None:
     async with pair() as (a, b):
         here = await a.spawn(Echo, name="here")
         await a.stop(here)
-        turns = 0
+        iterations = 0
 
         def count() -> None:
-            nonlocal turns
-            turns += 1
+            nonlocal iterations
+            iterations += 1
 
         loop = asyncio.get_running_loop()
         for ref in (here, b.ref("nowhere", "x"), b.ref("a", "here")):
             for _ in range(10):
                 loop.call_soon(count)
-                before = turns
+                before = iterations
                 with pytest.raises((ActorStoppedError, NodeUnreachableError, ActorNotFoundError)):
                     await ref.ask("x")
-                assert turns > before
+                assert iterations > before
 
 
 async def test_loops_of_refused_waits_let_other_tasks_run() -> None:
@@ -314,11 +314,11 @@ async def test_loops_of_refused_waits_let_other_tasks_run() -> None:
     async with node(node_id="seed", size=5) as seed, node(seed, node_id="n") as refused:
         with pytest.raises(HandshakeError):
             await within(refused.wait_ready())
-        turned = asyncio.Event()
-        asyncio.get_running_loop().call_soon(turned.set)
+        iterated = asyncio.Event()
+        asyncio.get_running_loop().call_soon(iterated.set)
         with pytest.raises(HandshakeError):
             await refused.wait_ready()
-        assert turned.is_set()
+        assert iterated.is_set()
 
 
 # ------------------------------------------------------------------------------------- callbacks are set once

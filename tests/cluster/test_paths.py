@@ -127,7 +127,7 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
         (b"store", TypeError, "persistence_dir must be a path in str, not b'store'"),
     ],
 )
-def test_what_is_no_path_is_refused_at_once(given: Any, error: type[Exception], words: str) -> None:
+def test_an_invalid_path_is_refused_at_once(given: Any, error: type[Exception], words: str) -> None:
     """Not when the node starts, and not by the use of the working directory."""
     with pytest.raises(error, match=words):
         DistributedActorSystem("127.0.0.1", 0, persistence_dir=given)

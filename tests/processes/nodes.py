@@ -83,7 +83,7 @@ class NodeProcess:
             return await self.process.wait()
 
     async def connect(self, node_id: str = "peer") -> Peer:
-        """A connection nobody has said hello on."""
+        """A connection before the hellos."""
         host, _, port = self.listen.rpartition(":")
         return Peer(*await asyncio.open_connection(host, int(port)), node_id, cluster="casty")
 

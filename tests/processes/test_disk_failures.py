@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 traced = pytest.mark.needs("strace")
 
 FAILS_ONCE = injecting("error=EIO:when=12", "fdatasync")
-"""The start and an election take fewer. The next one would succeed: whoever tries again is not found out."""
+"""The start and an election take fewer. The next sync would succeed, so a retry would hide the error."""
 
 NO_ROOM = limited("RLIMIT_FSIZE", 700 << 10)
 """What a full disk is like: a file that cannot grow."""
@@ -35,7 +35,7 @@ async def incremented(peer: Peer) -> int:
             if not padding["ok"]:
                 break
     except (AssertionError, ConnectionError):
-        pass  # the connection ended: the last one is one that nobody answered
+        pass  # the connection ended: the last request has no answer
     return count
 
 
@@ -64,9 +64,9 @@ def test_a_disk_error_ends_the_process_with_its_status_and_one_line(
             assert words in said[0]
             assert "Traceback" not in failing.log
             assert sum("Raft has ended on node n1: " in line for line in lines) == 1
-        async with node(tmp_path, *ALONE) as mended:
-            await mended.ready()
-            peer = await mended.connect()
+        async with node(tmp_path, *ALONE) as healed:
+            await healed.ready()
+            peer = await healed.connect()
             await peer.greet()
             count = (await kv(peer, 1, op="get", key="n"))["value"]
             assert acknowledged <= count <= acknowledged + 1
@@ -120,9 +120,9 @@ async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
         assert hanging.log.count("the disk of node n1 has hung for 5 s") == 1
         assert "Traceback" not in hanging.log
         peer.close()
-    async with node(tmp_path, *ALONE) as mended:
-        await mended.ready()
-        peer = await mended.connect()
+    async with node(tmp_path, *ALONE) as healed:
+        await healed.ready()
+        peer = await healed.connect()
         await peer.greet()
         assert acknowledged <= (await kv(peer, 1, op="get", key="n"))["value"] <= acknowledged + 1
         peer.close()

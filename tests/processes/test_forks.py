@@ -86,12 +86,12 @@ import os
 from casty.base import descriptors
 
 reading, writing = os.pipe()
-of_no_account = os.open(os.devnull, os.O_RDONLY)
-for claimed in (reading, of_no_account):
+dummy = os.open(os.devnull, os.O_RDONLY)
+for claimed in (reading, dummy):
     descriptors.claim(claimed)
-os.close(of_no_account)
+os.close(dummy)
 fresh, its_end = os.pipe()
-assert fresh == of_no_account, "the number is given out again"
+assert fresh == dummy, "the number is given out again"
 child = os.fork()
 if child == 0:
     try:

@@ -178,7 +178,7 @@ async def gone(peer: Peer) -> None:
 
 
 class Listener:
-    """Where a node can dial a scripted peer. `next` is the connection it made last and nobody has had yet."""
+    """Where a node can dial a scripted peer. `next` returns its connections in the order of their arrival."""
 
     def __init__(self) -> None:
         self._server: asyncio.Server | None = None

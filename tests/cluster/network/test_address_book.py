@@ -186,7 +186,7 @@ def test_a_member_is_dialled_where_a_peer_list_has_it_while_another_process_has_
 
 
 def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
-    """PEER-18, PEER-5: anybody can say hello with one store id after the other."""
+    """PEER-18, PEER-5: any peer can say hello with one store id after the other."""
     known = book(member=True)
     known.keep([server(A)])
     for number in range(PEERS_MAX + 10):

@@ -22,39 +22,39 @@ pytestmark = pytest.mark.event_loops
 async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
     """MSG-6: a loop of sends that never waits must not block other tasks."""
     async with pair() as (a, b):
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
-        turns = 0
+        iterations = 0
 
         async def tick() -> None:
-            nonlocal turns
+            nonlocal iterations
             while True:
-                turns += 1
+                iterations += 1
                 await asyncio.sleep(0)
 
         ticking = asyncio.create_task(tick())
         for number in range(20_000):
             await ref.send(number)
-        assert turns > 3
+        assert iterations > 3
         ticking.cancel()
-        assert await renewer.until(20_000) == list(range(20_000))
+        assert await keeper.until(20_000) == list(range(20_000))
 
 
 async def test_all_senders_wait_for_a_slow_reader() -> None:
     """MSG-2, MSG-10: of twelve messages of 3 MiB none is lost, and they keep their order."""
     letters: list[DeadLetter] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         await asyncio.gather(*(ref.send(bytes([number]) + bytes(3 << 20)) for number in range(12)))
-        assert [message[0] for message in await renewer.until(12)] == list(range(12))
+        assert [message[0] for message in await keeper.until(12)] == list(range(12))
         assert letters == []
 
 
 async def test_messages_and_asks_wait_in_one_queue() -> None:
     """MSG-2: large or small, they arrive in the order of the calls."""
     async with pair() as (a, b):
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         messages = [number.to_bytes(2) + bytes(3 << 20 if number % 20 == 0 else 100) for number in range(200)]
         calls = [
@@ -62,7 +62,7 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
             for number, message in enumerate(messages)
         ]
         await asyncio.gather(*calls)
-        kept = await renewer.until(200)
+        kept = await keeper.until(200)
         assert [int.from_bytes(message[:2]) for message in kept] == list(range(200))
 
 
@@ -135,7 +135,7 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
     monkeypatch.setattr(send_queue, "BLOCKED_SECONDS", 0.2)
     letters: list[DeadLetter] = []
     async with pair(on_dead_letter=letters.append) as (a, b):
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         sending = asyncio.create_task(ref.send(bytes(15 << 20)))
         connection = dialled(b, str(a.node_id))
@@ -143,7 +143,7 @@ async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatc
         block(0.3)
         connection.out.check_progress()  # as the sweep does, which may come before the loop writes again
         await within(asyncio.gather(sending, ref.send("next")))
-        assert len(await renewer.until(2)) == 2
+        assert len(await keeper.until(2)) == 2
         assert letters == []
 
 

@@ -129,8 +129,8 @@ def case(
     run(main())
 
 
-def test_frames_of_one_turn_leave_in_one_write() -> None:
-    """Architecture §8: in order; `flush` does not wait for the end of the turn."""
+def test_frames_of_one_iteration_leave_in_one_write() -> None:
+    """Architecture §8: in order; `flush` does not wait for the end of the loop iteration."""
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         for number in range(5):
@@ -199,7 +199,7 @@ def test_senders_wait_in_order_until_the_peer_reads_or_is_gone() -> None:
 
 
 def test_waiting_senders_let_other_tasks_run() -> None:
-    """MSG-6, MSG-10: each turn of the loop sends a little, and not more than the peer has room for."""
+    """MSG-6, MSG-10: each loop iteration sends a little, and not more than the peer has room for."""
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         connection.send(bytes(2 * HIGH_WATER))

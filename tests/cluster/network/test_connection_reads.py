@@ -26,7 +26,7 @@ def test_frames_of_any_size_are_copied_out_of_the_buffer() -> None:
 
 
 def test_answers_to_frames_of_one_read_leave_in_one_write() -> None:
-    """Architecture §8: without another turn of the loop."""
+    """Architecture §8: without another loop iteration."""
 
     async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
         owner.on_frame = lambda connection, frame: connection.send(frame.name.encode())

@@ -48,7 +48,7 @@ def listening(host: str, port: int, backlog: int = 8) -> Iterator[socket.socket]
 
 @contextlib.contextmanager
 def dropping(host: str, port: int) -> Iterator[None]:
-    """An address that answers nobody who wants to connect: its queue is full."""
+    """An address that answers no connection attempt: its queue is full."""
     with listening(host, port, 0), contextlib.ExitStack() as stack:
         for _ in range(16):
             sock = stack.enter_context(socket.socket())
@@ -109,7 +109,7 @@ async def test_an_address_with_a_wrong_certificate_does_not_stop_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """PEER-12: it may belong to another cluster."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "somebody")
+    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
     resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with (
         client(node_id="a", tls=ours.issue("a")) as a,
@@ -220,7 +220,7 @@ def test_failed_addresses_come_last_and_removed_ones_are_forgotten() -> None:
 
 
 class Attempts:
-    """What is to be tried, and what has become of it."""
+    """Connection attempts and their outcomes."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -260,7 +260,7 @@ async def test_after_a_failure_the_next_begins_at_once() -> None:
     attempts = Attempts()
     race = attempts.race("a", "b", "c", delay=60.0)
     for name, error in (("a", OSError("a")), ("b", ssl.SSLError("b")), ("c", OSError("c"))):
-        await until(lambda: attempts.begun[-1:] == [name])  # noqa: B023 (awaited before the next turn)
+        await until(lambda: attempts.begun[-1:] == [name])  # noqa: B023 (awaited before the next iteration)
         attempts.outcomes[name].set_exception(error)
     with pytest.raises(ssl.SSLError, match="b"):
         await within(race)

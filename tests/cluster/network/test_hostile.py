@@ -38,23 +38,23 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
 
 
 def _replay(seed: int) -> str:
-    """The one command that runs this seed again, for whoever reads the failure."""
+    """The command that runs this seed again."""
     return f"python -m pytest 'tests/cluster/network/test_hostile.py::test_random_bytes_do_no_harm[{seed}]'"
 
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_bytes_do_no_harm(seed: int) -> None:
     """ERROR-3 (conformance X-01): before the hello and after it, as noise and as damaged frames."""
-    dice = random.Random(seed)
+    rng = random.Random(seed)
     try:
         async with served() as (system, _):
             for _ in range(8):
-                greeted = dice.random() < 0.7
+                greeted = rng.random() < 0.7
                 async with peer_of(
-                    system, "hostile", greet=greeted, lane=dice.choice(["actor", "raft"])
+                    system, "hostile", greet=greeted, lane=rng.choice(["actor", "raft"])
                 ) as peer:
-                    for _ in range(dice.randrange(1, 20)):
-                        peer.send(_noise(dice))
+                    for _ in range(rng.randrange(1, 20)):
+                        peer.send(_noise(rng))
                     await asyncio.sleep(0)
                     with contextlib.suppress(ConnectionError):
                         await within(peer.writer.drain())
@@ -63,34 +63,34 @@ async def test_random_bytes_do_no_harm(seed: int) -> None:
         raise
 
 
-def _noise(dice: random.Random) -> bytes:
-    if dice.random() < 0.1:
-        return dice.randbytes(dice.randrange(1, 200))
-    kind = dice.choice([*range(20), 200])
-    name = dice.choice(["hostile", "echo", "", "x"])
-    payload = _value(dice, 3) if dice.random() < 0.5 else _shaped(dice, kind)
+def _noise(rng: random.Random) -> bytes:
+    if rng.random() < 0.1:
+        return rng.randbytes(rng.randrange(1, 200))
+    kind = rng.choice([*range(20), 200])
+    name = rng.choice(["hostile", "echo", "", "x"])
+    payload = _value(rng, 3) if rng.random() < 0.5 else _shaped(rng, kind)
     data = bytearray(frame(kind, name, payload))
-    if dice.random() < 0.2:
-        data[dice.randrange(len(data))] ^= 1 << dice.randrange(8)
+    if rng.random() < 0.2:
+        data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
     return bytes(data)
 
 
-def _shaped(dice: random.Random, kind: int) -> object:
+def _shaped(rng: random.Random, kind: int) -> object:
     """The fields of that type with something in each that may be right."""
     shape = p.SHAPES.get(p.TYPE_NAMES.get(kind, ""), ())
-    return {field.name: _value(dice, 2) for field in shape if dice.random() < 0.9}
+    return {field.name: _value(rng, 2) for field in shape if rng.random() < 0.9}
 
 
-def _value(dice: random.Random, depth: int) -> Any:
+def _value(rng: random.Random, depth: int) -> Any:
     scalars = [None, True, 0, 1, -1, 1 << 62, (1 << 64) - 1, 1.5, "", "x", "hostile", b"", bytes(16), bytes(17)]
-    if depth == 0 or dice.random() < 0.6:
-        return dice.choice(scalars)
-    if dice.random() < 0.2:
-        return msgpack.ExtType(dice.randrange(20), dice.randbytes(dice.randrange(8)))
-    count = dice.randrange(4)
-    if dice.random() < 0.5:
-        return [_value(dice, depth - 1) for _ in range(count)]
-    return {dice.choice(["id", "term", "x", "members"]): _value(dice, depth - 1) for _ in range(count)}
+    if depth == 0 or rng.random() < 0.6:
+        return rng.choice(scalars)
+    if rng.random() < 0.2:
+        return msgpack.ExtType(rng.randrange(20), rng.randbytes(rng.randrange(8)))
+    count = rng.randrange(4)
+    if rng.random() < 0.5:
+        return [_value(rng, depth - 1) for _ in range(count)]
+    return {rng.choice(["id", "term", "x", "members"]): _value(rng, depth - 1) for _ in range(count)}
 
 
 _TYPES = [2, 3, 5, 6, 7, 8, 12, 13, 14, 15, 17, 18, 19]
@@ -131,7 +131,7 @@ async def test_an_invalid_payload_is_refused(payload: bytes) -> None:
             name = "peer" if kind not in (1, 2, 3, 5, 6, 17) else "echo"
             peer.send(encode_frame(kind, name, payload))
             assert (await peer.error())[0] == "BAD_PAYLOAD", kind
-        peer.send(encode_frame(p.HEARTBEAT, "whoever", payload))
+        peer.send(encode_frame(p.HEARTBEAT, "any", payload))
         assert (await peer.ask("echo", 1))["value"] == 1
 
 

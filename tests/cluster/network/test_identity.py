@@ -47,15 +47,15 @@ async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.Mon
             answering.cancel()
 
 
-async def test_a_new_process_that_disconnects_replaces_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-7: no connection is closed for it."""
     monkeypatch.setattr("casty.cluster.network.handshake.ID_CONFLICT_SECONDS", 0.5)
-    async with client(node_id="a") as a, peer_of(a) as holder:
+    async with client(node_id="a") as a, peer_of(a) as incumbent:
         async with peer_of(a, greet=False) as newcomer:
             newcomer.send(newcomer.hello())
-            assert (await holder._frame()) is not None  # a ping: the contest has begun
+            assert (await incumbent._frame()) is not None  # a ping: the id conflict has begun
         await until(lambda: not a._parts.mesh.routes.in_id_conflict)
-        assert await holder.ask("nobody", 1)
+        assert await incumbent.ask("nobody", 1)
 
 
 @pytest.mark.parametrize("kind", [4, 7, 8, 12, 13, 14, 15, 18, 19])

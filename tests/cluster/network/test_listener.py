@@ -74,7 +74,7 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
     """Both may bind the port before either listens."""
     one, two = (
-        Listener(_no_link, lambda: True, tls=None, tls_seconds=1, note=lambda about, text: None)
+        Listener(_no_connection, lambda: True, tls=None, tls_seconds=1, note=lambda about, text: None)
         for _ in range(2)
     )
     address = await one.listen(Address("127.0.0.1", 0))
@@ -87,8 +87,8 @@ async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() ->
         await each.close()
 
 
-def _no_link() -> Connection:
-    raise AssertionError("nobody connects")
+def _no_connection() -> Connection:
+    raise AssertionError("no client connects")
 
 
 async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:

@@ -32,7 +32,7 @@ from tests.support.peers import Listener, Peer, frame, peer_of
 
 
 def nowhere() -> str:
-    """An address at which nobody listens."""
+    """An address without a listener."""
     return f"127.0.0.1:{free_port()}"
 
 
@@ -91,7 +91,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
     port = free_port()
     async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
         await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
-        renewer = await spawned(b, Keeper(), "keeper")
+        keeper = await spawned(b, Keeper(), "keeper")
 
         async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             there, back = await asyncio.open_connection(*b.listen)
@@ -106,7 +106,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
             for _ in range(100):
                 await ref.send(sent)
                 sent += 1
-            assert await renewer.until(sent) == list(range(sent))
+            assert await keeper.until(sent) == list(range(sent))
             assert a._parts.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
             await b.shutdown()
 
@@ -180,14 +180,14 @@ async def test_a_newer_connection_replaces_the_one_in_use() -> None:
 async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
     """PEER-13, MSG-10: only the accepting node may wait, so they never wait for each other."""
     async with client(node_id="a") as a, Listener() as listener:
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         async with peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address):
             peer = await listener.greeted()
             peer.stop_reading()
             sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
             await until(lambda: dialled(a, "peer").out.is_paused)
             peer.say(p.ACTOR_MSG, "keeper", 7)
-            assert await renewer.until(1) == [7]
+            assert await keeper.until(1) == [7]
             peer.read_again()
             await within(sending)
 

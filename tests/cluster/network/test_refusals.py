@@ -101,7 +101,7 @@ async def test_a_seed_that_refuses_ends_the_wait_at_once(told: dict[str, Any], w
         with pytest.raises(HandshakeError):  # it is still so
             await refused.wait_ready()
         with pytest.raises(TimeoutError) as late:
-            await seed.wait_ready(0)  # it dialled nobody, and those who come may be wrong
+            await seed.wait_ready(0)  # it has no seeds, and a node that dials it may be wrong
         said = (
             "the cluster has not formed within 0 s: 1 of 3 members is connected (seed); this node refuses 127."
         )
@@ -152,20 +152,20 @@ async def test_a_corrected_seed_is_accepted() -> None:
         if hello.type == p.PEER_LIST:
             peer.send(peer.hello(lane=hello.payload["lane"], address=listener.address, member=True))
 
-    async with Listener() as listener, node(listener.address, node_id="n") as patient:
-        waiting = asyncio.create_task(patient.wait_ready())
+    async with Listener() as listener, node(listener.address, node_id="n") as joining:
+        waiting = asyncio.create_task(joining.wait_ready())
         first = await listener.next()
         await first.next()
         first.say(p.ERROR, "", {"code": "SIZE_MISMATCH", "rule": "HELLO-4", "text": "five"})
         with pytest.raises(HandshakeError, match="five"):
             await within(waiting)
         await answer(await listener.next(), listener)
-        await until(lambda: not patient._parts.mesh.refusals.reasons())
+        await until(lambda: not joining._parts.mesh.refusals.reasons())
         with pytest.raises(TimeoutError, match=r"2 of 3 members are connected \(n, peer\)$"):
-            await patient.wait_ready(0.01)
-        waiting = asyncio.create_task(patient.wait_ready())
-        await until(lambda: patient._parts.raft_host.readiness.waiters)
-        ended = asyncio.create_task(_shut_down(patient))
+            await joining.wait_ready(0.01)
+        waiting = asyncio.create_task(joining.wait_ready())
+        await until(lambda: joining._parts.raft_host.readiness.waiters)
+        ended = asyncio.create_task(_shut_down(joining))
         with pytest.raises(SystemStoppedError):
             await within(waiting)
         await ended

@@ -108,10 +108,10 @@ async def test_nodes_with_certificates_of_one_authority_talk(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("case", ["no certificate", "another authority", "expired"])
-async def test_who_cannot_prove_who_they_are_is_not_let_in(case: str, tmp_path: Path) -> None:
+async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path: Path) -> None:
     """Conformance T-05: neither as a dialler nor as whom one dials; the node serves others on."""
     ca = authority(tmp_path)
-    create_task = ca.issue("a")
+    mine = ca.issue("a")
     match case:
         case "no certificate":
             context = ssl.create_default_context(cafile=ca.file)
@@ -125,7 +125,7 @@ async def test_who_cannot_prove_who_they_are_is_not_let_in(case: str, tmp_path: 
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(theirs.cert, theirs.key)
-    async with client(node_id="a", tls=create_task) as a:
+    async with client(node_id="a", tls=mine) as a:
         with pytest.raises((ssl.SSLError, ConnectionError, AssertionError)):
             async with peer_of(a, tls=context):
                 raise RuntimeError("it was let in")
@@ -166,7 +166,7 @@ async def test_a_certificate_can_be_asked_to_name_the_node(tmp_path: Path) -> No
             async with client(a, node_id="b", tls=theirs) as b:
                 await meshed(a, b)
             await until(lambda: not a.peers)
-        liar = ca.issue("somebody")
+        liar = ca.issue("x")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         context.load_cert_chain(liar.cert, liar.key)
@@ -176,11 +176,11 @@ async def test_a_certificate_can_be_asked_to_name_the_node(tmp_path: Path) -> No
         assert not a.peers
 
 
-async def test_a_seed_that_is_not_believed_is_named_once(
+async def test_a_seed_that_is_not_trusted_is_named_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """HELLO-4: a certificate of another authority ends the wait for the cluster, with a word on why."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "somebody")
+    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
     async with (
         client(node_id="stranger", tls=theirs.issue("stranger")) as stranger,
         node(stranger, node_id="here", tls=ours.issue("here")) as here,
@@ -301,7 +301,7 @@ async def test_the_last_good_certificate_is_shown_while_the_files_cannot_be_used
     assert good == [f"this node now uses the changed TLS certificate in {mine.cert}"]
 
 
-async def test_an_authority_that_is_added_is_believed_without_a_restart(tmp_path: Path) -> None:
+async def test_an_authority_that_is_added_is_trusted_without_a_restart(tmp_path: Path) -> None:
     """The file of authorities is one of the files."""
     ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "theirs")
     mine, other = ours.issue("a"), theirs.issue("b")

@@ -17,20 +17,20 @@ from tests.cluster.harness import Recorder, node, until
 from tests.support.peers import Listener
 
 
-def throws(dice: Random) -> list[int]:
-    return [dice.randint(1000, 2000) for _ in range(20)]
+def draws(rng: Random) -> list[int]:
+    return [rng.randint(1000, 2000) for _ in range(20)]
 
 
 def test_a_seed_repeats_the_numbers_of_one_node_and_one_purpose() -> None:
     """spec/launch.md: one seed for a whole cluster must not make its nodes campaign in step."""
-    first = throws(random_from(7, "n1", "elections"))
-    assert throws(random_from(7, "n1", "elections")) == first
+    first = draws(random_from(7, "n1", "elections"))
+    assert draws(random_from(7, "n1", "elections")) == first
     others = [
         random_from(8, "n1", "elections"),
         random_from(7, "n2", "elections"),
         random_from(7, "n1", "attempts"),
     ]
-    assert all(throws(other) != first for other in [*others, random_from(None, "n1", "elections")])
+    assert all(draws(other) != first for other in [*others, random_from(None, "n1", "elections")])
 
 
 def test_identities_never_repeat() -> None:

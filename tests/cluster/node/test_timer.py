@@ -37,7 +37,7 @@ class Clock:
         self.timers.append((handle, lambda: callback(*args)))
         return handle
 
-    def turn_to(self, now: float) -> None:
+    def advance_to(self, now: float) -> None:
         """Advances the clock. As in asyncio, a handle may fire slightly too early."""
         self.now = now
         due = [timer for timer in self.timers if timer[0].when() <= now + 1e-9]
@@ -63,18 +63,18 @@ def test_a_timer_fires_once_at_the_time_that_was_set_last() -> None:
     alarm.set(loop, 2.0)
     alarm.set(loop, 6.0)
     assert len(clock.timers) == 1
-    clock.turn_to(3.0)
+    clock.advance_to(3.0)
     assert rang == []
-    clock.turn_to(6.0 - 1e-10)
+    clock.advance_to(6.0 - 1e-10)
     assert rang == []
-    clock.turn_to(6.0)
-    clock.turn_to(7.0)
+    clock.advance_to(6.0)
+    clock.advance_to(7.0)
     assert rang == [6.0]
     alarm.set(loop, 99.0)
     alarm.set(loop, 8.0)
     assert clock.armed == 1
-    clock.turn_to(8.0)
-    clock.turn_to(100.0)
+    clock.advance_to(8.0)
+    clock.advance_to(100.0)
     assert rang == [6.0, 8.0]
 
 
@@ -83,12 +83,12 @@ def test_a_timer_can_be_cancelled() -> None:
     clock, loop, alarm, rang = made()
     alarm.set(loop, 1.0)
     alarm.set(loop, None)
-    clock.turn_to(2.0)
+    clock.advance_to(2.0)
     alarm.set(loop, 3.0)
     alarm.cancel()
     alarm.cancel()
     assert clock.armed == 0
-    clock.turn_to(4.0)
+    clock.advance_to(4.0)
     assert rang == []
 
 
@@ -98,7 +98,7 @@ def test_a_timer_says_when_it_fires() -> None:
     assert alarm.when == inf
     alarm.set(loop, 2.0)
     assert alarm.when == 2.0
-    clock.turn_to(2.0)
+    clock.advance_to(2.0)
     assert alarm.when == inf
     alarm.set(loop, 3.0)
     alarm.set(loop, None)
@@ -118,5 +118,5 @@ def test_a_timer_may_be_set_in_its_own_callback() -> None:
     alarm = Timer(ring)
     alarm.set(loop, 0.0)
     for now in range(3):
-        clock.turn_to(float(now))
+        clock.advance_to(float(now))
     assert rang == [0.0, 1.0, 2.0]

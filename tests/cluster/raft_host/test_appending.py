@@ -306,7 +306,9 @@ async def test_the_largest_command_and_very_many_small_ones_fit_their_frames() -
         leader = await leader_of(nodes)
         largest = bytes((64 << 10) - 1024 - 3)
         assert await leader.append_command(largest)
-        for _ in range(2):  # 2,500 entries without any data are more than a frame, were nobody to count
+        for _ in range(
+            2
+        ):  # 2,500 entries without any data are more than a frame, if their overhead is not counted
             outcomes = await asyncio.gather(*(leader.append_command(None, timeout=BOUND) for _ in range(2500)))
             assert outcomes == [True] * 2500
         await until(lambda: all(len(machine.commands) == 5001 for machine in machines))

@@ -58,7 +58,7 @@ class Account:
             raise LookupError("a bug of this replica's")
 
 
-def _stood_for(caplog: pytest.LogCaptureFixture, words: str) -> int:
+def _errors_with(caplog: pytest.LogCaptureFixture, words: str) -> int:
     return sum(words in record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR)
 
 
@@ -80,7 +80,7 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         await until(lambda: all(account.seen == [5, -7, -2] for account in accounts))
         await until(lambda: len({system.last_applied for system in nodes}) == 1)
         assert [account.balance for account in accounts] == [3, 3, 3]
-        assert _stood_for(caplog, "the apply callback raised") == len(nodes)
+        assert _errors_with(caplog, "the apply callback raised") == len(nodes)
         assert [system._parts.node.failure.error for system in nodes] == [None, None, None]
     caplog.clear()
     async with cluster(each=each) as nodes:
@@ -88,7 +88,7 @@ async def test_all_servers_continue_after_a_callback_has_raised(
         await append(nodes, 1)
         await until(lambda: all(account.seen == [5, -7, -2, 1] for account in accounts))
         assert [account.balance for account in accounts] == [4, 4, 4]
-        assert _stood_for(caplog, "the apply callback raised") == len(nodes)
+        assert _errors_with(caplog, "the apply callback raised") == len(nodes)
 
 
 @pytest.mark.parametrize("where", ["leader", "follower"])
@@ -107,4 +107,4 @@ async def test_a_bug_on_one_server_does_not_affect_the_others(
         assert all(isinstance(outcome, kind) for outcome in outcomes), outcomes
         await until(lambda: all(account.balance == 6 for account in accounts))
         assert await leader_of(nodes) is leader
-        assert _stood_for(caplog, "the apply callback raised") == 3
+        assert _errors_with(caplog, "the apply callback raised") == 3

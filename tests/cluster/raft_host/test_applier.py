@@ -234,38 +234,38 @@ COUNT = 11 * YIELD_EVERY
 async def test_many_commands_let_other_tasks_run() -> None:
     """MSG-6."""
     async with bench() as b:
-        turns: list[int] = []
+        iterations: list[int] = []
         b.applier.set_apply_callback(lambda command: None)
         b.commit(1, *range(COUNT))
         while b.applier.last_applied < COUNT:
-            turns.append(b.applier.last_applied)
+            iterations.append(b.applier.last_applied)
             await asyncio.sleep(0)
-        assert len(turns) > 10
+        assert len(iterations) > 10
 
 
 async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
     """MSG-6: for example commands that were committed before the callback was set."""
     async with bench() as b:
-        turns: list[int] = []
+        iterations: list[int] = []
         for index in range(1, COUNT + 1):
             b.commit(index, "x")
         b.applier.set_apply_callback(lambda command: None)
         while b.applier.last_applied < COUNT:
-            turns.append(b.applier.last_applied)
+            iterations.append(b.applier.last_applied)
             await asyncio.sleep(0)
-        assert len(turns) > 10
+        assert len(iterations) > 10
 
 
 async def test_slow_commands_let_other_tasks_run() -> None:
     """MSG-6: 64 blocking callbacks in a row would cause an election."""
     async with bench() as b:
-        turns: list[int] = []
+        iterations: list[int] = []
         b.applier.set_apply_callback(lambda command: block(0.02))
         b.commit(1, *range(8))
         while b.applier.last_applied < 8:
-            turns.append(b.applier.last_applied)
+            iterations.append(b.applier.last_applied)
             await asyncio.sleep(0)
-        assert len(turns) >= 8
+        assert len(iterations) >= 8
 
 
 async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_applied() -> None:

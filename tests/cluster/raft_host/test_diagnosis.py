@@ -202,7 +202,7 @@ async def test_another_protocol_is_named_by_its_first_bytes(
 
 async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
     """With TLS 1.3 it learns of it only after its own handshake."""
-    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "somebody")
+    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
     mine, other = ours.issue("a"), theirs.issue("b")
     other = type(other)(other.cert, other.key, ours.file)  # it trusts a, but a does not trust it
     async with client(node_id="a", tls=mine) as a, node(a, node_id="b", tls=other) as b:

@@ -93,7 +93,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
             try:
                 await asyncio.sleep(BOUND)
             except asyncio.CancelledError:
-                task.cancel()  # somebody else's
+                task.cancel()  # a cancellation from outside
                 raise
 
     running = asyncio.create_task(cancelled())

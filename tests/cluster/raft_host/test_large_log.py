@@ -41,7 +41,7 @@ def on_disk(system: DistributedActorSystem) -> int:
 
 
 async def test_a_follower_that_was_away_gets_old_entries_from_the_disk(tmp_path: Path) -> None:
-    """STORE-22, LEADER-5: without a snapshot, because there is none."""
+    """STORE-22, LEADER-5: no snapshot exists."""
     async with cluster(each=durable(tmp_path)) as nodes:
         leader = await leader_of(nodes)
         away = others(nodes, leader)[0]

@@ -36,8 +36,8 @@ class Core:
         return stepped
 
 
-def turn_of(core: Core, perform: Callable[[Any], None]) -> tuple[RaftLoop, list[Exception]]:
-    """A turn, and what it said of a failure."""
+def loop_of(core: Core, perform: Callable[[Any], None]) -> tuple[RaftLoop, list[Exception]]:
+    """A Raft loop, and the list of its failures."""
     failures: list[Exception] = []
     loop = RaftLoop(perform, failures.append)
     loop.open(cast("Any", core))
@@ -56,23 +56,23 @@ async def test_events_posted_together_are_handled_in_one_step() -> None:
     def perform(ready: Any) -> None:
         done.append(ready)
         if ready == [1, 2]:
-            turn.post(cast("Any", "written"))
+            raft_loop.post(cast("Any", "written"))
 
-    turn, failures = turn_of(core, perform)
-    turn.post(cast("Any", 1))
-    turn.post(cast("Any", 2))
+    raft_loop, failures = loop_of(core, perform)
+    raft_loop.post(cast("Any", 1))
+    raft_loop.post(cast("Any", 2))
     assert done == []
     await asyncio.sleep(0)
     assert done == core.steps == [[1, 2], ["written"]]
-    turn.post(cast("Any", 3))
+    raft_loop.post(cast("Any", 3))
     await asyncio.sleep(0)
     assert done == [[1, 2], ["written"], [3]]
     assert failures == []
 
 
 async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> None:
-    """Architecture §8: one AppendEntries for each peer and turn. Otherwise a peer that is far behind would
-    block the loop."""
+    """Architecture §8: one AppendEntries for each peer and loop iteration. Otherwise a peer that is far
+    behind would block the loop."""
     core = Core()
     done: list[Any] = []
 
@@ -82,21 +82,21 @@ async def test_the_effects_of_many_steps_are_spread_over_many_iterations() -> No
         return batch
 
     core.ready = ready  # type: ignore[method-assign]
-    turn, _ = turn_of(core, done.append)
-    turn.post(cast("Any", 1))
-    per_turn: list[int] = []
+    raft_loop, _ = loop_of(core, done.append)
+    raft_loop.post(cast("Any", 1))
+    per_iteration: list[int] = []
     while len(done) < 5:
         await asyncio.sleep(0)
-        per_turn.append(len(done))
-    assert per_turn == [1, 2, 3, 4, 5]
+        per_iteration.append(len(done))
+    assert per_iteration == [1, 2, 3, 4, 5]
 
 
 async def test_the_timer_fires_at_the_cores_deadline() -> None:
     """ELECT-1: this is the core's only timer."""
     core = Core()
-    turn, _ = turn_of(core, ignore)
+    raft_loop, _ = loop_of(core, ignore)
     core.deadline = millis(asyncio.get_running_loop()) + 5
-    turn.run()
+    raft_loop.run()
     assert core.steps == []
     await until(lambda: core.steps)
     core.deadline = None
@@ -111,11 +111,11 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
     def perform(ready: Any) -> None:
         raise ZeroDivisionError
 
-    turn, failures = turn_of(core, perform)
+    raft_loop, failures = loop_of(core, perform)
     for event in (1, 2):
-        turn.post(cast("Any", event))
+        raft_loop.post(cast("Any", event))
         await asyncio.sleep(0)
-    turn.run()
+    raft_loop.run()
     assert core.steps == [[1]]
     assert [type(failure) for failure in failures] == [ZeroDivisionError]
 
@@ -123,10 +123,10 @@ async def test_after_an_exception_the_core_is_not_stepped_again() -> None:
 async def test_end_takes_effect_in_the_middle_of_a_step() -> None:
     """Rule 24: events posted before are dropped, and the timer is cancelled."""
     core = Core()
-    turn, _ = turn_of(core, lambda ready: turn.end())
+    raft_loop, _ = loop_of(core, lambda ready: raft_loop.end())
     core.deadline = 0
-    turn.post(cast("Any", 1))
+    raft_loop.post(cast("Any", 1))
     await asyncio.sleep(0)
-    turn.post(cast("Any", 2))
+    raft_loop.post(cast("Any", 2))
     await asyncio.sleep(0.01)
     assert core.steps == [[1]]

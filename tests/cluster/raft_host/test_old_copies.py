@@ -117,7 +117,7 @@ async def test_a_node_that_dials_gets_the_refusal_of_its_data(tmp_path: Path) ->
 
 
 async def test_reports_of_unknown_peers_and_clients_are_ignored(tmp_path: Path) -> None:
-    """HELLO-11: anybody who can connect could send them."""
+    """HELLO-11: any process that can connect could send them."""
     async with node(persistence_dir=tmp_path) as n1, peer_of(n1, greet=False) as stranger:
         stranger.send(frame(p.ERROR, "", STALE))
         await stranger.refused()

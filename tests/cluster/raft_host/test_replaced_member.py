@@ -45,7 +45,7 @@ async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest
     assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
 
 
-async def test_two_processes_of_one_id_do_not_take_turns(
+async def test_two_processes_of_one_id_do_not_displace_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """HELLO-12, HELLO-7: while both live, the listed one stays, and the other is refused."""
@@ -82,8 +82,8 @@ async def test_a_new_node_is_added_although_it_knows_another_process_with_the_le
         await within(new.wait_ready())
 
 
-async def test_an_older_copy_of_the_listed_directory_replaces_nobody(tmp_path: Path) -> None:
-    """HELLO-12, HELLO-11: otherwise it and the learner would take turns."""
+async def test_an_older_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
+    """HELLO-12, HELLO-11: otherwise it and the learner would displace each other again and again."""
     async with cluster(each=durable(tmp_path)) as (n1, _, n3):
         store_id, boot_id = n3._parts.node.identity.store_id, os.urandom(16)
         await until(lambda: accepted(n1, "n3", "raft"))

@@ -21,7 +21,7 @@ def boot(name: str) -> bytes:
     return name.encode().rjust(16, b".")
 
 
-def line(*starts: tuple[str, int]) -> tuple[Boot, ...]:
+def boot_list(*starts: tuple[str, int]) -> tuple[Boot, ...]:
     """The boots of a directory as a hello lists them: newest first."""
     return tuple(Boot(boot(name), revision) for name, revision in starts)
 
@@ -36,13 +36,17 @@ def told(revision: int = 100, name: str = "x") -> RollbackDetector:
 @pytest.mark.parametrize(
     ("revision", "boots", "flaw"),
     [
-        (101, line(("y", 101), ("x", 7)), None),
-        (900, line(("y", 101), ("x", 7)), None),
-        (100, line(("y", 100), ("x", 7)), "its revision was 99 when it was started, and 100 before"),
-        (900, line(("y", 52), ("x", 7)), "its revision was 51 when it was started, and 100 before"),
-        (900, line(("z", 300), ("y", 52), ("x", 7)), "its revision was 51 when it was started, and 100 before"),
-        (900, line(("z", 300), ("y", 101), ("x", 7)), None),
-        (900, line(("y", 52), ("w", 1)), "it has never been that of boot 2e2e2e2e"),
+        (101, boot_list(("y", 101), ("x", 7)), None),
+        (900, boot_list(("y", 101), ("x", 7)), None),
+        (100, boot_list(("y", 100), ("x", 7)), "its revision was 99 when it was started, and 100 before"),
+        (900, boot_list(("y", 52), ("x", 7)), "its revision was 51 when it was started, and 100 before"),
+        (
+            900,
+            boot_list(("z", 300), ("y", 52), ("x", 7)),
+            "its revision was 51 when it was started, and 100 before",
+        ),
+        (900, boot_list(("z", 300), ("y", 101), ("x", 7)), None),
+        (900, boot_list(("y", 52), ("w", 1)), "it has never been that of boot 2e2e2e2e"),
         (101, (), None),
         (100, (), "its revision was 100 when it was started, and 100 before"),
         (None, (), None),
@@ -58,7 +62,7 @@ def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
     assert rejection is None or flaw is None or flaw in rejection
 
 
-def test_the_objection_names_the_remedy() -> None:
+def test_the_rejection_names_the_remedy() -> None:
     """HELLO-11: for the operator of the other node."""
     text = told().rejection(N2, boot("y"), 3) or ""
     assert text.startswith("the data directory of node n2 is an older copy: ")
@@ -67,13 +71,13 @@ def test_the_objection_names_the_remedy() -> None:
 
 def test_a_known_boot_may_report_a_lower_revision() -> None:
     """HELLO-11: its hello may have left before its last report."""
-    assert told().rejection(N2, boot("x"), 3, line(("x", 3))) is None
+    assert told().rejection(N2, boot("x"), 3, boot_list(("x", 3))) is None
 
 
 def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None:
     """HELLO-11: it may arrive after the next process was accepted, for example after a power cut."""
     rollbacks = RollbackDetector()
-    first, second = line(("x", 5)), line(("y", 15), ("x", 5))
+    first, second = boot_list(("x", 5)), boot_list(("y", 15), ("x", 5))
     rollbacks.note(N2, 15, boot("y"), second)
     assert rollbacks.rejection(N2, boot("x"), 5, first) is not None
     assert rollbacks.rejection(N2, boot("z"), 25, (Boot(boot("z"), 25), *second)) is None
@@ -82,12 +86,12 @@ def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None
 def test_later_boots_of_a_refused_copy_are_refused() -> None:
     """HELLO-11: with enough starts, a copy can reach any revision."""
     rollbacks = told()
-    boots = line(("y", 52), ("x", 7))
+    boots = boot_list(("y", 52), ("x", 7))
     for at in range(3 * BOOTS_MAX):
         revision = 52 + 100 * at
         assert rollbacks.rejection(N2, boots[0].boot_id, revision, boots) is not None
         boots = (Boot(boot(f"y{at}"), revision + 50), *boots)[:BOOTS_MAX]
-    right = line(("z", 101), ("x", 7))
+    right = boot_list(("z", 101), ("x", 7))
     assert rollbacks.rejection(N2, right[0].boot_id, 101, right) is None
 
 
@@ -100,8 +104,8 @@ def test_a_full_boot_list_may_lack_the_known_boot() -> None:
 
 def test_an_unknown_server_is_accepted() -> None:
     """HELLO-11: also another store of a known node id, which is another server."""
-    assert RollbackDetector().rejection(N2, boot("y"), 0, line(("y", 0))) is None
-    assert told().rejection(server(2, store=1), boot("y"), 1, line(("y", 1))) is None
+    assert RollbackDetector().rejection(N2, boot("y"), 0, boot_list(("y", 0))) is None
+    assert told().rejection(server(2, store=1), boot("y"), 1, boot_list(("y", 1))) is None
 
 
 def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
@@ -110,8 +114,8 @@ def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
     text = rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
     assert "it acknowledged entry 7 to the leader of term 3, and does not have it" in text
     assert rollbacks.rejection(N2, boot("y"), None) is not None
-    assert rollbacks.rejection(N2, boot("z"), 9, line(("z", 9), ("y", 3))) is not None
-    assert rollbacks.rejection(N2, boot("w"), 1, line(("w", 1))) is None
+    assert rollbacks.rejection(N2, boot("z"), 9, boot_list(("z", 9), ("y", 3))) is not None
+    assert rollbacks.rejection(N2, boot("w"), 1, boot_list(("w", 1))) is None
     assert rollbacks.rejection(N2, boot("v"), None) is None
 
 
@@ -119,10 +123,10 @@ def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
     """LEADER-10, HELLO-11: the reports of the older copy do not count."""
     rollbacks = told(100, "y")
     rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
-    right = line(("z", 80), ("x", 7))
+    right = boot_list(("z", 80), ("x", 7))
     assert rollbacks.rejection(N2, boot("z"), 80, right) is None
     rollbacks.note(N2, 81, boot("z"))
-    assert rollbacks.rejection(N2, boot("v"), 300, line(("v", 300), ("y", 90), ("x", 7))) is not None
+    assert rollbacks.rejection(N2, boot("v"), 300, boot_list(("v", 300), ("y", 90), ("x", 7))) is not None
 
 
 def test_only_changes_are_written() -> None:

@@ -152,7 +152,7 @@ async def test_a_command_that_some_member_cannot_read_is_not_appended(command: o
 
 
 async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default() -> None:
-    """REQUEST-6, COMMIT-6: so new members can work beside old ones, whoever leads."""
+    """REQUEST-6, COMMIT-6: so new members can work beside old ones, with any leader."""
     async with cluster() as nodes:
         new = nodes[0]
         ledgers = [with_ledger(each, NEW if each is new else OLD) for each in nodes]

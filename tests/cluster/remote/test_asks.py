@@ -90,13 +90,13 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
         ):
             await ref.ask(1, timeout=0.5)  # the ask must not expire before the actor gets it
         assert len(b._parts.remote.asks) == 0
-        patient = asyncio.create_task(ref.ask(2, timeout=None))
+        second = asyncio.create_task(ref.ask(2, timeout=None))
         await until(lambda: len(mute.asked) == 2)
         late: Any = mute.asked[0]
         await until(lambda: late._asker.done())  # the deadline on node a is a little later
         for ctx in mute.asked:
             ctx.reply("late")
-        assert await patient == "late"
+        assert await second == "late"
         assert await b.ref("a", "echo").ask(3) == 3
         assert a.late_reply_count == 1
 
@@ -170,11 +170,11 @@ async def test_an_expired_ask_is_not_handled() -> None:
         peer.say(p.ASK_REQ, "slow", {"id": 1, "message": "first"})
         await within(started.wait())
         peer.say(p.ASK_REQ, "slow", {"id": 2, "timeout_ms": 0, "message": "too old"})
-        peer.say(p.ASK_REQ, "slow", {"id": 3, "timeout_ms": (1 << 63) - 1, "message": "patient"})
+        peer.say(p.ASK_REQ, "slow", {"id": 3, "timeout_ms": (1 << 63) - 1, "message": "in time"})
         await peer.ask("nobody", 1, 4)
         free.set()
-        assert (await peer.answer(3)).payload["value"] == "patient"
-        assert handled == ["first", "patient"]
+        assert (await peer.answer(3)).payload["value"] == "in time"
+        assert handled == ["first", "in time"]
 
 
 async def test_a_thousand_asks_at_once_are_each_answered_once() -> None:

@@ -68,13 +68,13 @@ def test_asks_that_arrive_together_are_answered_in_order() -> None:
                     if said.type == p.ASK_RES:
                         answers.append(said.payload)
                 for which in range(3):
-                    create_task = [answer for answer in answers if answer["id"] % 3 == which]
-                    assert [answer["id"] for answer in create_task] == list(range(which, 31, 3))
+                    of_one = [answer for answer in answers if answer["id"] % 3 == which]
+                    assert [answer["id"] for answer in of_one] == list(range(which, 31, 3))
                     if names[which] == "nobody":
-                        assert {answer["code"] for answer in create_task} == {"ACTOR_NOT_FOUND"}
+                        assert {answer["code"] for answer in of_one} == {"ACTOR_NOT_FOUND"}
                     else:
-                        assert [answer["value"] for answer in create_task] == [
-                            answer["id"] * 10 for answer in create_task
+                        assert [answer["value"] for answer in of_one] == [
+                            answer["id"] * 10 for answer in of_one
                         ]
 
     run(main())

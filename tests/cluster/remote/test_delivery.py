@@ -21,7 +21,7 @@ from tests.support.peers import peer_of
 async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> None:
     """MSG-2."""
     async with pair() as (a, b):
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         ref = await b.lookup("keeper")
         asks: list[asyncio.Task[Any]] = []
         for number in range(0, 1000, 2):
@@ -29,7 +29,7 @@ async def test_messages_of_one_sender_arrive_in_order_sends_and_asks_alike() -> 
             asks.append(asyncio.create_task(ref.ask(number + 1)))
             await asyncio.sleep(0)
         await asyncio.gather(*asks)
-        assert renewer.kept == list(range(1000))
+        assert keeper.kept == list(range(1000))
 
 
 async def test_a_repeated_mistake_is_logged_once(

@@ -42,7 +42,7 @@ async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
         assert not b._parts.remote.lookups.open
 
 
-async def test_lookup_without_any_other_node_says_why_there_is_none() -> None:
+async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
     """A wrong seed is a common mistake, and the log has it only at level INFO."""
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
@@ -82,7 +82,7 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
             name = f"of-{home.node_id}"
             looking = asyncio.create_task(b.lookup(name, Counter, timeout=20))
             await until(lambda: b._parts.remote.lookups.open)
-            await until(lambda: not len(b._parts.remote.lookups.requests))  # everybody has said no
+            await until(lambda: not len(b._parts.remote.lookups.requests))  # all nodes have said no
             await home.spawn(Counter, name=name)
             assert (await within(looking)).node_id == home.node_id
             assert len(b._parts.remote.lookups.requests) == 0

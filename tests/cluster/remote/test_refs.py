@@ -40,11 +40,11 @@ async def test_refs_to_the_receiving_node_become_local() -> None:
     """VALUE-5: in messages and in replies."""
     async with pair() as (a, b):
         await a.spawn(Host, name="host")
-        renewer = Keeper()
-        mine = await b.spawn(lambda: renewer)
+        keeper = Keeper()
+        mine = await b.spawn(lambda: keeper)
         host = await b.lookup("host")
         back = await host.ask(Introduce(mine))
-        assert await renewer.until(1) == ["hello"]
+        assert await keeper.until(1) == ["hello"]
         assert back is mine
         worker = cast("ActorRef[Any]", await host.ask("spawn"))
         assert (worker.node_id, worker.name) == ("a", None)
@@ -57,10 +57,10 @@ async def test_a_third_node_reaches_the_ref_on_its_own_connection() -> None:
     """VALUE-5."""
     async with pair() as (a, b), client(a, node_id="c") as c:
         await meshed(a, b, c)
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         await b.spawn(Host, name="host")
         await (await c.lookup("host")).ask(Introduce(await c.lookup("keeper")))
-        assert await renewer.until(1) == ["hello"]
+        assert await keeper.until(1) == ["hello"]
 
 
 async def test_a_ref_survives_the_restart_of_its_node_and_of_its_actor() -> None:
@@ -96,11 +96,11 @@ async def test_a_node_that_has_just_connected_is_answered_through_its_ref() -> N
     async with client(node_id="a") as a:
         await a.spawn(Answering, name="answering")
         async with client(a, node_id="b") as b:
-            renewer = Keeper()
-            me = await b.spawn(lambda: renewer)
+            keeper = Keeper()
+            me = await b.spawn(lambda: keeper)
             answering = await b.lookup("answering", timeout=BOUND)
             assert await within(answering.ask(me)) is None
-            assert renewer.kept == ["a message", "an ask"]
+            assert keeper.kept == ["a message", "an ask"]
 
 
 async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialled(

@@ -166,14 +166,14 @@ async def test_a_type_can_be_called_otherwise_on_the_wire() -> None:
         setattr(elsewhere, "Moved", moved)  # noqa: B010
         a.register_type(Point, "shape.Point")
         b.register_type(moved, "shape.Point")
-        renewer = await spawned(a, Keeper(), "keeper")
+        keeper = await spawned(a, Keeper(), "keeper")
         make = cast("Any", moved)
         await (await b.lookup("keeper")).send(make(x=3))
-        assert await renewer.until(1) == [Point(3, 0)]
+        assert await keeper.until(1) == [Point(3, 0)]
 
 
 class Undecided(Actor[str]):
-    """Replies with what nobody could read."""
+    """Replies with a value that no node could read."""
 
     async def receive(self, msg: str, ctx: Context[str]) -> None:
         ctx.reply({math.nan: 1, float("nan"): 2} if msg == "bad" else msg)

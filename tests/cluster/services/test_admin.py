@@ -65,7 +65,7 @@ async def test_a_new_voter_is_incoming_while_the_change_is_joint() -> None:
     async with cluster(1, heartbeat_interval=0.05, election_timeout=0.5) as (n1,), node(n1, node_id="n2"):
         change, roles = asyncio.ensure_future(n1.change_members(["n2"])), dict[str, None]()
         while not change.done():
-            await asyncio.sleep(0)  # each step needs an answer of n2, and so several turns of the loop
+            await asyncio.sleep(0)  # each step needs an answer of n2, and so several loop iterations
             roles |= {member.role: None for member in n1.members if member.node_id == "n2"}
         await change
         assert [*roles] == ["newcomer", "incoming", "voter"]

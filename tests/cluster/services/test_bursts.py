@@ -132,7 +132,7 @@ def test_a_burst_that_is_too_long_says_what_took_effect(where: str, monkeypatch:
 
 
 @everywhere
-def test_a_repeat_is_not_judged_by_the_estimate(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_repeat_is_not_checked_against_the_estimate(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """SESSION-3: a command that may have had an effect fetches its result, whatever the estimate is."""
     execute = Proposals.execute
 

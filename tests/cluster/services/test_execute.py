@@ -169,18 +169,18 @@ async def test_the_leader_dies_and_the_next_one_executes_the_command() -> None:
 
 
 async def test_many_commands_do_not_block_the_event_loop() -> None:
-    """[ACTOR-4]: a leader that begins thousands of commands in one turn may lose its office."""
-    turn, begun = 0, Counter[int]()
+    """[ACTOR-4]: a leader that begins thousands of commands in one loop iteration may lose its leadership."""
+    iteration, begun = 0, Counter[int]()
 
     async def tick() -> None:
-        nonlocal turn
+        nonlocal iteration
         while True:
-            turn += 1
+            iteration += 1
             await asyncio.sleep(0)
 
     def commands() -> Iterator[Add]:
         for _ in range(2000):
-            begun[turn] += 1
+            begun[iteration] += 1
             yield Add(1)
 
     async with cluster(1) as (alone,):
@@ -259,7 +259,7 @@ async def test_a_timeout_gives_the_reason_of_this_command_only() -> None:
             await alone.execute(Add(1), to="total", timeout=0)
 
 
-async def test_a_node_that_ends_does_not_know_what_becomes_of_its_command() -> None:
+async def test_a_node_that_ends_does_not_know_the_outcome_of_its_command() -> None:
     """Architecture §7: the leader has it already, so it takes effect."""
     applying, go_on = asyncio.Event(), asyncio.Event()
 
@@ -296,7 +296,7 @@ async def test_without_a_majority_the_outcome_is_uncertain_until_a_later_command
 
 
 async def test_a_session_that_has_ended_is_replaced() -> None:
-    """SESSION-4: the command had certainly no effect, so nobody notices."""
+    """SESSION-4: the command had certainly no effect, so the caller notices nothing."""
     async with cluster(1) as (alone,):
         (total,) = with_totals([alone])
         assert await alone.execute(Add(1), to="total") == 1
@@ -379,7 +379,7 @@ async def test_the_log_waits_on_a_member_that_lacks_a_state_machine() -> None:
 
 
 async def test_a_read_after_a_barrier_misses_nothing() -> None:
-    """READ-1: on every member, whoever wrote."""
+    """READ-1: on every member, for writes of any node."""
     async with cluster() as nodes:
         totals = with_totals(nodes)
         for count in range(1, 20):
@@ -480,8 +480,8 @@ async def test_a_malformed_request_is_refused_before_the_log(wrong: dict[str, ob
         assert await alone.execute(Add(1), to="total", timeout=BOUND) == 2
 
 
-async def one_in_each_turn(system: DistributedActorSystem) -> list[int]:
-    """Begins a command in each turn of the event loop until the first has its result. Returns all results."""
+async def one_in_each_iteration(system: DistributedActorSystem) -> list[int]:
+    """Begins a command in each loop iteration until the first has its result. Returns all results."""
     calls: list[asyncio.Future[int]] = []
     while not calls or not calls[0].done():
         calls.append(asyncio.ensure_future(system.execute(Add(1), to="total", timeout=BOUND)))
@@ -493,11 +493,11 @@ async def test_commands_keep_their_order_when_a_session_begins(monkeypatch: pyte
     """SESSION-2: no command overtakes those that waited for the session, also if the last one has ended."""
     async with cluster(1) as (alone,):
         with_totals([alone])
-        first = await one_in_each_turn(alone)
+        first = await one_in_each_iteration(alone)
         assert first == sorted(first)
         alone._parts.raft_host.applier.machines.sessions._sessions.clear()
         monkeypatch.setattr(log_client, "IDLE_SECONDS", 0.0)
-        later = await one_in_each_turn(alone)
+        later = await one_in_each_iteration(alone)
         assert later == sorted(later)
 
 

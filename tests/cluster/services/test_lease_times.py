@@ -22,7 +22,7 @@ class World:
     """Real time, and one log that the nodes read with delays."""
 
     def __init__(self, seed: int) -> None:
-        self.dice = Random(seed)
+        self.rng = Random(seed)
         self.now = 0.0
         self.log: list[Any] = []
         self.leader = LeaseTable()
@@ -36,7 +36,7 @@ class World:
 
     def delay(self) -> float:
         """Short as a rule, and sometimes longer than a lease."""
-        return self.dice.expovariate(5) if self.dice.random() < 0.95 else self.dice.uniform(0, 2 * DURATION)
+        return self.rng.expovariate(5) if self.rng.random() < 0.95 else self.rng.uniform(0, 2 * DURATION)
 
     def run(self) -> None:
         for node in self.nodes:
@@ -70,8 +70,8 @@ class Node:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.rate = world.dice.uniform(*RATES)
-        self.began = world.dice.uniform(0, 1e6)
+        self.rate = world.rng.uniform(*RATES)
+        self.began = world.rng.uniform(0, 1e6)
         self.paused_until = 0.0
         self.table = LeaseTable()
         self.table.on_change = self.note
@@ -99,9 +99,9 @@ class Node:
 
     def pause_later(self) -> None:
         """Stops the process now and then, or the whole computer."""
-        dice = self.world.dice
-        self.paused_until = self.world.now + dice.choice((0.1, DURATION / 2, 2 * DURATION)) * dice.random()
-        self.world.after(dice.uniform(0, 10 * DURATION), self.pause_later)
+        rng = self.world.rng
+        self.paused_until = self.world.now + rng.choice((0.1, DURATION / 2, 2 * DURATION)) * rng.random()
+        self.world.after(rng.uniform(0, 10 * DURATION), self.pause_later)
 
     def note(self, name: str) -> None:
         self.applied_at = self.clock
@@ -139,7 +139,7 @@ class Node:
             if index:
                 deadlines.renewed(asked_at)
                 self.world.check(self) if self.believes else None
-            if index and self.clock < deadlines.stops_at and self.world.dice.random() < 0.95:
+            if index and self.clock < deadlines.stops_at and self.world.rng.random() < 0.95:
                 self.at(deadlines.renews_at, lambda: self.renew(token))
             else:  # it acts until the very end, and is forgotten
                 self.at(deadlines.ends_at, self.contend)

@@ -197,7 +197,7 @@ async def test_the_holder_counts_from_before_it_asked(monkeypatch: pytest.Monkey
             assert lease.seconds_left == pytest.approx(500)
 
 
-async def test_a_refused_node_waits_for_news(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_refused_node_waits_for_a_change_of_its_table(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-50]: its table is older than the answer, so it would ask the same again."""
     async with node(size=1) as alone:
         commands = list[Any]()

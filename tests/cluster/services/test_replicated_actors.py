@@ -152,20 +152,20 @@ async def test_refs_to_replicated_actors_travel() -> None:
         assert back == account
         assert back != await member.lookup("account/2")
         assert await back.ask(Deposit(5), timeout=BOUND) == 15
-        renewer = await outside.lookup("keeper", Keeper)
-        await renewer.ask(Keep(account), timeout=BOUND)
-        await renewer.ask(Keep(echo), timeout=BOUND)
-        assert await renewer.ask(Kept(), timeout=BOUND) == [account, echo]
+        keeper = await outside.lookup("keeper", Keeper)
+        await keeper.ask(Keep(account), timeout=BOUND)
+        await keeper.ask(Keep(echo), timeout=BOUND)
+        assert await keeper.ask(Kept(), timeout=BOUND) == [account, echo]
 
 
 async def test_a_replicated_actor_cannot_use_the_refs_that_it_has() -> None:
     """[ACTOR-41]: otherwise each member would send the message."""
     async with member_and_client() as (member, outside):
-        renewer = await outside.lookup("keeper")
-        for ref in (await member.spawn(Echo), await outside.spawn(Echo), renewer):
-            await renewer.ask(Keep(ref), timeout=BOUND)
+        keeper = await outside.lookup("keeper")
+        for ref in (await member.spawn(Echo), await outside.spawn(Echo), keeper):
+            await keeper.ask(Keep(ref), timeout=BOUND)
             with pytest.raises(ActorFailedError) as caught:
-                await renewer.ask(Keep(ref), timeout=BOUND)
+                await keeper.ask(Keep(ref), timeout=BOUND)
             assert (caught.value.error_type, caught.value.message) == ("RuntimeError", WAITS)
 
 
@@ -173,19 +173,19 @@ async def test_sent_messages_are_handled_in_order() -> None:
     """[ACTOR-2], [ACTOR-45]: also before the session is open, and with asks among them."""
     async with member_and_client() as (member, outside):
         for number, each in enumerate((member, outside)):
-            renewer = await each.lookup(f"keeper/{number}")
+            keeper = await each.lookup(f"keeper/{number}")
             for value in range(50):
-                await renewer.send(Keep(value))
-            await renewer.ask(Keep("end"), timeout=BOUND)
-            assert await renewer.ask(Kept(), timeout=BOUND) == [*range(50), "end"]
+                await keeper.send(Keep(value))
+            await keeper.ask(Keep("end"), timeout=BOUND)
+            assert await keeper.ask(Kept(), timeout=BOUND) == [*range(50), "end"]
 
 
 async def test_a_node_that_ends_sends_its_messages_first() -> None:
     """[ACTOR-45], as to every other actor (ACTOR-26)."""
     async with member_and_client() as (member, outside):
-        renewer = await outside.lookup("keeper")
+        keeper = await outside.lookup("keeper")
         for value in range(50):
-            await renewer.send(Keep(value))
+            await keeper.send(Keep(value))
         await outside.shutdown()
         assert await (await member.lookup("keeper")).ask(Kept(), timeout=BOUND) == list(range(50))
 
