@@ -61,12 +61,10 @@ async def test_an_invalid_request_is_definitely_without_effect() -> None:
                 {"op": "put", "key": "k", "value": msgpack.ExtType(13, b"\x01" + bytes(8))},
                 "does not fit 64 bits",
             ),
-            ({"op": "put", "key": "k", "value": bytes(1 << 24)}, ""),
         ):
-            if words:
-                answer = await kv(peer, **request)
-                assert (answer["ok"], answer["code"], answer["definite"]) == (False, "bad_request", True)
-                assert words in answer["text"]
+            answer = await kv(peer, **request)
+            assert (answer["ok"], answer["code"], answer["definite"]) == (False, "bad_request", True)
+            assert words in answer["text"]
         assert leader.commit_index == before
         for op in ("incr", "append"):
             answer = await kv(peer, op=op, key="s", value=1)

@@ -268,11 +268,14 @@ async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
     """[ACTOR-4]: otherwise the state that they wait for could never change."""
     system = node(size=1, node_id="n1", persistence_dir=tmp_path / "d")
 
+    failed = set[Call]()
+
     async def until_it_works(call: Call) -> object:
         while True:
             try:
                 done = await call(system)
             except (RuntimeError, ActorNotFoundError, SystemStoppedError):
+                failed.add(call)
                 continue
             if done is not False:
                 return done
@@ -281,6 +284,7 @@ async def test_loops_of_retries_let_other_tasks_run(tmp_path: Path) -> None:
         asyncio.create_task(until_it_works(call))
         for call in (RAFT["append_command"], RAFT["wait_ready"], lambda system: system.lookup("late"))
     ]
+    await until(lambda: len(failed) == len(trying))
     async with system:
         await system.spawn(Echo, name="late")
         outcomes: list[Any] = await within(asyncio.gather(*trying))

@@ -68,9 +68,9 @@ async def test_starting_the_server() -> None:
         await system.spawn(MyService, name="my-service")
 
         # Do your work here...
-        reader, writer = await asyncio.open_connection("127.0.0.1", system.listen.port)
-        writer.close()
-        assert reader is not None
+        async with DistributedActorSystem("127.0.0.1", 0, [f"127.0.0.1:{system.listen.port}"]) as other:
+            service = await other.lookup("my-service", timeout=BOUND)
+            assert await service.ask(GetStatus()) == "processed 0"
 
 
 async def test_serve_blocks_until_shutdown() -> None:

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
-from casty import Actor, ActorStoppedError, ActorSystem, Context, MailboxFullError, Request
+from casty import Actor, ActorSystem, Context, MailboxFullError, Request
 from tests.project.test_docs import BLOCK, blocks, namespace
 from tests.support import DOCS
 
@@ -184,8 +184,6 @@ class Counter(Actor[Add]):
 
     async def receive(self, msg: Add, ctx: Context[Add]) -> None:
         self.total += msg.amount
-        if self.total > 2:
-            raise ActorStoppedError("no more")
         ctx.reply(self.total)
 
 

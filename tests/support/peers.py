@@ -216,10 +216,6 @@ class Listener:
             return await self._came.get()
 
     @property
-    def unseen(self) -> int:
-        return self._came.qsize()
-
-    @property
     def count(self) -> int:
         return len(self._all)
 

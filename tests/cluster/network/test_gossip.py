@@ -64,8 +64,7 @@ async def test_malformed_addresses_in_gossip_are_ignored() -> None:
             ["d", "é" * 100 + ".example:80"],
         ]
         peer.say(p.PEER_LIST, "x", {"peers": [*wrong, ["good", listener.address]]})
-        met = await listener.greeted("good")
-        assert met.node_id == "good"
+        await listener.greeted("good")
         assert {who for who, _ in a._parts.mesh.address_book.known()} == {"x", "c", "d", "good"}
         await until(lambda: all(not tried.under_way for tried in a._parts.mesh.address_book._attempts.values()))
         assert await peer.ask("nobody", 1)

@@ -99,7 +99,7 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
             assert (await b.lookup("x", timeout=20)).node_id == "a"
             assert GRACE * 0.9 <= asyncio.get_running_loop().time() - begun < 10
             assert len(b._parts.remote.lookups.requests) == 0
-            assert peer.node_id == "slow"
+            assert (await peer.next()).type == p.LOOKUP_REQ
 
 
 async def test_an_actor_is_found_although_another_node_never_answers(
