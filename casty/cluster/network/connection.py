@@ -309,8 +309,9 @@ class Connection(asyncio.BufferedProtocol):
         self._read_or_wait()
 
     def resume_writing(self) -> None:
+        self.out.is_paused = False
+        self._read_or_wait()  # first, because the waiting senders may pause the queue again
         self.out.resume()
-        self._read_or_wait()
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None:

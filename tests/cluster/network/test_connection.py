@@ -23,7 +23,7 @@ from casty.cluster.node.address import Address
 from casty.errors import NodeUnreachableError, ProtocolError
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.harness import within
-from tests.support import run
+from tests.support import run, until_it_waits
 
 OUT = Dial(Address("host", 1), "actor")
 
@@ -271,6 +271,23 @@ def test_senders_wait_for_stall_seconds() -> None:
                 with pytest.raises(NodeUnreachableError, match="has read nothing for 10 s"):
                     await each
             assert not connection.is_over
+
+    case(body)
+
+
+def test_frames_that_have_waited_are_handled_before_the_waiting_senders() -> None:
+    """Otherwise each sender would pause the connection again, and a ping would wait for all of them."""
+
+    async def body(connection: Connection, transport: Transport, owner: Owner) -> None:
+        connection.send(bytes(HIGH_WATER + 1))
+        arrive(connection, encode_frame(1, "a", b"\xc0"))
+        sender = await until_it_waits(
+            connection.out.wait_writable(lambda: connection.send(bytes(HIGH_WATER + 1)))
+        )
+        assert owner.frames == []
+        transport.takes(HIGH_WATER + 1)
+        await sender
+        assert len(owner.frames) == 1
 
     case(body)
 
