@@ -418,8 +418,8 @@ class LogReplicationMixin(ClusterSystem):
         after `timeout` seconds (None means no limit), and otherwise the errors of `create_snapshot`.
         """
         host = self._parts.raft_host
-        await host.require_member("wait_applied()")
         wanted = Index(checked_count("index", index, least=0))
+        await host.require_member("wait_applied()")
         try:
             async with asyncio.timeout(checked_timeout(timeout)):
                 await host.wait_applied(wanted)

@@ -233,7 +233,7 @@ def _mixins() -> list[ast.ClassDef]:
 
 
 def test_the_mixins_are_an_interface_without_state() -> None:
-    """architecture.md: `Connections`, `RemoteMessaging` and `RaftHost` own the state of a node."""
+    """architecture.md: the parts own the state of a node."""
     assert len(_mixins()) == 7
     for mixin in _mixins():
         for node in ast.walk(mixin):

@@ -199,17 +199,17 @@ async def guide_actors() -> None:
 
 async def guide_supervision() -> None:
     """The first connection fails once; the next one works."""
-    mesh: list[Connection] = []
+    connections: list[Connection] = []
 
     class Connection:
         async def run(self, text: str) -> str:
-            if len(mesh) == 1:
+            if len(connections) == 1:
                 raise OSError("connection lost")
             return text.upper()
 
     async def connect() -> Connection:
-        mesh.append(Connection())
-        return mesh[-1]
+        connections.append(Connection())
+        return connections[-1]
 
     names = namespace(blocks(GUIDE)["supervision"][0], connect=connect)
     async with ActorSystem() as system:

@@ -18,8 +18,9 @@ from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.service import Service
-from casty.cluster.services.leader import Leader
+from casty.cluster.services.leader import PAUSE_SECONDS, Leader
 from casty.errors import (
+    ActorNotFoundError,
     ActorUnavailableError,
     AskTimeoutError,
     ChangeRefusedError,
@@ -88,6 +89,9 @@ def members_of(raft: Raft, node: Node, mesh: Mesh) -> tuple[Member, ...]:
 
 ACTOR: Final = "$cluster"
 
+ASK_SHARE: Final = 0.95
+"""An ask takes this share of the time that is left, so that its own error can say why it has no answer."""
+
 
 @dataclass(slots=True)
 class _Call:
@@ -95,6 +99,8 @@ class _Call:
 
     request: dict[str, Any]
     deadline: float
+    last_attempt: float
+    """No attempt begins later. It would end as uncertain, because its answer would come too late."""
     attempts: int = 0
     is_certain: bool = True
     """No attempt can have had an effect."""
@@ -124,7 +130,8 @@ class LeaderCalls:
     async def call(self, request: dict[str, Any], seconds: float) -> None:
         """Raises ChangeRefusedError if nothing has changed, and CommitUncertainError if that is not known."""
         await self._node.require_running("this call")
-        call = _Call(request, self._node.loop.time() + seconds)
+        deadline = self._node.loop.time() + seconds
+        call = _Call(request, deadline, deadline - min(PAUSE_SECONDS, seconds / 2))
         try:
             await self._leader.retry(lambda: self._attempt(call), seconds)
         except NotExecutedError:
@@ -142,10 +149,11 @@ class LeaderCalls:
         target = self._candidate(call.attempts)
         call.attempts += 1
         for _ in range(2):
-            if target is None or self._node.loop.time() >= call.deadline:
+            if target is None or self._node.loop.time() >= call.last_attempt:
                 break
             was_certain, reason = call.is_certain, call.reason
-            call.is_certain, call.reason = False, self._unfinished(target)  # if the deadline ends the wait
+            # These stay if the deadline ends the wait.
+            call.is_certain, call.reason = False, f"node {target} has not finished it"
             answer = await self._ask(target, call)
             result, leader = answer["result"], answer["leader"]
             if result == Result.DONE:
@@ -157,14 +165,10 @@ class LeaderCalls:
             target = leader if leader != target else None
         raise NotExecutedError(call.reason)
 
-    def _unfinished(self, target: str) -> str:
-        is_here = target == self._node.identity.node_id
-        return "this node leads, and has not finished it" if is_here else f"node {target} has not answered"
-
     def _candidate(self, attempt: int) -> NodeId | None:
-        """The node to ask: the leader if it is known, then each connected node, then all again."""
-        routes, leader = self._host.mesh.routes, self._host.peers.leader_id
-        nodes = sorted({node_id for node_id, _ in [*routes.dialled, *routes.accepted]} - {leader})
+        """The node to ask: the leader if it is known, then each connected member, then all again."""
+        connections, leader = self._host.mesh.routes.all(), self._host.peers.leader_id
+        nodes = sorted({each.node_id for each in connections if each.hello and each.hello.member} - {leader})
         candidates = [leader, *nodes] if leader is not None else nodes
         return candidates[attempt % len(candidates)] if candidates else None
 
@@ -174,7 +178,10 @@ class LeaderCalls:
         if target == self._node.identity.node_id:
             return await self.perform(request)
         try:
-            answer: dict[str, Any] = await self._remote.ref(NodeId(target), ACTOR).ask(request, timeout=rest)
+            ref = self._remote.ref(NodeId(target), ACTOR)
+            answer: dict[str, Any] = await ref.ask(request, timeout=rest * ASK_SHARE)
+        except ActorNotFoundError as error:
+            return _answer(Result.BUSY, str(error))
         except (ActorUnavailableError, AskTimeoutError) as error:
             return _answer(Result.UNCERTAIN, str(error))
         return answer

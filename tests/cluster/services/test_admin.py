@@ -11,8 +11,10 @@ from typing import Any
 
 import pytest
 
+import casty.testing
 from casty import ChangeRefusedError, CommitUncertainError, SystemStoppedError
 from casty.storage.files import FileStore
+from casty.testing import Cluster
 from tests.cluster.harness import (
     BOUND,
     Recorder,
@@ -162,7 +164,7 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         await append([alone], 1)
         monkeypatch.setattr(FileStore, "write", stopped)
-        with pytest.raises(CommitUncertainError, match=r"within 0.05 s: this node leads, and has not finished"):
+        with pytest.raises(CommitUncertainError, match=r"within 0.05 s: node n1 has not finished"):
             await within(alone.change_members(["n1"], timeout=0.05))
         go_on.set()
 
@@ -184,6 +186,19 @@ async def test_what_cannot_be_done_is_refused_with_the_reason() -> None:
         assert voters(nodes[0]) == ["n1", "n2", "n3"]
     with pytest.raises(SystemStoppedError):
         await nodes[0].change_members()
+
+
+def test_a_connected_client_does_not_make_a_refusal_uncertain() -> None:
+    """Only members are asked, and no attempt begins just before the deadline."""
+
+    async def main() -> None:
+        nodes = Cluster()
+        await nodes.start(3)
+        for name in nodes.systems:
+            with pytest.raises(ChangeRefusedError, match="ghost"):
+                await nodes.run_on(name, lambda system: system.change_members(add=["ghost"], timeout=1.0))
+
+    casty.testing.run(main)
 
 
 async def test_the_leadership_is_transferred_and_given_away_at_the_end() -> None:

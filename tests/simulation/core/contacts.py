@@ -36,7 +36,7 @@ class Peer:
     """The connection that our core was told of last."""
 
     def best_route(self) -> Connection | None:
-        """Where requests go now: see `casty.cluster.network.routes.Links.to`."""
+        """Where requests go now: see `casty.cluster.network.routes.Routes.to`."""
         if self.reverse is not None:
             return self.reverse
         return next((c for c in reversed(self.connections) if c.acceptor is self.process), None)
