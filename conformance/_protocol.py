@@ -54,6 +54,7 @@ NODE_ID_BYTES_MAX: Final = 64
 DEPTH_MAX: Final = 256
 NUMBER_MAX: Final = 9223372036854775807
 PEERS_MAX: Final = 1024
+OPTIONAL_BYTES_MAX: Final = 512
 BOOTS_MAX: Final = 32
 MEMBERS_MAX: Final = 64
 GROUP_MEMBERS_MAX: Final = 10000
@@ -147,6 +148,10 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("member", "bool", optional=True),
             Field("revision", "u63", optional=True),
             Field("boots", "list<boot>", optional=True),
+            Field("ancestors", "bin", optional=True),
+            Field("volatile", "bool", optional=True),
+            Field("client_of", "bin16", optional=True),
+            Field("clock", "u63", optional=True),
         ),
         "PEER_LIST.peers": (
             Field("peers", "list<peer>"),
@@ -155,6 +160,10 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("leader", "str", optional=True),
             Field("commands", "bin", optional=True),
             Field("leaving", "bool", optional=True),
+            Field("client_of", "bin16", optional=True),
+            Field("clock", "u63", optional=True),
+            Field("results", "bin", optional=True),
+            Field("impaired", "bool", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),
@@ -266,6 +275,7 @@ STRUCTS: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("outgoing", "list<server>"),
             Field("learners", "list<server>"),
             Field("newcomers", "list<server>"),
+            Field("ancestors", "bin", optional=True),
         ),
         "request": (
             Field("time", "u63"),

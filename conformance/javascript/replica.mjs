@@ -67,6 +67,17 @@ export class Replica {
     return this.#sessions.execute(request, this.#time, () => ({ status: 'ok', data: Buffer.from(encode(this.#result(request.command))) }));
   }
 
+  /** A skipped command of a session counts as failed (COMMIT-5). Returns its response, or null. */
+  skip(data) {
+    let request = null;
+    try {
+      request = readRequest(data);
+    } catch { /* it has no session */ }
+    if (!request?.session) return null;
+    if (request.time > this.#time) this.#time = request.time;
+    return this.#sessions.execute(request, this.#time, () => ({ status: 'failed', data: Buffer.from('the command was skipped') }));
+  }
+
   #open(index, data) {
     let limits = null;
     try {

@@ -255,7 +255,9 @@ export class Node {
     const isLeftOut = this.config.skips?.has(index, entry);
     if (isLeftOut) this.log(`entry ${index} is left out, as it was told`); // COMMIT-5
     const isRun = entry.kind === 'command' && !isLeftOut; // only commands are shown to it (COMMIT-3)
-    const outcome = isRun ? this.#run(index, entry) : isLeftOut ? this.refusal('stopped', false, 'the entry was left out') : null;
+    const skipped = isLeftOut ? this.replica.skip(entry.data) : null;
+    let outcome = isRun ? this.#run(index, entry) : null;
+    if (isLeftOut) outcome = skipped ? { ok: true, value: skipped, index, term: entry.term } : this.refusal('stopped', false, 'the entry was left out');
     const waiting = this.#pending.get(index);
     this.#pending.delete(index);
     if (waiting) {
