@@ -6,29 +6,35 @@ heard of counts as one like this node, because the cluster must work without it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
-from typing import Any
+import math
+from collections.abc import Collection, Mapping
+from typing import Final
 
 from casty.errors import NotExecutedError, SerializationError
 from casty.raft.types import Configuration, NodeId, ServerId
 from casty.replication.machines import StateMachines
 from casty.replication.requests import RESULTS, SESSIONS
-from casty.replication.schema import Fields, Schema, Shape, with_types
-from casty.wire.dataclass_codec import constant_defaults
-from casty.wire.packing import is_map, pack
+from casty.replication.schema import Schema, Shape, lack_in
 from casty.wire.types import TypeRegistry
+
+ANNOUNCE_SECONDS: Final = 0.5
+"""So long after this node has got a state machine, the news that the others have got it may be on its way."""
+
+
+class UnknownMachineError(NotExecutedError):
+    """Some member lacks what a command needs. Another attempt would be refused, too."""
 
 
 class Compatibility:
     """The schemas of the members. Almost always they are all alike, and then no command is looked at."""
 
-    def __init__(self, types: TypeRegistry, machines: StateMachines, encode: Callable[[object], bytes]) -> None:
-        """All are those of this node; `encode` is for values in commands."""
+    def __init__(self, types: TypeRegistry, machines: StateMachines) -> None:
+        """Both are those of this node."""
         self._types = types
-        self._encode = encode
         self._machines = machines
         self._here: Schema | None = None
         self._encoded: bytes | None = None
+        self._renewed_at = -math.inf
         self._schemas: dict[ServerId, Schema | None] = {}
         """The last schema of each other server; None if it sends none, because it is of an older version."""
         self._configuration: Configuration | None = None
@@ -57,8 +63,9 @@ class Compatibility:
             self._encoded = self.here.encode()
         return self._encoded
 
-    def renew(self) -> None:
-        """Notes that the state machines or types of this node have changed."""
+    def renew(self, now: float) -> None:
+        """Notes that the state machines or types of this node have changed. `now` is in seconds."""
+        self._renewed_at = now
         self._here = self._encoded = self._others = None
         self.checked.clear()
 
@@ -94,8 +101,9 @@ class Compatibility:
         if not self._others and self._others is not None:
             self.checked.add(name)
 
-    def check_machine(self, name: str) -> None:
-        """Raises NotExecutedError if some member has other state machines, but not this one."""
+    def check_machine(self, name: str, now: float = math.inf) -> None:
+        """Raises NotExecutedError if some member has other state machines, but not this one. It is an
+        UnknownMachineError, unless this node has just got one."""
         if name in self._everywhere:
             return
         lacking = [
@@ -106,7 +114,8 @@ class Compatibility:
         ]
         if lacking:
             what = f"state machine {name!r}" if name else "apply callback"
-            raise NotExecutedError(f"there is no {what} on {', '.join(lacking)}")
+            error = NotExecutedError if now < self._renewed_at + ANNOUNCE_SECONDS else UnknownMachineError
+            raise error(f"there is no {what} on {', '.join(lacking)}")
         self._everywhere.add(name)
 
     @property
@@ -116,35 +125,26 @@ class Compatibility:
         schemas = self._members.values()
         return 0 < len(schemas) == len(servers) - 1 and all(schema == self.here for schema in schemas)
 
-    def downgrade(self, command: bytes) -> bytes:
-        """The command in a form that all members can read. Raises SerializationError if there is none.
+    def can_apply(self, server: ServerId, machine: str | None) -> bool:
+        """Whether that server has told this state machine; with None, any state machine of the user."""
+        schema = self._schemas.get(server)
+        return schema is not None and (schema.has_state if machine is None else machine in schema.machines)
 
-        It lacks the fields that some member does not know, if they have their default (spec REQUEST-6).
-        """
+    def check_types(self, command: bytes) -> None:
+        """Raises SerializationError if some member could not read the command (spec REQUEST-6)."""
         if self._others is None:
             self._others = {
                 node_id: schema.types
                 for node_id, schema in self._members.items()
                 if schema is not None and schema.has_state and schema.types not in (None, self.here.types)
             }
-        return with_types(command, self._downgrade_type) if self._others else command
-
-    def _downgrade_type(self, name: str, content: Any) -> object:
-        """The fields of a dataclass, or the value of an enum, for all members."""
-        shapes = {node_id: types.get(name) for node_id, types in (self._others or {}).items()}
-        if is_map(content):
-            known = [shape.needed | shape.others for shape in shapes.values() if isinstance(shape, Fields)]
-            unknown = {field for field in content if any(field not in fields for fields in known)}
-            defaults = self._defaults(name, unknown)
-            content = {key: value for key, value in content.items() if defaults.get(key) != pack(value)}
-        lacks = {each: shape.lack(content) if shape else "no such type" for each, shape in shapes.items()}
-        if any(lacks.values()):
-            text = "; ".join(f"{node_id}: {lack}" for node_id, lack in lacks.items() if lack)
+        if not self._others:
+            return
+        lacks = {
+            node_id: found for node_id, types in self._others.items() if (found := lack_in(command, types))
+        }
+        if lacks:
+            name = next(iter(lacks.values()))[0]
+            text = "; ".join(f"{node_id}: {why}" for node_id, (kind, why) in lacks.items() if kind == name)
             advice = "first start the new version of your program on all members"
             raise SerializationError(f"not all members can read this {name} ({text}): {advice}")
-        return content
-
-    def _defaults(self, name: str, fields: Collection[object]) -> dict[object, bytes]:
-        """The encoded defaults of those of the fields whose default is one constant."""
-        defaults = constant_defaults(self._types.codec_named(name).cls) if fields else {}
-        return {field: self._encode(value) for field, value in defaults.items() if field in fields}

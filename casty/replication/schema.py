@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum, Flag
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base.text import shown
 from casty.wire import _protocol as p
-from casty.wire.dataclass_codec import constant_defaults
-from casty.wire.packing import extension, is_array, is_map, pack, unpack
+from casty.wire.dataclass_codec import OPTIONAL, constant_defaults
+from casty.wire.packing import is_array, is_map, pack, unpack
 
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""
@@ -22,6 +22,12 @@ class Fields(NamedTuple):
     needed: frozenset[str]
     """A command without one of them cannot be read."""
     others: frozenset[str]
+
+    def unmarked(self, fields: Mapping[Any, Any]) -> dict[str, object]:
+        """The fields of a command, without the optional ones that this class does not have (spec COMMIT-8)."""
+        plain = {name: value for name, value in fields.items() if not name.endswith(OPTIONAL)}
+        known = (name for name in self.needed | self.others if name + OPTIONAL in fields)
+        return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 
     def lack(self, fields: Any) -> str:
         """Why these fields of a command cannot be read; empty if they can."""
@@ -135,23 +141,24 @@ def _listed(names: Iterable[str]) -> str:
     return ", ".join(map(shown, sorted(names)))
 
 
-def with_types(command: bytes, change: Callable[[str, Any], object]) -> bytes:
-    """A command in which each dataclass and enum is changed: `change` gets its name, and its fields or
-    value, and returns others."""
-
-    def changed(value: Any) -> Any:
+def lack_in(command: bytes, types: Mapping[str, Shape]) -> tuple[str, str] | None:
+    """The first type in a command that a member with these types cannot read, and why; None if it can."""
+    values: list[Any] = [unpack(command)]
+    while values:
+        value = values.pop()
         if is_map(value):
-            return {changed(key): changed(item) for key, item in value.items()}
-        if is_array(value):
-            return list(map(changed, value))
-        if not isinstance(value, tuple):
-            return value
-        code, body = cast("tuple[int, bytes]", value)
-        if code in p.EXT_RAW:
-            return extension(code, body)
-        content: Any = unpack(body)
-        if code in (p.EXT_DATACLASS, p.EXT_ENUM):
-            content = [content[0], change(*content)]
-        return extension(code, pack(changed(content)))
-
-    return pack(changed(unpack(command)))
+            values += [*value, *value.values()]
+        elif is_array(value):
+            values += value
+        elif isinstance(value, tuple):
+            code, body = cast("tuple[int, bytes]", value)
+            content: Any = None if code in p.EXT_RAW else unpack(body)
+            if code in (p.EXT_DATACLASS, p.EXT_ENUM):
+                name, content = content
+                shape = types.get(name)
+                if isinstance(shape, Fields) and is_map(content):
+                    content = shape.unmarked(content)
+                if why := shape.lack(content) if shape is not None else "no such type":
+                    return name, why
+            values.append(content)
+    return None

@@ -22,6 +22,9 @@ from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire.keys import has_generated
 
+OPTIONAL: Final = "?"
+"""Follows the name of a field that has its default, in a command (COMMIT-8)."""
+
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
 _UNSET: Final = object()
 _SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool})
@@ -60,6 +63,10 @@ class DataclassCodec:
         _reject_unbuildable(cls, self._at_init)
         self.round_trips = self._at_init == self._all and _round_trips(cls, self._all)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
+
+    def has(self, field: str) -> bool:
+        """Whether the class has this field."""
+        return field in self._all
 
     def fields_of(self, value: object) -> dict[str, object]:
         """The fields by name. Leaves out a field that is not set, if the constructor does not need it."""

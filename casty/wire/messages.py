@@ -73,6 +73,14 @@ class Hello(NamedTuple):
     """The revision of the node's data directory (HELLO-10); None without a directory."""
     boots: tuple[Boot, ...] = ()
     """The latest boots of the directory, newest first; may be empty. At most `boots_max` count."""
+    ancestors: bytes = b""
+    """The joined ids of the clusters that the node's cluster was restored or recovered from (RESTORE-1)."""
+    volatile: bool = False
+    """The member keeps its log only in memory (CLIENT-2)."""
+    client_of: ClusterId | None = None
+    """The cluster of a node that is no member (CLIENT-1)."""
+    clock: int | None = None
+    """The member's clock, in milliseconds since 1970 (PEER-21)."""
 
 
 class Peer(NamedTuple):
@@ -97,6 +105,12 @@ class Peers(NamedTuple):
     """The commands that the node can read (PEER-16)."""
     leaving: bool | None = None
     """True if the node is shutting down (PEER-17)."""
+    client_of: ClusterId | None = None
+    """As in the hello, if the node has learned it later."""
+    clock: int | None = None
+    results: bytes | None = None
+    impaired: bool | None = None
+    """The member's clock, its agreement with the checks of results, and whether it is impaired (PEER-21)."""
 
 
 class LookupRequest(NamedTuple):
@@ -213,11 +227,8 @@ class MessageCodec:
                 return self._frame(p.LOOKUP_RES, actor, pack(fields))
             case Ping(id, pong):
                 return self._frame(p.PING, "", pack({"id": id, "pong": pong}))
-            case Peers(node_id, peers, revision, cluster_id, leader, commands, leaving):
-                rows = [[peer_id, str(address)] for peer_id, address in peers]
-                fields = _present(peers=rows, revision=revision, cluster_id=cluster_id, leader=leader)
-                fields |= _present(commands=commands, leaving=leaving)
-                return self._frame(p.PEER_LIST, node_id, pack(fields))
+            case Peers():
+                return self._frame(p.PEER_LIST, message.node_id, _peers_payload(message))
             case Hello():
                 return self._frame(p.PEER_LIST, message.node_id, _hello_payload(message))
             case ErrorFrame(code, rule, text):
@@ -277,9 +288,9 @@ class MessageCodec:
             case p.PING:
                 return Ping(*_PING.read(data))
             case p.PEER_LIST:
-                rows, revision, cluster_id, leader, commands, leaving = _PEERS.read(data)
+                rows, revision, cluster_id, leader, *others = _PEERS.read(data)
                 known = NodeId(leader) if is_node_id(leader) else None
-                return Peers(NodeId(name), _peers(rows), revision, cluster_id, known, commands, leaving)
+                return Peers(NodeId(name), _peers(rows), revision, cluster_id, known, *others)
             case p.ERROR:
                 return ErrorFrame(*_ERROR.read(data))
             case p.HEARTBEAT:
@@ -308,7 +319,10 @@ class MessageCodec:
         payload = unpacked("PEER_LIST.hello", data)
         _check_version(payload)
         fields = _HELLO.values_of(payload, data)
-        version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields
+        version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
+            :11
+        ]
+        ancestors, volatile, client_of, clock = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
         return Hello(
@@ -324,6 +338,10 @@ class MessageCodec:
             version,
             revision,
             _boots(boots or []),
+            ancestors or b"",
+            bool(volatile),
+            client_of,
+            clock,
         )
 
     def _value(self, data: bytes) -> object:
@@ -415,6 +433,10 @@ def _hello_payload(hello: Hello) -> bytes:
             member=None if hello.member else False,
             revision=hello.revision,
             boots=[list(boot) for boot in hello.boots] or None,
+            ancestors=hello.ancestors or None,
+            volatile=hello.volatile or None,
+            client_of=hello.client_of,
+            clock=hello.clock,
         )
     )
 
@@ -435,6 +457,13 @@ def _boots(rows: list[Any]) -> tuple[Boot, ...]:
             if not acceptor(field)(value):
                 raise mistyped(f"{place}.{field.name}", value, field)
     return tuple(Boot(*row) for row in rows)
+
+
+def _peers_payload(message: Peers) -> bytes:
+    fields = message._asdict()
+    del fields["node_id"]
+    fields["peers"] = [[node_id, str(address)] for node_id, address in message.peers]
+    return pack(_present(**fields))
 
 
 def _peers(rows: list[Any]) -> tuple[Peer, ...]:

@@ -8,7 +8,7 @@ from typing import Any
 from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire import _protocol as p
-from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, listed
+from casty.wire.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.wire.extensions import DECODERS, BodyError, array_of
 from casty.wire.packing import (
     TIMESTAMP,
@@ -33,10 +33,12 @@ class ValueReader:
         make_ref: Callable[[str, str], object] | None,
         *,
         exact: bool,
+        has_marks: bool = False,
     ) -> None:
         self._find = find
         self._make_ref = make_ref
         self._exact = exact
+        self._has_marks = has_marks
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -93,8 +95,20 @@ class ValueReader:
             fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
             raise UnknownTypeError(f"{error}{fields}") from None
         if isinstance(codec, DataclassCodec):
-            return codec.build(body[1], exact=self._exact)
+            return codec.build(
+                self._unmarked(codec, body[1]) if self._has_marks else body[1], exact=self._exact
+            )
         raise BodyError(f"{codec.name} is an enum")
+
+    def _unmarked(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[Any, Any]:
+        """The fields, without the optional ones that the class does not have (COMMIT-8)."""
+        for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
+            data = fields.pop(key)
+            if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+                raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
+            if codec.has(key[:-1]):
+                fields[key[:-1]] = self.decode(data)
+        return fields
 
     def _decode_enum(self, body: object) -> object:
         name, value = array_of(body, str, object)

@@ -10,7 +10,8 @@ import functools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from enum import EnumType
-from types import ModuleType
+from types import ModuleType, get_original_bases
+from typing import get_args
 
 from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
@@ -77,6 +78,7 @@ class TypeRegistry:
         self._admit(cls, codec.name)
         if not is_local(cls):
             self._admit(cls, wire_name(cls))
+        self._admit_replies(cls)
         self._common.add(cls)
         self._common_packages.add(_package(wire_name(cls)))
 
@@ -116,6 +118,7 @@ class TypeRegistry:
         if codec is None:
             codec = self._codecs[cls] = _new_codec(cls, self._name_to_send(cls))
             self._sent.add(_package(wire_name(cls)))
+            self._admit_replies(cls)
         return codec
 
     def is_common(self, cls: type) -> bool:
@@ -155,6 +158,14 @@ class TypeRegistry:
         self._admitted[name] = cls
         self._codecs_by_name.pop(name, None)
         self.trust(cls)
+
+    def _admit_replies(self, cls: type) -> None:
+        """Accepts the types in the arguments of the class's bases, such as the R of `Request[R]`."""
+        for reply in classes_in(
+            hint for base in cls.__mro__ for old in get_original_bases(base) for hint in get_args(old)
+        ):
+            if not is_local(reply):
+                self._admitted.setdefault(wire_name(reply), reply)
 
     def _name_to_send(self, cls: type) -> str:
         """`module:qualname`. Raises `SerializationError` if other nodes cannot find the class by it."""

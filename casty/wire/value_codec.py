@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
-from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
+from casty.wire.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, constant_defaults, is_sendable_class
 from casty.wire.extensions import ENCODERS
 from casty.wire.fault_path import Parts, find_fault
 from casty.wire.keys import TEXTS
@@ -54,7 +54,8 @@ class ValueCodec:
     `ref_parts` returns the parts of a ref, and None for any other value; `make_ref` creates a ref from the
     parts. `replicated` is for commands, which every member must decode to the same value: unknown fields,
     defaults that differ each time, and named time zones are errors. `buffers` allows bytearray and memoryview,
-    which arrive as bytes.
+    which arrive as bytes. `marks_defaults` is for commands, too: a field that has its default is optional, so
+    that a version without this field can read the command (COMMIT-8).
     """
 
     def __init__(
@@ -65,18 +66,22 @@ class ValueCodec:
         make_ref: Callable[[str, str], object] | None = None,
         replicated: bool = False,
         buffers: bool = True,
+        marks_defaults: bool = False,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
         self._replicated = replicated
+        self._marks_defaults = marks_defaults
         self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
         if not buffers:
             del self._encoders[bytearray]
         if replicated:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
-        self.decode = ValueReader(registry.codec_named, make_ref, exact=replicated).decode
+        self.decode = ValueReader(
+            registry.codec_named, make_ref, exact=replicated, has_marks=marks_defaults
+        ).decode
         """Returns the value of msgpack bytes; see `ValueReader.decode`."""
-        self._trial = ValueReader(registry.codec_sent_as, make_ref, exact=False)
+        self._trial = ValueReader(registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults)
         self._level: _Level | None = _Level(self._encoders, self._add_encoder)
 
     def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
@@ -135,7 +140,13 @@ class ValueCodec:
         if self._ref_parts is not None and self._ref_parts(value) is not None:
             encode = _ref_encoder(self._ref_parts)
         elif is_sendable_class(cls):
-            encode = _class_encoder(self._registry.codec_for(cls))
+            codec = self._registry.codec_for(cls)
+            defaults = (
+                constant_defaults(cls) if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
+            )
+            encode = (
+                _member_encoder(codec) if isinstance(codec, EnumCodec) else _record_encoder(codec, defaults)
+            )
         else:
             raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
         self._encoders[cls] = encode
@@ -253,10 +264,6 @@ def _set_encoder(code: int) -> Encode:
     return encode
 
 
-def _class_encoder(codec: DataclassCodec | EnumCodec) -> Encode:
-    return _member_encoder(codec) if isinstance(codec, EnumCodec) else _record_encoder(codec)
-
-
 def _member_encoder(codec: EnumCodec) -> Encode:
     def encode(member: object, level: _Level) -> Extension:
         value = codec.value_of(member)
@@ -269,10 +276,10 @@ def _member_encoder(codec: EnumCodec) -> Encode:
     return encode
 
 
-def _record_encoder(codec: DataclassCodec) -> Encode:
+def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object]) -> Encode:
     def encode(value: object, level: _Level) -> Extension:
         fields = codec.fields_of(value)
-        body = level.pack([codec.name, fields])
+        body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
         if not PLAIN.issuperset(map(type, fields.values())):
             level.check_values(fields.values())
         if not codec.round_trips:
@@ -280,6 +287,19 @@ def _record_encoder(codec: DataclassCodec) -> Encode:
         return extension(p.EXT_DATACLASS, body)
 
     return encode
+
+
+def _marked(fields: dict[str, object], defaults: Mapping[str, object], pack: Pack) -> dict[str, object]:
+    """The fields, with a mark on those that have their default. Their values are packed, so that a reader that
+    does not know the field need not know its type."""
+    marked: dict[str, object] = {}
+    for name, value in fields.items():
+        is_default = name in defaults and type(value) is type(defaults[name]) and value == defaults[name]
+        if is_default and len(data := pack(value)) <= p.OPTIONAL_BYTES_MAX:
+            marked[name + OPTIONAL] = data
+        else:
+            marked[name] = value
+    return marked
 
 
 def _ref_encoder(ref_parts: Callable[[object], RefParts | None]) -> Encode:

@@ -55,13 +55,18 @@ def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[An
     types, machines = registry(), StateMachines()
     machines.set_apply_callback(apply)
     codec = ValueCodec(CommonTypes(types), replicated=True)
-    made = Compatibility(types, machines, codec.encode)
+    made = Compatibility(types, machines)
     made.follow(CLUSTER)
     for server in (N2, N3):
         if server.node_id in schemas:
             schema = schemas[server.node_id]
             made.learn(server, schema.encode() if schema is not None else None)
-    return made, lambda command: codec.decode(made.downgrade(codec.encode(command)))
+
+    def check(command: Any) -> object:
+        made.check_types(codec.encode(command))
+        return codec.decode(codec.encode(command))
+
+    return made, check
 
 
 def test_a_schema_has_the_types_that_commands_may_hold() -> None:

@@ -21,7 +21,18 @@ from casty.raft.messages import (
     VoteRequest,
     VoteResponse,
 )
-from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, NodeId, ServerId, StoreId, Term
+from casty.raft.types import (
+    ClusterId,
+    Configuration,
+    Entry,
+    EntryKind,
+    Index,
+    Members,
+    NodeId,
+    ServerId,
+    StoreId,
+    Term,
+)
 from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import MessageCodec
@@ -182,8 +193,8 @@ def test_the_first_entry_names_the_members(kinds: list[str]) -> None:
     assert fault(append(prev=0, prev_term=0), entries=entries) == expected
 
 
-@pytest.mark.parametrize("others", [(MEMBERS,), ((), MEMBERS), ((), (), MEMBERS)])
-def test_the_first_members_are_all_voters(others: tuple[tuple[ServerId, ...], ...]) -> None:
+@pytest.mark.parametrize("others", [(MEMBERS, (), ()), ((), MEMBERS, ()), ((), (), MEMBERS)])
+def test_the_first_members_are_all_voters(others: tuple[Members, Members, Members]) -> None:
     """FORM-8: an entry 1 that "has other lists than voters", even if they name the same servers."""
     entry = members_entry(5, Configuration(ID, MEMBERS, *others))
     rows = [entry._asdict()]
