@@ -124,7 +124,9 @@ def advance_change(state: State, leadership: Leadership) -> None:
     elif (reason := _why_wait(state, leadership, change)) is None:
         outgoing = now.voters if change.voters != now.voters else ()
         append_configuration(
-            state, leadership, Configuration(now.cluster_id, change.voters, outgoing, change.learners)
+            state,
+            leadership,
+            now._replace(voters=change.voters, outgoing=outgoing, learners=change.learners, newcomers=()),
         )
     elif state.now >= change.deadline or _is_replaced(state, now.newcomers):
         leadership.change = None

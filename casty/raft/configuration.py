@@ -28,6 +28,8 @@ from casty.raft.types import (
 MEMBERS_MAX = 64
 """The longest member list (spec limit members_max)."""
 
+_LISTS = ("voters", "outgoing", "learners", "newcomers")
+
 VERSION = 2
 """The version of the protocol that this server speaks (spec MEMBERS-13)."""
 
@@ -113,10 +115,8 @@ def is_member_list(members: Members) -> bool:
 
 def encode_configuration(configuration: Configuration) -> bytes:
     """The data of a `members` entry."""
-    cluster_id, *lists = configuration
-    names = Configuration._fields[1:]
-    fields = {name: [list(server) for server in servers] for name, servers in zip(names, lists, strict=True)}
-    return msgpack.packb({"cluster_id": cluster_id, **fields})
+    fields = {name: value for name, value in configuration._asdict().items() if value or name != "ancestors"}
+    return msgpack.packb(fields)
 
 
 def decode_configuration(data: bytes) -> Configuration:
@@ -142,14 +142,18 @@ def decode_configuration(data: bytes) -> Configuration:
         } if len(cluster_id) == 16:
             lists = [tuple(map(_server, servers)) for servers in (voters, outgoing, learners, newcomers)]
         case _:
-            msg = f"a configuration is a map of {', '.join(Configuration._fields)}, not {value!r:.80}"
+            msg = f"a configuration is a map of cluster_id, {', '.join(_LISTS)}, not {value!r:.80}"
             raise ValueError(msg)
-    for name, servers in zip(Configuration._fields[1:], lists, strict=True):
+    for name, servers in zip(_LISTS, lists, strict=True):
         if not _is_sorted(servers) or (name == "voters" and not servers):
             found = ", ".join(map(str, servers)) or "none"
             msg = f"{name} must be sorted, distinct and at most {MEMBERS_MAX}, not {found:.200}"
             raise ValueError(msg)
-    return Configuration(ClusterId(cluster_id), *lists)
+    ancestors = value.get("ancestors", b"")
+    if type(ancestors) is not bytes:
+        msg = f"ancestors is a bin, not {ancestors!r:.80}"
+        raise ValueError(msg)
+    return Configuration(ClusterId(cluster_id), lists[0], lists[1], lists[2], lists[3], ancestors)
 
 
 def _is_sorted(servers: Members) -> bool:

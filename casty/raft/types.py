@@ -75,6 +75,8 @@ class Configuration(NamedTuple):
     """They get the log, but do not vote."""
     newcomers: Members = ()
     """They will vote as soon as they have caught up (spec MEMBERS-9)."""
+    ancestors: bytes = b""
+    """The joined ids of the clusters that this one was restored or recovered from (spec RESTORE-1)."""
 
     @property
     def servers(self) -> frozenset[ServerId]:

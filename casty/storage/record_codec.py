@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from casty.raft.configuration import encode_configuration
 from casty.raft.types import (
     Boot,
     Configuration,
@@ -28,11 +27,8 @@ from casty.raft.types import (
 )
 from casty.storage.replayed_state import Change
 
-FORMAT = 3
+FORMAT = 4
 """The version of the file format. Raise it if an older version would misread the new files."""
-
-READABLE = (2, FORMAT)
-"""Format 2 is that of clusters whose members never changed. It names them in one list (spec STORE-21)."""
 
 
 class SegmentHeader(NamedTuple):
@@ -85,10 +81,7 @@ def unpack_changes(payload: memoryview) -> list[Change]:
                 None if hard_state is None else _hard_state(hard_state),
                 None if snapshot is None else _snapshot_ref(snapshot),
                 first_index,
-                [
-                    Entry(term, _KINDS[kind], _configuration(data) if kind == "members" else data)
-                    for term, kind, data in entries
-                ],
+                [Entry(term, _KINDS[kind], data) for term, kind, data in entries],
                 None if base is None else LogBase(*base),
                 None if peers is None else _peers(peers),
                 boot_id,
@@ -135,7 +128,7 @@ def _unpack(payload: memoryview) -> Any:
 
 
 def _check_format(version: object) -> None:
-    if version not in READABLE:
+    if version != FORMAT:
         raise ValueError(f"format is {version!r}; this version reads {FORMAT}")
 
 
@@ -145,19 +138,6 @@ def _fields_of(value: object) -> tuple[object, ...]:
             return index, term
         case _:
             raise TypeError(f"{value!r:.100} cannot be stored")
-
-
-def _configuration(data: bytes) -> bytes:
-    """The data of a `members` entry. That of format 2 gets the present form, the same on every node."""
-    try:
-        found = msgpack.unpackb(data, use_list=False)
-    except (ValueError, TypeError):  # the core judges it
-        return data
-    match found:
-        case {"cluster_id": cluster_id, "members": members}:
-            return encode_configuration(Configuration(cluster_id, _members(members)))
-        case _:
-            return data
 
 
 def _hard_state(fields: tuple[Any, Any, Any]) -> HardState:
@@ -174,9 +154,9 @@ def _peers(rows: tuple[tuple[Any, ...], ...]) -> tuple[PeerRevision, ...]:
 
 
 def _snapshot_ref(fields: tuple[Any, ...]) -> Snapshot:
-    index, term, *origins, (cluster_id, *lists), size, checksum = fields
-    (origin,) = origins or lists  # format 2 has only the first members
-    configuration = Configuration(cluster_id, *map(_members, lists))
+    index, term, origin, (cluster_id, *lists, ancestors), size, checksum = fields
+    voters, outgoing, learners, newcomers = map(_members, lists)
+    configuration = Configuration(cluster_id, voters, outgoing, learners, newcomers, ancestors)
     return Snapshot(index, term, _members(origin), configuration, size, checksum)
 
 

@@ -9,9 +9,9 @@ import pytest
 
 from casty.cli.main import main
 from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, Snapshot, StoreId, Term
+from casty.replication.new_cluster import begin_new_cluster
 from casty.storage import snapshots
 from casty.storage.files import FileStore
-from casty.storage.new_cluster import begin_new_cluster
 from tests.support.snapshots import with_data
 
 OLD = (ServerId(NodeId("n1"), StoreId(bytes(16))), ServerId(NodeId("n2"), StoreId(bytes(16))))

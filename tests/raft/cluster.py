@@ -263,7 +263,7 @@ def _entry(index: int, entry: Entry) -> str:
 
 def lists(configuration: Configuration) -> str:
     """The lists of a configuration that are not empty."""
-    named = zip(configuration._fields[1:], configuration[1:], strict=True)
+    named = zip(configuration._fields[1:5], configuration[1:5], strict=True)
     return " ".join(f"{name}={_names(servers)}" for name, servers in named if servers)
 
 

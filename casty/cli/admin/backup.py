@@ -18,10 +18,10 @@ from casty.cluster.system import DistributedActorSystem
 from casty.errors import UnusableStoreError
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
+from casty.replication.new_cluster import begin_new_cluster
 from casty.replication.snapshot_data import read_chunks
 from casty.storage import snapshots
 from casty.storage.files import FileStore
-from casty.storage.new_cluster import begin_new_cluster
 from casty_console import complain
 
 PART_BYTES = 1 << 20
