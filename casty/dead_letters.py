@@ -13,7 +13,8 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """A sent message that was not handled. A failed ask is not one, because its asker gets an error."""
+    """A sent message that was not handled, unless `may_be_handled` says otherwise. A failed ask is not one,
+    because its asker gets an error."""
 
     message: object
     address: str
@@ -21,6 +22,8 @@ class DeadLetter:
     node_id: str | None
     """The receiver's node; None in a system without a cluster."""
     reason: str
+    may_be_handled: bool = False
+    """True if the outcome is unknown: a replicated actor may have handled the message, or may still do so."""
 
     @property
     def place(self) -> str:

@@ -23,6 +23,8 @@ CastyError
 ├── CommitUncertainError          the command may or may not be committed (also TimeoutError)
 ├── LeaseLostError                a lease could not be renewed; the block that used it was cancelled
 ├── ApplyError                    the command is committed, but the apply callback raised
+├── ResultLostError               the command or the ask has taken effect, but its result cannot be returned
+├── CommandRefusedError           raised by a state machine: it refuses the command on every member alike
 └── StorageError                  the disk failed; Raft on this node has stopped (also OSError)
     └── UnusableStoreError        the data directory cannot be used as it is; nothing was changed
 """
@@ -167,6 +169,22 @@ class LeaseLostError(CastyError):
 
 class ApplyError(CastyError):
     """The command is committed, but the apply callback raised (see `__cause__`) or `skip_entries` names it."""
+
+
+class ResultLostError(CastyError):
+    """The command has taken effect, or the actor has replied, but the result cannot be returned. Do not repeat
+    the call.
+
+    The text says why: the result cannot be encoded or decoded, it is too large, or the cluster has forgotten
+    it.
+    """
+
+
+class CommandRefusedError(CastyError):
+    """Raise it in `apply` to refuse a command, as every member does. The caller gets ApplyError with its text.
+
+    In a `DiskStateMachine`, every other exception is a failure of this member's disk, and stops the member.
+    """
 
 
 class StorageError(CastyError, OSError):

@@ -356,6 +356,17 @@ class LogReplicationMixin(ClusterSystem):
             raise TypeError(msg)
         self._parts.raft_host.peers.note_commands()
 
+    def retire(self, name: str) -> None:
+        """Removes a state machine that earlier versions of your program had. Call it instead of `replicate`.
+
+        The cluster accepts no more commands for it. This member drops its state and its commands in the log, so
+        a later `replicate` does not bring them back. When every member has taken a snapshot with this call, a
+        later version may leave it out. Raises ValueError for a name that is invalid or that `replicate` got,
+        and otherwise the errors of `set_apply_callback`.
+        """
+        self._parts.node.require_not_over("retire()")
+        self._parts.raft_host.applier.retire(_own_name("state machine", name))
+
     @overload
     async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
     # If the caller expects another type than R, mypy tries the next overload; this one keeps it from `Any`.
@@ -376,9 +387,11 @@ class LogReplicationMixin(ClusterSystem):
         If the command derives from `Request[R]`, type checkers know that the result is an R. Raises:
 
         - ApplyError: the command is committed, but the state machine raised;
+        - ResultLostError: the command has taken effect, but its result cannot be returned;
         - CommitUncertainError: the command may have taken effect, or may do so until this node executes a later
           one;
-        - NotExecutedError: no leader took it in time. It has no effect, now or later;
+        - NotExecutedError: no leader took it in time, or a member lacks the state machine. It has no effect,
+          now or later;
         - OverloadedError: the leader had too much to do for nine tenths of `timeout`. It has no effect;
         - SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it has no effect;
         - the common errors (see `DistributedActorSystem`).
@@ -393,8 +406,8 @@ class LogReplicationMixin(ClusterSystem):
         """Executes commands together and in this order, within one `timeout`. Returns their results in order.
 
         This is much faster than `execute`, but no transaction: commands of other nodes may come between them.
-        If some fail, the others are still executed, and the first error is raised. NotExecutedError and
-        OverloadedError mean that none has an effect; if some may, they become CommitUncertainError.
+        If some fail, the others are still executed, and the first error is raised. An error that means "no
+        effect" says that none has one; if some may have, it becomes CommitUncertainError.
         """
         seconds = checked_seconds("timeout", timeout)
         return await self._parts.log_client.execute_many(commands, _own_machine(to), seconds)

@@ -51,17 +51,19 @@ class Parts:
     def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
         self.types = types
         values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref)
-        commands = self._codec_of_members(buffers=True)
+        commands = self._codec_of_members(is_command=True)
         self.node = node = Node(options, registry, MessageCodec(values, options.max_frame_size))
         self.mesh = Mesh(node, tls)
         self.remote = RemoteMessaging(node, self.mesh)
         self.remote_groups = RemoteGroups(self.remote)
         self.spawning = Spawning(node, self.remote)
         self.raft_host = RaftHost(node, self.mesh, commands, types)
-        checked = commands if options.member else values  # others do not know which types all members admit
+        checked = commands
+        if not options.member:  # it does not know which types all members admit
+            checked = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, marks_defaults=True)
         self.leader = Leader(node, self.remote, self.raft_host.peers)
         self.log_client = LogClient(node, self.leader, self.raft_host, checked, values)
-        states = self._codec_of_members(buffers=False)  # a restored state would have bytes instead
+        states = self._codec_of_members(is_command=False)
         self.replicas = Replicas(
             node, self.remote, self.raft_host, self.leader, self.log_client, states, values
         )
@@ -71,11 +73,17 @@ class Parts:
         self.cluster_events = Events(self.mesh, self.raft_host)
         self._watchdog: LoopWatchdog | None = None
 
-    def _codec_of_members(self, *, buffers: bool) -> ValueCodec:
-        """For values that must be the same on all members."""
+    def _codec_of_members(self, *, is_command: bool) -> ValueCodec:
+        """For values that must be the same on all members. A restored state would have bytes instead of
+        buffers."""
         types = CommonTypes(self.types)
         return ValueCodec(
-            types, ref_parts=_ref_parts, make_ref=self._make_ref, replicated=True, buffers=buffers
+            types,
+            ref_parts=_ref_parts,
+            make_ref=self._make_ref,
+            replicated=True,
+            buffers=is_command,
+            marks_defaults=is_command,
         )
 
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:

@@ -7,7 +7,8 @@ this state is no part of a snapshot: a member that has not applied some of the c
 from __future__ import annotations
 
 import struct
-from collections import deque
+from collections import Counter, deque
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -33,6 +34,46 @@ class Difference(NamedTuple):
     leader: str
 
 
+class Agreement(NamedTuple):
+    """How far a member's results were those of the checks in the log (spec PEER-21)."""
+
+    first: int
+    last: int
+    checksum: int | None = None
+    """Its own result of the entry `last`, if that was another one. It then compares no more."""
+
+    def encode(self) -> bytes:
+        """As a report holds it."""
+        return (
+            struct.pack("!QQ", self.first, self.last) if self.checksum is None else struct.pack("!QQI", *self)
+        )
+
+    @classmethod
+    def decode(cls, data: bytes) -> Agreement | None:
+        """The agreement in a report; None for any other data."""
+        layout = {16: "!QQ", 20: "!QQI"}.get(len(data))
+        return None if layout is None else cls(*struct.unpack(layout, data))
+
+    def result_of(self, entry: int) -> int | None:
+        """The member's result of that entry: its checksum, -1 for that of the check, None if it is unknown."""
+        if not self.first <= entry <= self.last:
+            return None
+        return self.checksum if entry == self.last and self.checksum is not None else -1
+
+
+def majority_against(mine: Agreement, others: Sequence[Agreement], voters: int) -> int | None:
+    """An entry for which a majority of the voters agree on another result than this member; None if there is
+    none. `others` are those of the other voters."""
+    for entry in sorted({each.last for each in (mine, *others) if each.checksum is not None}):
+        votes = Counter(other.result_of(entry) for other in others)
+        here = mine.result_of(entry)
+        if here is not None and any(
+            result not in (None, here) and 2 * n > voters for result, n in votes.items()
+        ):
+            return entry
+    return None
+
+
 class ResultChecks:
     """The results since the last check: those of commands with a session, because they are encoded anyway."""
 
@@ -40,6 +81,7 @@ class ResultChecks:
         self._results: deque[tuple[int, str, int]] = deque(maxlen=RESULTS_MAX)
         """The index, the kind of the command, and the checksum of the result."""
         self._since = 0.0
+        self.agreement: Agreement | None = None
 
     def note(self, index: int, kind: str, response: Response) -> None:
         """Notes the response to a command that was applied."""
@@ -76,9 +118,19 @@ class ResultChecks:
         pairs = zip(results[len(results) - count :], checksums[len(checksums) - count :], strict=True)
         for (index, kind, here), there in pairs:
             if here != there:
+                self._agree(results[-count][0], index, here)
                 return Difference(index, kind, leader)
+        if count:
+            self._agree(results[-count][0], results[-1][0])
         return None
 
+    def _agree(self, first: int, last: int, checksum: int | None = None) -> None:
+        before = self.agreement
+        if before is None or before.checksum is None:
+            self.agreement = Agreement(first if before is None else before.first, last, checksum)
+
     def clear(self) -> None:
-        """Forgets all results, because another state has replaced that of before."""
+        """Forgets the results, because other members have other ones for a good reason. A difference stays."""
         self._results.clear()
+        if self.agreement is not None and self.agreement.checksum is None:
+            self.agreement = None

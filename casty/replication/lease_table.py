@@ -6,12 +6,13 @@ the lease only if there was no later one. `casty.cluster.services.lease_times` s
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from casty.replication.requests import are_counts
+from casty.replication.requests import RECOVERED, are_counts, decode_request
 from casty.replication.sessions import Response, Status
-from casty.wire.packing import pack, unpack
+from casty.wire.packing import is_array, pack, unpack
 
 LEASES: Final = "$leases"
 
@@ -39,6 +40,8 @@ class LeaseTable:
         self.grants: dict[str, Grant] = {}
         self.on_change: Callable[[str], None] = lambda name: None
         """Called with the name of each lease that was taken, renewed, released or restored."""
+        self.on_restored: Callable[[], None] = lambda: None
+        """Called after a snapshot, in which any lease may have been taken and released unseen."""
 
     def apply(self, command: Any, index: int) -> int | Response:
         """Returns the index if the command has changed the table, else 0. A malformed command has no effect."""
@@ -85,3 +88,56 @@ class LeaseTable:
             raise ValueError(msg) from None
         for name in before | self.grants:
             self.on_change(name)
+        self.on_restored()
+
+
+class PendingLeases:
+    """The commands for `$leases` that are committed, but not applied yet (spec LEASE-4).
+
+    They show that a renewal will succeed, so a holder need not wait for the user's commands before it.
+    """
+
+    def __init__(self) -> None:
+        self._pending: deque[tuple[int, bool, list[Any]]] = deque()
+        """Each with its index, and whether it has a session: such a command may be a copy without effect."""
+        self._unknown_until = 0
+
+    def skip_to(self, index: int) -> None:
+        """Notes that the entries up to this one were not seen here."""
+        self._unknown_until = index
+
+    def note(self, index: int, data: bytes, applied: int) -> None:
+        """Notes a committed entry that may be a command for `$leases`. `applied` is the last applied index."""
+        self._forget(applied)
+        try:
+            request = decode_request(data)
+            command = unpack(request.command) if request.machine == LEASES else None
+        except Exception:  # the applier reports it
+            self.skip_to(index)
+            return
+        if request.machine == RECOVERED:
+            self.skip_to(index)
+        elif is_array(command):
+            self._pending.append((index, request.session != 0, command))
+
+    def will_hold(self, table: LeaseTable, name: str, token: int, applied: int) -> bool:
+        """Whether it is certain that the lease still has this token when all noted commands are applied."""
+        self._forget(applied)
+        grant = table.grants.get(name)
+        if applied < self._unknown_until or grant is None or grant.token != token:
+            return False
+        revisions = [grant.revision]
+        for index, has_session, command in self._pending:
+            if command[1:2] != [name]:
+                continue
+            if command == ["renew", name, token] and type(command[2]) is int:
+                revisions = [*revisions, index] if has_session else [index]
+            elif command[:3] == ["release", name, token] or (
+                command[0] == "take" and command[2:3] in [[each] for each in revisions]
+            ):
+                return False
+        return True
+
+    def _forget(self, applied: int) -> None:
+        while self._pending and self._pending[0][0] <= applied:
+            self._pending.popleft()

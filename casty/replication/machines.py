@@ -12,7 +12,7 @@ from typing import Any, Final, cast
 from casty.base.arguments import checked_callable
 from casty.base.exceptions import safe_exception
 from casty.base.threads import run_in_thread
-from casty.errors import SerializationError
+from casty.errors import CommandRefusedError, SerializationError
 from casty.raft.types import Index, Millis, Term
 from casty.replication.divergence import Difference, ResultChecks
 from casty.replication.lease_table import LEASES, LeaseTable
@@ -63,7 +63,8 @@ class StateMachine[C, R](ABC):
     def apply(self, command: C, at: LogPosition, /) -> R:
         """Applies one command and returns its result, which `execute` returns to the caller.
 
-        If it raises, the caller gets ApplyError. The changes that it made before stay, on every member.
+        If it raises, the caller gets ApplyError. The changes that it made before stay, on every member. But an
+        error of the computer, such as OSError or MemoryError, is no result: it stops this member.
         """
 
     @abstractmethod
@@ -88,6 +89,9 @@ class DiskStateMachine[C, R](StateMachine[C, R]):
     Its snapshots are written and restored in chunks, and no node ever holds a whole one in memory. Begin with
     an empty state at each start of the program: Casty restores the latest snapshot, and applies what came after
     it.
+
+    To refuse a command, `apply` raises CommandRefusedError. Every other exception stops this member, because it
+    may come from this member's disk.
     """
 
     __slots__ = ()
@@ -146,6 +150,8 @@ class StateMachines:
         self.leases = LeaseTable()
         self.on_difference: Callable[[Difference], None] = lambda difference: None
         """Called when a check has found another result here than on the leader."""
+        self.on_restored: Callable[[], None] = lambda: None
+        """Called when a snapshot has replaced the state."""
         self.on_command: Callable[[Index, ClientRequest], None] | None = None
         """For `casty.testing`: called with each request that a state machine gets."""
         self.is_active = False
@@ -158,6 +164,9 @@ class StateMachines:
                 lambda command: LEASES,
             )
         }
+        self._used: set[str] = set()
+        """The machines that have ever got a command. Snapshots leave the others out (spec REQUEST-5)."""
+        self._retired: set[str] = set()
         self._callbacks: tuple[object, object, object] = (None, None, None)
         """What the two setters were given: apply, create and restore."""
 
@@ -191,7 +200,7 @@ class StateMachines:
     def add(self, name: str, machine: StateMachine[Any, Any]) -> None:
         """Adds a state machine. Raises ValueError for a name that is taken, and TypeError if its methods
         cannot be called."""
-        if self.applies(name):
+        if self.knows(name):
             msg = f"there is already a state machine {name!r}; each needs a name of its own"
             raise ValueError(msg)
         _check_call(machine.apply, "command", "at")
@@ -203,6 +212,19 @@ class StateMachines:
         if isinstance(machine, DiskStateMachine):
             self._functions[name].restore_chunks = machine.restore_chunks
         self.is_active = True
+
+    def retire(self, name: str) -> None:
+        """Drops the commands and the state of a machine that this version no longer has. Raises ValueError for
+        a name that is taken."""
+        if self.applies(name):
+            msg = f"there is a state machine {name!r}; call either replicate() or retire() with a name"
+            raise ValueError(msg)
+        self._retired.add(name)
+
+    def is_local_error(self, name: str, error: BaseException) -> bool:
+        """Whether other members may have applied the command without this error of `apply` (spec COMMIT-9)."""
+        is_on_disk = self._functions[name].restore_chunks is not None
+        return not isinstance(error, CommandRefusedError) and (is_on_disk or _is_of_computer(error))
 
     def check(self, name: str, command: object) -> None:
         """Raises SerializationError if the state machine takes no commands of this type.
@@ -230,7 +252,7 @@ class StateMachines:
 
     def knows(self, name: str) -> bool:
         """Whether this node can handle requests for that name now."""
-        return name in (SESSIONS, RESULTS) or self.applies(name)
+        return name in (SESSIONS, RESULTS) or self.applies(name) or name in self._retired
 
     def answer(self, index: Index, request: ClientRequest) -> Response | None:
         """The response to a request that no state machine gets; None if it must be applied."""
@@ -243,14 +265,26 @@ class StateMachines:
                 self.on_difference(difference)
             return Response(Status.OK, pack(None))
         response = self.sessions.earlier_response(request, self.time) if request.session else None
+        if response is None and request.machine in self._retired:
+            return self.leave_out(request, f"state machine {request.machine!r} is retired")
         if response is None and self.on_command is not None:
             self.on_command(index, request)
+        return response
+
+    def leave_out(self, request: ClientRequest, why: str) -> Response:
+        """Answers a new request without applying it. It uses up its serial, so its client does not repeat
+        it."""
+        response = Response(Status.FAILED, why.encode())
+        if request.session:
+            self.sessions.executed(request, response)
+        self.results.clear()  # a check in the log may include the result of a member that has applied it
         return response
 
     def apply(self, name: str, command: object, at: LogPosition) -> object:
         """Calls the machine. The result may be awaitable."""
         apply = self._functions[name].apply
         assert apply is not None, "`applies` was asked first"
+        self._used.add(name)
         return apply(command, at)
 
     def kind_of(self, name: str, command: object) -> str:
@@ -259,7 +293,7 @@ class StateMachines:
 
     def restores(self, name: str) -> bool:
         """Whether this node can restore the state of that machine."""
-        return self._named(name).restore is not None
+        return name in self._retired or self._named(name).restore is not None
 
     @property
     def saves(self) -> bool:
@@ -280,13 +314,18 @@ class StateMachines:
         """The whole state, to be written in another thread."""
         states: dict[str, State] = {}
         for name, functions in sorted(self._functions.items()):
-            if functions.apply is not None and functions.create is not None:
+            if functions.apply is not None and functions.create is not None and self._has_state(name):
                 made = functions.create()
                 made = await made if inspect.isawaitable(made) else made
                 made = _of_now(made)
                 if made or name != LEASES:  # nodes without leases can then read the snapshot
                     states[name] = made
         return SnapshotData(self.time, self.sessions.dump() if self.sessions else None, states)
+
+    def _has_state(self, name: str) -> bool:
+        """Whether a snapshot needs the state of this machine. One that never got a command would keep versions
+        without it from reading the snapshot. The only machine of `casty node` is always there (spec KV-5)."""
+        return name in self._used or name == LEASES or (name == "" and len(self.names) == len(("", LEASES)))
 
     async def restore(self, read: Read, contents: Contents) -> None:
         """Replaces the whole state by that of a snapshot, whose header was read. `restores` was asked first.
@@ -295,8 +334,11 @@ class StateMachines:
         """
         self.time, sessions = contents.time, contents.sessions
         self.sessions = Sessions.load(sessions) if sessions is not None else Sessions()
-        self.results.clear()
+        self.results = ResultChecks()
+        self._used = contents.states.keys() - self._retired
         for name, (offset, size) in ({LEASES: (0, 0)} | contents.states).items():
+            if name in self._retired:
+                continue
             functions = self._named(name)
             if functions.restore_chunks is not None:
                 await run_in_thread(_restore_chunks, functions.restore_chunks, read_chunks(read, offset, size))
@@ -305,6 +347,33 @@ class StateMachines:
             done = functions.restore(await run_in_thread(read, offset, size) if size else b"")
             if inspect.isawaitable(done):
                 await done
+        self.on_restored()
+
+
+_OF_COMPUTER: Final = (OSError, MemoryError, RecursionError, ImportError, SystemError)
+_OF_DATABASE: Final = frozenset({"OperationalError", "InterfaceError", "InternalError"})
+"""The names that PEP 249 gives to the errors of a database that its user has not caused."""
+
+
+def _is_of_computer(error: BaseException, depth: int = 8) -> bool:
+    """Whether the error, its cause, or an error in its group comes from the computer and not from the
+    command."""
+    if not depth:
+        return False
+    if isinstance(error, _OF_COMPUTER) or not _OF_DATABASE.isdisjoint(
+        cls.__name__ for cls in type(error).__mro__
+    ):
+        return True
+    group = (
+        cast("BaseExceptionGroup[BaseException]", error).exceptions
+        if isinstance(error, BaseExceptionGroup)
+        else ()
+    )
+    return any(
+        _is_of_computer(safe_exception(each), depth - 1)
+        for each in (error.__cause__, *group)
+        if each is not None
+    )
 
 
 def _of_now(state: object) -> State:

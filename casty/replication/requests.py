@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple, TypeGuard
 
-from casty.raft.types import Millis
+from casty.raft.types import Index, Millis
 from casty.wire.packing import broken_rule, is_array, pack, pack_small, unpack
 
 MARK: Final = 0xC1
@@ -20,6 +20,9 @@ SESSIONS: Final = "$sessions"
 
 RESULTS: Final = "$results"
 """The name by which a leader lets the members compare their results."""
+
+RECOVERED: Final = "$recovered"
+"""The name under which a recovered log holds the commands of the old cluster (spec RESTORE-2)."""
 
 HEADER_START: Final = 5
 """Where the header begins: after the mark and the length."""
@@ -66,6 +69,21 @@ def decode_request(data: bytes) -> ClientRequest:
         msg = f"the header of the command is {header!r:.200}; expected {expected}"
         raise ValueError(msg)
     return ClientRequest(data[end:], *header)
+
+
+def as_recovered(index: int, data: bytes) -> bytes:
+    """The data of a command for a recovered log: with its index in the log that it was appended to."""
+    if data.startswith(_RECOVERED_HEADER):
+        return data
+    return b"".join((_RECOVERED_HEADER, index.to_bytes(8), data))
+
+
+def original(index: Index, data: bytes) -> tuple[Index, ClientRequest]:
+    """The request in the data of an entry, and the index that state machines see. Raises ValueError."""
+    request = decode_request(data)
+    if request.machine != RECOVERED:
+        return index, request
+    return Index(int.from_bytes(request.command[:8])), decode_request(request.command[8:])
 
 
 _EMPTY: Final = [0, "", 0, 0, 0, 0]
@@ -115,3 +133,6 @@ def read_header(data: bytes) -> tuple[list[Any] | None, int]:
         msg = f"the header is {header!r:.200}; expected an array"
         raise ValueError(msg)
     return header, end
+
+
+_RECOVERED_HEADER: Final = encode_request(ClientRequest(b"", machine=RECOVERED))

@@ -50,6 +50,12 @@ FORGET_EVERY: Final = 64
 """A session forgets responses after so many requests, and before its responses are read. To do it after each
 request would take longer."""
 
+LARGE_BYTES: Final = 1 << 16
+"""A session with more bytes of responses forgets the unwanted ones at once."""
+
+LOST: Final = b"ResultLostError: "
+"""Begins the data of a FAILED response to a command that took effect, but whose result cannot be sent."""
+
 
 class Limits(NamedTuple):
     """How much the table holds. A log entry carries them, so that all members have the same (SESSION-5)."""
@@ -60,7 +66,7 @@ class Limits(NamedTuple):
     """A session ends when it was not used for so long, by the time of the log."""
     responses: int = 1024
     """Beyond that, a session forgets its oldest response."""
-    size: int = 1 << 16
+    size: int = 64 << 20
     """The most bytes of responses that a session keeps."""
 
     @classmethod
@@ -150,7 +156,7 @@ class Sessions:
         session.last = serial
         session.responses.append((serial, response))
         session.size += len(response.data)
-        if session.size > self.limits.size or not serial % FORGET_EVERY:
+        if session.size > min(LARGE_BYTES, self.limits.size) or not serial % FORGET_EVERY:
             session.forget(self.limits)
 
     def _expire(self, time: Millis) -> None:

@@ -9,7 +9,14 @@ from typing import Any
 from casty.actor import ActorRef, Envelope, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
 from casty.base.futures import fail
-from casty.errors import ActorStoppedError, AskTimeoutError, CastyError, MailboxFullError, SerializationError
+from casty.errors import (
+    ActorStoppedError,
+    AskTimeoutError,
+    CastyError,
+    MailboxFullError,
+    ResultLostError,
+    SerializationError,
+)
 from casty.runtime.cell import STOPPED, Cell
 from casty.runtime.deadlocks import Wait, note_wait
 from casty.runtime.host import Host
@@ -213,8 +220,8 @@ class CheckedAsk(LocalAsk):
             asked, kind = self._message_type.__qualname__, type(value).__qualname__
             text = "actor %s replied to %s with a %s that cannot be copied: %s"
             logger.error(text, self._actor, asked, kind, text_of(error), exc_info=for_log(error))
-            failure = error if isinstance(error, SerializationError) else None
-            self.fail(failure or SerializationError(f"the reply cannot be copied: {text_of(error, repr)}"))
+            why = text_of(error) if isinstance(error, SerializationError) else text_of(error, repr)
+            self.fail(ResultLostError(f"the message was handled, but the reply cannot be copied: {why}"))
             if isinstance(error, ENDS_PROGRAM):
                 raise_from_loop(error)
         else:

@@ -72,6 +72,7 @@ PURE = (
     "casty.base.text",
     "casty.raft",
     "casty.wire",
+    "casty.replication.log_time",
     "casty.replication.requests",
     "casty.replication.sessions",
     "casty.storage.records",
@@ -81,6 +82,7 @@ PURE = (
     "casty.cluster.network.address_book",
     "casty.cluster.node.open_requests",
     "casty.cluster.node.log_limiter",
+    "casty.cluster.raft_host.affiliation",
     "casty.cluster.raft_host.skips",
     "casty.cli.node.kv",
 )

@@ -42,7 +42,8 @@ async def test_one_snapshot_holds_all_machines_the_time_and_the_sessions() -> No
         for name, total in zip(("b", "a"), totals, strict=True):
             machines.add(name, Total(total))
     restored: list[bytes] = []
-    one.position(Index(1), Term(1), Millis(5000))
+    for name in ("", "a", "b"):
+        one.apply(name, 0, one.position(Index(1), Term(1), Millis(5000)))
     one.sessions.open(7, Millis(5000), Limits())
     data = await saved(one)
     await restore(two, data)

@@ -150,6 +150,10 @@ class AddressBook:
             if attempts is not None and now - attempts.hastened_at >= STABLE_AFTER:
                 attempts.due, attempts.hastened_at = min(attempts.due, now), now
 
+    def forget_peers(self) -> None:
+        """Forgets all nodes but the seeds, because this node follows another cluster."""
+        self._peers.clear()
+
     def found_self(self, address: Address) -> None:
         """Notes that a dialled address is this node's own. It is not dialled again (spec PEER-3)."""
         self._own.add(address)

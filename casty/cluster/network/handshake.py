@@ -115,6 +115,13 @@ class ClusterView(Protocol):
         """The commands that this node can read (spec PEER-16)."""
         ...
 
+    def complete(self, hello: Hello) -> Hello:
+        """This node's hello, with the optional fields about its cluster and its clock."""
+        ...
+
+    def check_cluster(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1)."""
+
     def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
         """Whether the cluster needs the sender more than a connected process with its node id (spec
         HELLO-12)."""
@@ -157,18 +164,20 @@ class Handshakes:
     def hello(self, lane: str) -> bytes:
         me = self._node.identity
         return self._node.wire.encode(
-            Hello(
-                node_id=me.node_id,
-                cluster=me.cluster,
-                cluster_id=self._cluster.cluster_id,
-                store_id=me.store_id,
-                boot_id=me.boot_id,
-                lane=lane,
-                address=str(self._node.advertise),
-                expected_size=me.expected_size,
-                member=me.member,
-                revision=self._cluster.revision,
-                boots=me.boots,
+            self._cluster.complete(
+                Hello(
+                    node_id=me.node_id,
+                    cluster=me.cluster,
+                    cluster_id=self._cluster.cluster_id,
+                    store_id=me.store_id,
+                    boot_id=me.boot_id,
+                    lane=lane,
+                    address=str(self._node.advertise),
+                    expected_size=me.expected_size,
+                    member=me.member,
+                    revision=self._cluster.revision,
+                    boots=me.boots,
+                )
             )
         )
 
@@ -188,6 +197,7 @@ class Handshakes:
             if hello.node_id not in names:
                 text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
                 raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
+        self._cluster.check_cluster(connection, hello)
         self._admit(connection, hello)
 
     def _found_self(self, connection: Connection) -> None:

@@ -7,6 +7,7 @@ election.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import logging
 from collections import deque
@@ -27,17 +28,19 @@ from casty.base.exceptions import (
 from casty.base.futures import fail, resolve, settle
 from casty.base.threads import run_in_thread
 from casty.cluster.raft_host.reentrancy import CallbackCalls
-from casty.cluster.raft_host.skips import Skips, name_of, unreadable
+from casty.cluster.raft_host.skips import Skips, failed_here, name_of, unreadable
 from casty.cluster.raft_host.snapshotter import SnapshotSchedule, Snapshotter
 from casty.errors import (
     ApplyError,
     CastyError,
+    CommandRefusedError,
     CommitUncertainError,
     OverloadedError,
     StorageError,
 )
 from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import Entry, EntryKind, Index, Snapshot
+from casty.replication.lease_table import LEASES, PendingLeases
 from casty.replication.machines import (
     ApplyCallback,
     CreateSnapshot,
@@ -45,8 +48,8 @@ from casty.replication.machines import (
     StateMachine,
     StateMachines,
 )
-from casty.replication.requests import ClientRequest, decode_request
-from casty.replication.sessions import Response, Status
+from casty.replication.requests import ClientRequest, original
+from casty.replication.sessions import LOST, Response, Status
 from casty.replication.snapshot_data import SnapshotData, read_contents
 from casty.wire._protocol import FRAME_BYTES_MAX
 
@@ -102,6 +105,12 @@ LOAD_BYTES: Final = 1 << 20
 RESULT_BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
 """A longer result would not fit the answer to another node. It is the same on all members (spec SESSION-3)."""
 
+HEADER_BYTES_MAX: Final = 96
+_LEASES: Final = LEASES.encode()
+"""The header of a command for `$leases` names it within so many bytes, also in a recovered log."""
+
+SKIPPED: Final = "the command was skipped"
+
 YIELD_EVERY = 512
 YIELD_SECONDS = 0.005
 """Limits of commands, and of time, after which other tasks run. Callbacks that never await must not block the
@@ -147,6 +156,8 @@ class Applier:
         self.calls = CallbackCalls()
         self.proposed: dict[object, ClientRequest] = {}
         """The requests that this node appends for a caller, by proposal. It need not decode them."""
+        self.renewals: dict[object, tuple[str, int]] = {}
+        """The name and the token of the lease that a proposal renews."""
         self._decode = decode
         self._encode = encode
         self._read = read
@@ -156,6 +167,7 @@ class Applier:
         self._schedule = SnapshotSchedule(snapshot_every, random)
         self.snapshotter = Snapshotter(self.machines, self.calls, self._schedule, save, self._wake)
         self._work: deque[Committed | Stored | Restored] = deque()
+        self._pending_leases = PendingLeases()
         self._restoring: Snapshot | None = None
         self._awaited: str | None = None
         """The name of the state machine that the next entry or snapshot needs, if it was not there."""
@@ -211,6 +223,7 @@ class Applier:
 
         If too much waits already, entries that no caller waits for leave the memory, and are read again later.
         """
+        self._note_leases(item)
         if isinstance(item, Committed) and not self.machines.is_active:
             for index, proposal in item.proposals.items():
                 entry = item.entries[index - item.first_index]
@@ -224,6 +237,28 @@ class Applier:
             self._work.pop()
             item = Stored(last.first_index, item.last_index)
         self._work.append(item)
+        self._wake()
+
+    def _note_leases(self, item: Committed | Stored | Restored) -> None:
+        """Answers the renewals that will certainly succeed, before they are applied (spec LEASE-4)."""
+        pending = self._pending_leases
+        if not isinstance(item, Committed):
+            pending.skip_to(item.last_index if isinstance(item, Stored) else item.snapshot.last_included_index)
+            return
+        for index, entry in enumerate(item.entries, item.first_index):
+            if entry.data.find(_LEASES, 0, HEADER_BYTES_MAX) < 0:
+                continue
+            if self._skips.names(Index(index)):
+                pending.skip_to(index)
+            proposal = item.proposals.get(Index(index))
+            lease = self.renewals.get(proposal)
+            if lease is not None and pending.will_hold(self.machines.leases, *lease, self.last_applied):
+                settle(proposal, Applied(Index(index), NOTHING, index))
+            pending.note(index, entry.data, self.last_applied)
+
+    def retire(self, name: str) -> None:
+        """See `StateMachines.retire`."""
+        self.machines.retire(name)
         self._wake()
 
     def refuse_load(self, ahead: int, seconds: float | None) -> None:
@@ -303,7 +338,7 @@ class Applier:
 
     def _is_ready_for(self, item: Committed | Stored | Restored) -> bool:
         """Whether the state machines are there that this item needs next, as far as it was read."""
-        has = self.machines.restores if isinstance(item, Restored) else self.machines.applies
+        has = self.machines.restores if isinstance(item, Restored) else self.machines.knows
         return self._awaited is None or has(self._awaited)
 
     async def _do(self, item: Committed | Stored | Restored) -> None:
@@ -387,22 +422,19 @@ class Applier:
         self._in_a_row = 0
         self._yield_at = asyncio.get_running_loop().time() + YIELD_SECONDS
 
-    def _is_skipped(self, index: Index, entry: Entry, proposal: object | None) -> bool:
+    def _is_skipped(self, index: Index, entry: Entry) -> bool:
         try:
-            is_skipped = self._skips.skips(index, entry)
+            return self._skips.skips(index, entry)
         except ValueError as error:
             self._fail(str(error))
             return False
-        if is_skipped:
-            settle(proposal, ApplyError(f"entry {index} is committed, but was skipped, as skip_entries says"))
-        return is_skipped
 
     async def _apply_one(self, index: Index, entry: Entry, proposal: object | None) -> None:
         """Applies a command, unless its session has executed it before, or notes the state machine that it
         needs and that is not there yet."""
         self._awaited = None
-        if self._skips and self._is_skipped(index, entry, proposal):
-            logger.warning("entry %s is skipped, as skip_entries says", name_of(index, entry))
+        if self._skips and self._is_skipped(index, entry):
+            self._skip(index, entry, proposal)
             return
         if entry.kind is not EntryKind.COMMAND or self._ended is not None:
             return
@@ -411,12 +443,13 @@ class Applier:
             self._awaited = name  # an entry that cannot be read does no harm yet
             return
         try:
-            request = self.proposed.get(proposal) or decode_request(entry.data)
+            known = self.proposed.get(proposal)
+            place, request = original(index, entry.data) if known is None else (index, known)
             if not machines.knows(request.machine):
                 self._awaited = request.machine
                 return
-            at = machines.position(index, entry.term, request.time)
-            response = machines.answer(index, request)
+            at = machines.position(place, entry.term, request.time)
+            response = machines.answer(place, request)
             command = self._decode(request.command) if response is None else None
         except BaseException as problem:  # the class of a command may run its own code
             self._fail(unreadable(index, entry, text_of(problem)), problem)
@@ -427,46 +460,68 @@ class Applier:
                 result = machines.apply(request.machine, command, at)
                 if result is not None and inspect.isawaitable(result):
                     result = await self.calls.run_callback(result)
+                response = NOTHING if result is None or not session else self._response(result)
             except BaseException as raised:
                 error = safe_exception(raised)
                 if self.calls.ends_task(error):
                     raise
-                where = f"state machine {request.machine!r}" if request.machine else "the apply callback"
-                response = self._note_error(index, where, error, None if session else proposal)
-            else:
-                response = NOTHING if result is None or not session else self._response(result)
+                if (response := self._note_error(index, entry, request, error, proposal)) is None:
+                    return
             if session:
                 machines.sessions.executed(request, response)
-                machines.results.note(index, machines.kind_of(request.machine, command), response)
+                machines.results.note(place, machines.kind_of(request.machine, command), response)
         if proposal is not None:
             settle(proposal, Applied(index, response, result))
+
+    def _skip(self, index: Index, entry: Entry, proposal: object | None) -> None:
+        """Leaves an entry out. If its header can be read, it counts for its session (spec COMMIT-5)."""
+        logger.warning("entry %s is skipped, as skip_entries says", name_of(index, entry))
+        text = f"entry {index} is committed, but was skipped, as skip_entries says"
+        with contextlib.suppress(ValueError):
+            place, request = original(index, entry.data)
+            if request.session:
+                machines = self.machines
+                machines.position(place, entry.term, request.time)
+                earlier = machines.sessions.earlier_response(request, machines.time)
+                settle(proposal, Applied(index, earlier or machines.leave_out(request, SKIPPED)))
+        settle(proposal, ApplyError(text))
 
     def _response(self, result: object) -> Response:
         """The response for what a state machine returned. Replicated actors return it themselves."""
         try:
             response = result if isinstance(result, Response) else Response(Status.OK, self._encode(result))
         except Exception as problem:
+            if isinstance(problem.__cause__, MemoryError):
+                raise
             text = f"the result, of type {type(result).__qualname__}, cannot be sent: {text_of(problem)}"
-            return Response(Status.FAILED, text.encode())
+            return Response(Status.FAILED, LOST + text.encode(errors="replace"))
         if len(response.data) > RESULT_BYTES_MAX:
-            size = f"{len(response.data):,} bytes; the limit is {RESULT_BYTES_MAX:,}"
-            return Response(Status.FAILED, f"MessageTooLargeError: the result has {size}".encode())
+            text = f"the result has {len(response.data):,} bytes; the limit is {RESULT_BYTES_MAX:,}"
+            return Response(Status.FAILED, LOST + text.encode())
         return response
 
-    def _note_error(self, index: Index, where: str, error: BaseException, proposal: object | None) -> Response:
-        """Reports that a state machine raised, and returns the response for that."""
+    def _note_error(
+        self, index: Index, entry: Entry, request: ClientRequest, error: BaseException, proposal: object | None
+    ) -> Response | None:
+        """Reports that a state machine raised, and returns the response; None if the error stops this
+        member."""
+        where = f"state machine {request.machine!r}" if request.machine else "the apply callback"
+        level = logging.DEBUG if isinstance(error, CommandRefusedError) else logging.ERROR
         text = "%s raised %s on entry %d, which is committed"
-        logger.error(text, where, line_of(error), index, exc_info=for_log(error))
+        logger.log(level, text, where, line_of(error), index, exc_info=for_log(error))
         what = text_of(error, repr)
-        failure = ApplyError(f"entry {index} is committed, but {where} raised {what}")
-        failure.__cause__ = error
-        settle(proposal, failure)
-        if isinstance(error, StorageError):
-            self._fail(f"entry {index} cannot be applied: {what}", error)
+        # After these two, the callback may have made half of its change, on this node only.
         if isinstance(error, ENDS_PROGRAM):
-            # The callback may have made half of its change, on this node only.
             self._fail(f"the program ended while {where} handled entry {index}", error)
-        return Response(Status.FAILED, what.encode(errors="replace"))
+        elif self.machines.is_local_error(request.machine, error):
+            self._fail(failed_here(index, entry, f"{where} raised {what}"), error)
+        else:
+            failure = ApplyError(f"entry {index} is committed, but {where} raised {what}")
+            failure.__cause__ = error
+            settle(None if request.session else proposal, failure)
+            return Response(Status.FAILED, what.encode(errors="replace"))
+        settle(proposal, CommitUncertainError(f"the command is committed, but this node has failed: {what}"))
+        return None
 
     async def _restore(self, snapshot: Snapshot) -> None:
         """Restores a snapshot, or notes the state machine that it needs and that is not there yet."""
@@ -508,7 +563,7 @@ class Applier:
 def _machine_of(entry: Entry) -> str:
     """The name of the state machine that gets this command; empty if it cannot be read."""
     try:
-        return decode_request(entry.data).machine
+        return original(Index(0), entry.data)[1].machine
     except ValueError:
         return ""
 

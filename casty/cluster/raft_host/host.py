@@ -31,6 +31,7 @@ from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Identity, Node
 from casty.cluster.node.options import random_from
 from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.log_lines import log_line
 from casty.cluster.raft_host.log_store import (
     LogStore,
@@ -61,7 +62,6 @@ from casty.raft.events import (
 from casty.raft.node import Raft
 from casty.raft.types import Index, NodeId, PeerRevision, Write
 from casty.replication.compatibility import Compatibility
-from casty.replication.divergence import Difference
 from casty.wire import _protocol as p
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
@@ -103,19 +103,17 @@ class RaftHost:
             skips=Skips(options.skip_entries),
             random=random_from(options.random_seed, str(options.listen), "snapshots"),
         )
-        self.compatibility = Compatibility(types, applier.machines, commands.encode)
+        self.compatibility = Compatibility(types, applier.machines)
         self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
-        self.proposals = Proposals(node, loop, applier, self.compatibility, commands)
+        self.health = Health(node, mesh, loop, applier, self.compatibility)
+        self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
-        self.difference = ""
-        """The first result here that differed from the leader's; empty if there was none."""
-        self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter)
+        self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter, self.health)
         self._requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
         """The calls of `request` and `read_index` that wait for their outcome."""
         self._known_peers: tuple[PeerRevision, ...] = ()
         """Those that the store remembers, for `start`."""
         self._log = LimitedLogger(logger, node.log_limiter)
-        applier.machines.on_difference = self._note_difference
         mesh.handlers |= dict.fromkeys(_RAFT_FRAMES, self._on_message)
 
     @property
@@ -238,14 +236,6 @@ class RaftHost:
             self.snapshots.write_ended(token)
         self.loop.post(Persisted(token))
 
-    def _note_difference(self, found: Difference) -> None:
-        """Reports that a command had another result here than on the leader (spec REQUEST-7)."""
-        if not self.difference:
-            entry, me = f"entry {found.entry} ({found.kind})", self.node.known_as
-            there = f"on {found.leader}" if found.leader != me else "before its restart"
-            self.difference = f"the result of {entry} was not the same on {me} as {there}"
-            logger.error("%s, so the states differ", self.difference)
-
     # --------------------------------------------------------------------------------------------- requests
 
     async def require_member(self, call: str) -> None:
@@ -276,6 +266,8 @@ class RaftHost:
         before the call. Raises NotExecutedError if this node does not lead, or no longer leads.
         """
         await self.node.require_running("this call")
+        if why := self.health.impairment:
+            raise NotExecutedError(f"node {self.node.known_as} serves no reads: {why}")
         index: Index | None = await self._ask_core(ReadRequested) if self.raft is not None else None
         if index is None:
             raise NotExecutedError(f"node {self.node.known_as} does not lead")

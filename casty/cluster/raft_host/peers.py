@@ -7,6 +7,7 @@ handshake's questions about the cluster (`ClusterView`), and announces what chan
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, cast
 
@@ -15,6 +16,8 @@ from casty.cluster.network.handshake import cluster_mismatch
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
+from casty.cluster.raft_host.affiliation import Affiliation
+from casty.cluster.raft_host.health import wall_clock
 from casty.cluster.raft_host.log_store import (
     LogStore,
 )
@@ -55,6 +58,7 @@ class RaftPeers(MeshObserver):
     ) -> None:
         self.leader_observers: list[Callable[[], None]] = []
         """Called when this node knows another leader, or none."""
+        self.affiliation = Affiliation()
         self._node = node
         self._mesh = mesh
         self._loop = loop
@@ -168,8 +172,69 @@ class RaftPeers(MeshObserver):
         """
         if self.gets_log or self._reported_leader is None:
             return self.followed
-        leader = self._reported_leader
-        return leader if self._mesh.routes.to(leader, "actor") is not None else None
+        routes, home = self._mesh.routes, self.home
+        connection = routes.to(self._reported_leader, "actor")
+        if connection is None or connection.server is None:
+            return None
+        if (connection.cluster_id or routes.clusters().get(connection.server)) != home:
+            return None
+        is_unsure = self.cluster_id is None and not self.affiliation.is_confirmed
+        return None if is_unsure and self._mesh.address_book.is_reaching_seeds else self._reported_leader
+
+    @property
+    def home(self) -> ClusterId | None:
+        """The cluster that gets this node's commands: that of its log, else the one that it is a client of."""
+        return self.cluster_id or self.affiliation.cluster_id
+
+    def complete(self, hello: Hello) -> Hello:
+        """This node's hello, with the optional fields about its cluster and its clock."""
+        if not hello.member:
+            return hello._replace(client_of=self.home)
+        ancestors = self.configuration.ancestors if self.configuration is not None else b""
+        return hello._replace(
+            ancestors=ancestors, volatile=self._node.options.directory is None, clock=wall_clock()
+        )
+
+    def check_cluster(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1).
+
+        A member without a log refuses no cluster, because any may add it. But it sends commands only to one.
+        """
+        before = self.home
+        if self.cluster_id is None and hello.member and hello.cluster_id is not None:
+            dial = connection.dial
+            seed = dial.address if dial is not None and dial.address in self._node.options.seeds else None
+            self.affiliation.meet(
+                hello, seed, is_dialled=dial is not None, has_leader=self.leader_id is not None
+            )
+            if self.home != before:
+                self._change_home(before, connection)
+        theirs = hello.cluster_id if hello.member else hello.client_of
+        if not self._node.identity.member and (
+            error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")
+        ):
+            raise error
+
+    def _change_home(self, before: ClusterId | None, via: Connection) -> None:
+        """Leaves the nodes of all other clusters, and tells the other clients."""
+        home, self._reported_leader = self.home, None
+        assert home is not None, "this node has met a member"
+        if before is not None:
+            text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
+            logger.warning(text, self._node.known_as, home.hex(), via.place, before.hex())
+        if self._node.identity.member:
+            return
+        if before is not None:
+            self._mesh.address_book.forget_peers()
+        frame = self._node.wire.encode(Peers(self._node.identity.node_id, (), client_of=home))
+        for connection in self._mesh.routes.all():
+            hello = connection.hello
+            if connection is via or not connection.is_open or hello is None:
+                continue
+            if (connection.cluster_id if hello.member else hello.client_of) not in (None, home):
+                connection.retire()
+            elif not hello.member:
+                connection.send(frame)
 
     @property
     def followed(self) -> NodeId | None:
@@ -219,7 +284,7 @@ class RaftPeers(MeshObserver):
 
     def note_commands(self) -> None:
         """Tells the others that this node can read other commands than before."""
-        self._compatibility.renew()
+        self._compatibility.renew(self._node.loop.time() if self._node.is_started else -math.inf)
         if self._node.is_started:
             self._node.loop.call_soon(self.announce)  # several changes together
 
@@ -271,12 +336,28 @@ class RaftPeers(MeshObserver):
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         self._note_revision(connection, message.revision)
+        hello = connection.hello
+        assert hello is not None, "the connection is open"
+        if message.client_of is not None:
+            connection.hello = hello._replace(client_of=message.client_of)
+            self.check_cluster(connection, connection.hello)
         if message.cluster_id is not None and connection.cluster_id is None:
+            self.check_cluster(connection, hello._replace(cluster_id=message.cluster_id))
             connection.cluster_id = message.cluster_id
             self._discover()
         self._note_commands_of(connection, message.commands)
-        if message.leader is not None and message.leader != self._reported_leader:
-            self._reported_leader = message.leader
+        if (
+            connection.cluster_id in (None, self.home)
+            and message.client_of is None
+            and message.clock is None
+            and not message.leaving
+        ):
+            self._note_leader(connection.node_id, message.leader)
+
+    def _note_leader(self, sender: NodeId, leader: NodeId | None) -> None:
+        """Notes the leader that a member names. If it names none, it does not lead itself."""
+        if leader != self._reported_leader and (leader is not None or sender == self._reported_leader):
+            self._reported_leader = leader
             if not self.gets_log:
                 self._notify_leader_observers()
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Coroutine
-from typing import Any
+from typing import Any, cast
 
-from casty.base import platform
 from casty.base.futures import fail, settle
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
 from casty.cluster.raft_host.applier import Applied, Applier
+from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import (
     CastyError,
@@ -23,8 +23,8 @@ from casty.errors import (
     ReentrancyError,
 )
 from casty.raft.events import Proposed, Ready, Role
-from casty.raft.types import Millis
-from casty.replication.compatibility import Compatibility
+from casty.replication.compatibility import Compatibility, UnknownMachineError
+from casty.replication.lease_table import LEASES
 from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
 from casty.replication.sessions import Limits
 from casty.wire.packing import pack
@@ -38,13 +38,20 @@ class Proposals:
     """Appends commands, and ends their calls with their outcomes."""
 
     def __init__(
-        self, node: Node, loop: RaftLoop, applier: Applier, compatibility: Compatibility, commands: ValueCodec
+        self,
+        node: Node,
+        loop: RaftLoop,
+        applier: Applier,
+        compatibility: Compatibility,
+        health: Health,
+        commands: ValueCodec,
     ) -> None:
         """`commands` encodes the commands, with types that every member can read."""
         self._node = node
         self._loop = loop
         self._applier = applier
         self._compatibility = compatibility
+        self._health = health
         self._commands = commands
         self._bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
         self._open: OpenRequests[asyncio.Future[Applied]] = OpenRequests()
@@ -61,7 +68,7 @@ class Proposals:
         Without a header the entry has no time of its own. It has none if an old member could not read it.
         """
         await self._node.require_running("append_command()")
-        if not self.leads:
+        if not self.leads or self._health.impairment:
             await asyncio.sleep(0)  # a loop of retries must let others run
             return None
         machines = self._applier.machines
@@ -69,9 +76,10 @@ class Proposals:
             msg = "append_command() needs set_apply_callback(); for other state machines use execute(to=...)"
             raise RuntimeError(msg)
         await self._applier.calls.outlive_callback("append_command()")
-        request = ClientRequest(self._downgraded("", self._commands.encode(command)))
+        request = ClientRequest(self._commands.encode(command))
+        self._check_readable("", request.command)
         if has_header and not self._compatibility.old_members:
-            request = request.at(_now())
+            request = request.at(self._health.now())
         self._refuse_load(seconds)
         deadline = self._node.loop.time() + seconds if seconds is not None else None
         try:
@@ -97,22 +105,44 @@ class Proposals:
 
         This is no coroutine function, because each command would pay for one more.
         """
+        self._require_unimpaired()
         if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
-        return self._append(request.at(_now()), deadline, is_awaited=is_remote)
+        return self._append(request.at(self._health.now()), deadline, is_awaited=is_remote)
+
+    async def renew(self, name: str, token: int, deadline: float | None) -> int:
+        """Renews a lease without a session (spec LEASE-4). Returns the index, or 0 if the token is no longer
+        that of the lease. Raises like `execute`."""
+        self.require_leading()
+        self._require_unimpaired()
+        request = self._admitted(ClientRequest(pack(["renew", name, token]), machine=LEASES))
+        applied = await self._append(
+            request.at(self._health.now()), deadline, is_awaited=True, lease=(name, token)
+        )
+        return cast("int", applied.result)
+
+    def _require_unimpaired(self) -> None:
+        """Raises NotExecutedError if this leader only replicates (spec REQUEST-8)."""
+        if why := self._health.impairment:
+            self._health.hand_over()
+            raise NotExecutedError(f"the leader, {self._node.known_as}, takes no commands: {why}")
 
     def _admitted(self, request: ClientRequest) -> ClientRequest:
-        """The request as all members can read it."""
-        machine, compatibility = request.machine, self._compatibility
-        if machine != SESSIONS and not self._applier.machines.applies(machine):
+        """The request for the log. Raises if some member could not apply it."""
+        machine, compatibility, machines = request.machine, self._compatibility, self._applier.machines
+        if machine != SESSIONS and not machines.applies(machine):
             what = f"state machine {machine!r}" if machine else "apply callback; see to="
-            raise NotExecutedError(f"the leader, {self._node.known_as}, has no {what}")
+            text = f"the leader, {self._node.known_as}, has no {what}"
+            if machines.is_active:
+                raise UnknownMachineError(text)
+            self._health.hand_over(machine)
+            raise NotExecutedError(text)  # its program may not have come so far yet
         if old := compatibility.old_members:
-            raise NotExecutedError(f"execute() needs a newer version of Casty on {', '.join(old)}")
+            raise UnknownMachineError(f"execute() needs a newer version of Casty on {', '.join(old)}")
         if machine == SESSIONS:
             return request._replace(command=pack(Limits()))
-        request = request._replace(command=self._downgraded(machine, request.command))
+        self._check_readable(machine, request.command)
         compatibility.mark_checked(machine)
         return request
 
@@ -129,7 +159,7 @@ class Proposals:
         results = self._applier.machines.results
         if not self._compatibility.is_uniform:
             results.clear()  # results of different versions may differ
-        elif self.leads:
+        elif self.leads and not self._health.impairment:
             check = results.check_due(self._node.identity.node_id, self._node.loop.time())
             if check is not None:
                 self._node.create_task(self._append_check(ClientRequest(check, machine=RESULTS)))
@@ -137,7 +167,7 @@ class Proposals:
     async def _append_check(self, check: ClientRequest) -> None:
         with contextlib.suppress(CastyError):  # another one will follow
             self._refuse_load(None)
-            await self._append(check.at(_now()), None)
+            await self._append(check.at(self._health.now()), None)
 
     def check_size(self, command: bytes) -> None:
         """Raises MessageTooLargeError for a command that would not fit a frame."""
@@ -162,21 +192,27 @@ class Proposals:
         raft = self._loop.raft
         return raft is not None and raft.role is Role.LEADER
 
-    def _downgraded(self, machine: str, command: bytes) -> bytes:
-        """The command as all members can read it. Raises what `Compatibility` raises, and
-        MessageTooLargeError."""
+    def _check_readable(self, machine: str, command: bytes) -> None:
+        """Raises what `Compatibility` raises, and MessageTooLargeError."""
         self.check_size(command)
-        self._compatibility.check_machine(machine)
-        return self._compatibility.downgrade(command)
+        self._compatibility.check_machine(machine, self._node.loop.time())
+        self._compatibility.check_types(command)
 
     async def _append(
-        self, request: ClientRequest, deadline: float | None, *, is_awaited: bool = False
+        self,
+        request: ClientRequest,
+        deadline: float | None,
+        *,
+        is_awaited: bool = False,
+        lease: tuple[str, int] | None = None,
     ) -> Applied:
         loop, calls = self._node.loop, self._applier.calls.open
         proposed = self._applier.proposed
         proposal: asyncio.Future[Applied] = loop.create_future()
         number = self._open.open(None, proposal, deadline)
         calls[proposal], proposed[proposal] = asyncio.current_task(), request
+        if lease is not None:
+            self._applier.renewals[proposal] = lease
         if deadline is not None and deadline < self._timer.when:
             self._timer.set(loop, deadline)
         self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
@@ -184,6 +220,7 @@ class Proposals:
             return await proposal
         finally:
             del calls[proposal], proposed[proposal]
+            self._applier.renewals.pop(proposal, None)
             self._open.close(None, number)
 
     def _refuse_load(self, seconds: float | None) -> None:
@@ -227,7 +264,3 @@ class Proposals:
                 call.set_exception(error)
             else:
                 call.set_exception(ReentrancyError(text))
-
-
-def _now() -> Millis:
-    return Millis(int(platform.current().time() * 1000))

@@ -31,6 +31,16 @@ def unreadable(index: Index, entry: Entry, why: str) -> str:
     )
 
 
+def failed_here(index: Index, entry: Entry, why: str) -> str:
+    """The error text for an entry whose `apply` has met an error of this computer, with advice."""
+    name = name_of(index, entry)
+    return (
+        f"entry {index} cannot be applied on this node: {why}. Correct that and start the node again. If the "
+        f"command stops every member, give every member skip_entries=[{name!r}] "
+        f"(casty node: --skip-entry {name})"
+    )
+
+
 def checked_name(text: str) -> str:
     """The same text. Raises ValueError if it is no valid name of an entry."""
     if _NAME.fullmatch(text) is None:
@@ -52,6 +62,10 @@ class Skips:
 
     def __bool__(self) -> bool:
         return bool(self._names)
+
+    def names(self, index: Index) -> bool:
+        """Whether an entry of this index is to be skipped."""
+        return index in self._names
 
     def skips(self, index: Index, entry: Entry) -> bool:
         """Whether to skip the entry. Raises ValueError if the name for this index is that of another entry."""

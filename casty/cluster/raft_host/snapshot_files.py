@@ -17,6 +17,7 @@ from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
+from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.log_store import LogStore
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.cluster.raft_host.snapshotter import Snapshotter
@@ -94,11 +95,14 @@ class SnapshotFiles:
 class SnapshotLoader:
     """Reads the parts of a snapshot that the core sends to followers, and replaces a damaged snapshot."""
 
-    def __init__(self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter) -> None:
+    def __init__(
+        self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter, health: Health
+    ) -> None:
         self._node = node
         self._loop = loop
         self._files = files
         self._snapshotter = snapshotter
+        self._health = health
         self._log = LimitedLogger(logger, node.log_limiter)
         self._sums: dict[ServerId, tuple[int, int]] = {}
         """The size and the checksum of what was read for each follower, from offset 0 on."""
@@ -107,6 +111,10 @@ class SnapshotLoader:
         """Gives the core a part. If the data is damaged, the core begins again with the snapshot that replaces
         it."""
         data = None
+        if self._health.impairment:  # spec REQUEST-8; the core asks again
+            await asyncio.sleep(self._node.options.election_timeout)
+            self._loop.post(ChunkLoaded(load, None))
+            return
         try:
             data = await run_in_thread(self._read_verified, load)
         except StorageError:

@@ -78,6 +78,8 @@ class Snapshotter:
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
         wake: Callable[[], None],
     ) -> None:
+        self.refusal = ""
+        """Why the state must not be saved; empty if it may."""
         self._machines = machines
         self._calls = calls
         self._schedule = schedule
@@ -110,6 +112,9 @@ class Snapshotter:
         if not self._machines.saves:
             msg = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
             raise RuntimeError(msg)
+        if self.refusal:
+            msg = f"this node saves no snapshot: {self.refusal}"
+            raise RuntimeError(msg)
         self._calls.refuse_itself("create_snapshot()")
         return self._request()
 
@@ -120,7 +125,7 @@ class Snapshotter:
 
     def request_if_possible(self) -> None:
         """Requests a snapshot that has no caller. Its failure is logged."""
-        is_idle = self._ended is None and self._wanted is None and not self.is_saving
+        is_idle = self._ended is None and self._wanted is None and not self.is_saving and not self.refusal
         if is_idle and (self._machines.saves or not self._machines.is_active):
             self._request().add_done_callback(self._log_failure)
 

@@ -10,8 +10,8 @@ from casty.errors import (
     ActorStoppedError,
     CastyError,
     MailboxFullError,
-    MessageTooLargeError,
     ProtocolError,
+    ResultLostError,
     SerializationError,
     UnknownTypeError,
 )
@@ -28,6 +28,8 @@ def code_of(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_NOT_FOUND", "ActorNotFoundError", str(error)
         case MailboxFullError():
             return "MAILBOX_FULL", "MailboxFullError", str(error)
+        case ResultLostError():
+            return "BAD_REPLY", "ResultLostError", str(error)
         case UnknownTypeError():
             return "UNKNOWN_TYPE", "UnknownTypeError", str(error)
         case SerializationError():
@@ -50,10 +52,10 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
             return MailboxFullError(text)
         case "UNKNOWN_TYPE":
             return UnknownTypeError(text)
-        case "BAD_MESSAGE" | "BAD_REPLY":
+        case "BAD_MESSAGE":
             return SerializationError(text)
-        case "REPLY_TOO_LARGE":
-            return MessageTooLargeError(text)
+        case "BAD_REPLY" | "REPLY_TOO_LARGE":
+            return ResultLostError(f"the message was handled, but {text}")
         case code:
             return ActorFailedError(response.error_type or str(code), response.text or "", node_id)
 

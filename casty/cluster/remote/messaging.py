@@ -33,6 +33,7 @@ from casty.errors import (
     CastyError,
     MessageTooLargeError,
     NodeUnreachableError,
+    ResultLostError,
     SerializationError,
     SystemStoppedError,
 )
@@ -412,8 +413,8 @@ class RemoteMessaging(MeshObserver):
         if ask is None or ask.done():
             return
         if isinstance(value, Undecodable):
-            error = value.error
-            fail(ask, type(error)(f"the reply of node {connection.node_id}: {error}"))
+            text = f"the reply of node {connection.node_id} cannot be decoded: {value.error}"
+            fail(ask, ResultLostError(f"the message was handled, but {text}"))
         elif code is None:
             ask.set_result(value)
         else:

@@ -276,7 +276,7 @@ class Operations(Service):
 def status(host: RaftHost) -> dict[str, Any]:
     """The state of one node, for `casty status`."""
     raft, node, mesh = host.raft, host.node, host.mesh
-    identity = node.identity
+    identity, (skew, log_ahead) = node.identity, host.health.clock_errors()
     answer: dict[str, Any] = {
         "node": identity.node_id,
         "address": str(node.advertise),
@@ -284,7 +284,10 @@ def status(host: RaftHost) -> dict[str, Any]:
         "cluster_id": host.peers.cluster_id,
         "disk": node.options.directory is not None,
         "failure": str(node.failure.error) if node.failure.error is not None else None,
-        "difference": host.difference,
+        "difference": host.health.difference,
+        "impaired": host.health.impairment,
+        "skew": skew,
+        "log_ahead": log_ahead,
         "stale": mesh.refusals.stale,
         "leader": host.peers.leader_id,
         "role": "none",

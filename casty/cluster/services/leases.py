@@ -32,6 +32,9 @@ logger = logging.getLogger(__name__)
 CHECK_SECONDS: Final = 1.0
 """How often a holder looks at the clock: its timers stand still while the computer is suspended."""
 
+JOIN_SECONDS: Final = 0.05
+"""A node without the log waits so long before it checks again whether it is a member."""
+
 RETRY: Final = 0.05
 """Until the next attempt after an error, in parts of the duration."""
 
@@ -98,7 +101,7 @@ class _Renewer:
             await asyncio.sleep(deadlines.renews_at - self._client.now())
             asked_at = self._client.now()
             try:
-                is_renewed = await self._client.execute("renew", name, token, seconds=deadlines.duration)
+                is_renewed = await self._client.renew(name, token, deadlines.duration)
             except CastyError as error:
                 self.reason = str(error)
                 await asyncio.sleep(RETRY * deadlines.duration)
@@ -131,8 +134,10 @@ class LeaseClient:
         self.now = platform.current().uptime
         self._host = host
         self._log = log
+        self.renew = log.renew
         self.table = host.applier.machines.leases
         self.table.on_change = self._note_change
+        self.table.on_restored = self._wake_waiters
         self._applied_at: dict[str, float] = {}
         """When this node has applied the last renewal of each lease, or restored a snapshot with it. The oldest
         is first."""
@@ -146,6 +151,7 @@ class LeaseClient:
         self._forgetting: asyncio.Task[None] | None = None
         self._ended: CastyError | None = None
         node.on_tick(self._free_abandoned)
+        node.on_tick(self._end_if_removed)
 
     def _note_change(self, name: str) -> None:
         self._applied_at.pop(name, None)
@@ -213,6 +219,9 @@ class LeaseClient:
     async def _acquire(self, name: str, duration: float) -> tuple[int, LeaseDeadlines]:
         """Waits until the lease is free, or was not renewed for too long, and takes it."""
         while self._ended is None:
+            if not self._host.peers.gets_log:
+                await asyncio.sleep(JOIN_SECONDS)
+                continue
             change, grant = self.next_change(name), self.table.grants.get(name)
             if grant is not None and not self._is_of_earlier_boot(grant):
                 left = free_at(grant.millis / 1000, self._applied_at[name]) - self.now()
@@ -223,11 +232,27 @@ class LeaseClient:
             token = await self._take(name, grant.revision if grant is not None else 0, duration)
             if token:
                 deadlines = LeaseDeadlines(duration, asked_at)
+                if self.now() >= asked_at + duration / 2:
+                    await self._renew_late_grant(name, token, deadlines)
                 if self.now() < deadlines.stops_at:
                     return token, deadlines
                 self._give_back(name, token, duration)
             await asyncio.wait([change])  # this table is older than the answer
         raise self._ended
+
+    async def _renew_late_grant(self, name: str, token: int, deadlines: LeaseDeadlines) -> None:
+        """Renews a lease whose grant has waited long for the commands before it."""
+        asked_at = self.now()
+        try:
+            if await self.renew(name, token, deadlines.duration):
+                deadlines.renewed(asked_at)
+            else:
+                deadlines.end()
+        except CastyError as error:
+            logger.debug("lease %r was not renewed: %s", name, error)
+        except asyncio.CancelledError:
+            self._give_back(name, token, deadlines.duration)
+            raise
 
     def _is_of_earlier_boot(self, grant: Grant) -> bool:
         """Whether the holder was an earlier process of this node. It has ended, because it had locked the data
@@ -300,6 +325,15 @@ class LeaseClient:
         self._ended = self._ended or error
         for renewer in list(self._renewers):
             renewer.lose(str(error))
+        self._wake_waiters()
+
+    def _end_if_removed(self) -> None:
+        """A node that no longer gets the log gives its leases back, because it would work on an old state."""
+        if not self._host.peers.gets_log:
+            for renewer in list(self._renewers):
+                renewer.lose("this node is no longer a member")
+
+    def _wake_waiters(self) -> None:
         changes, self._changes = self._changes, {}
         for change in changes.values():
             change.set_result(None)

@@ -5,19 +5,25 @@ client sends a command to the leader, and again to the next leader until it has 
 the copies (`casty.replication.sessions`). Commands that wait for a leader are sent again in the order of their
 serials. So are commands that an overloaded leader has refused, but only some at a time (`SendWindow`).
 
-What must never happen: a command that the client has given up takes effect after a later one of this node. So
-members execute the requests of a session in the order of their serials only.
+What must never happen:
+
+- a command takes effect after a later one of this node. So members execute the requests of a session in the
+  order of their serials only, and a new session begins when the old one has no open request;
+- a request goes to another cluster than that of its session, where its number may be another client's.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict, deque
+import contextlib
+import itertools
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from heapq import heappop, heappush
 from typing import Any, Final, NoReturn
 
 from casty.base.futures import fail, resolve
-from casty.cluster.node.node import Node
+from casty.cluster.node.node import TICK_SECONDS, Node
 from casty.cluster.raft_host.applier import NOTHING, Applied
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.services.leader import PAUSE_SECONDS, Leader
@@ -30,13 +36,16 @@ from casty.errors import (
     NotExecutedError,
     OverloadedError,
     ReentrancyError,
+    ResultLostError,
     SerializationError,
     StorageError,
     SystemStoppedError,
 )
-from casty.raft.types import Index, Millis
+from casty.raft.types import ClusterId, Index, Millis
+from casty.replication.compatibility import UnknownMachineError
+from casty.replication.lease_table import LEASES
 from casty.replication.requests import SESSIONS, ClientRequest
-from casty.replication.sessions import Response, Status
+from casty.replication.sessions import LARGE_BYTES, LOST, Limits, Response, Status
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
 
@@ -92,8 +101,13 @@ _UNKNOWN: Final = Millis(0)
 class _Session:
     """A session of this node, and the numbers of its requests."""
 
-    def __init__(self, number: int, now: float) -> None:
+    def __init__(self, number: int, cluster_id: ClusterId | None, now: float) -> None:
         self.number = number
+        self.cluster_id = cluster_id
+        """Its number means nothing in another cluster."""
+        self.has_ended = False
+        self.large_bytes = 0
+        """The size of the responses that members keep, although this node has them."""
         self._used = now
         """When it got its latest request, by the clock of the event loop."""
         self._last = 0
@@ -102,19 +116,29 @@ class _Session:
         self._given_up: dict[int, int] = {}
         """Requests without a response that nothing waits for, each with the one before it."""
 
-    def is_idle(self, now: float) -> bool:
-        """Whether members may soon end it, or have ended it."""
-        return not self._open and now - self._used > IDLE_SECONDS
+    def is_over(self, now: float) -> bool:
+        """Whether another session must replace it. Its open requests end first, so that they keep their
+        order."""
+        return not self._open and (self.has_ended or now - self._used > IDLE_SECONDS)
+
+    def acknowledgement(self) -> ClientRequest | None:
+        """A request without effect that lets members forget large responses; None if none is needed now."""
+        if self._open or self.has_ended or self.large_bytes <= LARGE_BYTES:
+            return None
+        self.large_bytes = 0
+        return ClientRequest(pack(None), _UNKNOWN, LEASES, self.number, 0, self._last + 1)
 
     def begin(self, command: bytes, machine: str, now: float) -> ClientRequest | None:
         """Numbers one more request. Returns None if it must wait for a response to one of the others."""
         requests, serial = self._open, self._last + 1
         first_open = next(iter(requests), serial)
-        if serial - first_open >= SENT_MAX:
+        if self.has_ended or serial - first_open >= SENT_MAX:
             return None
         before = next(reversed(requests), 0)
         requests[serial] = None
         self._last, self._used = serial, now
+        if first_open == serial:
+            self.large_bytes = 0
         return ClientRequest(command, _UNKNOWN, machine, self.number, serial, first_open, before)
 
     def again(self, request: ClientRequest) -> ClientRequest:
@@ -171,8 +195,10 @@ class LogClient:
         self._commands = commands
         self._results = results
         self._session: _Session | None = None
-        self._queue: deque[tuple[asyncio.Future[tuple[_Session, ClientRequest]], bytes, str]] = deque()
-        """The commands that wait for their numbers, in the order of the calls, each with its state machine."""
+        self._queue: list[tuple[int, asyncio.Future[tuple[_Session, ClientRequest]], bytes, str]] = []
+        """A heap of the commands that wait for their numbers, each with its ticket and its state machine."""
+        self._tickets = itertools.count()
+        """The order of the calls. A command keeps its ticket when its session ends."""
         self._read: asyncio.Future[Index] | None = None
         """The reads that share the next question to the leader."""
         self._is_reading = False
@@ -186,6 +212,7 @@ class LogClient:
         self._window = SendWindow()
         self._ended: CastyError | None = None
         host.peers.leader_observers.append(self._follow_leader)
+        node.on_tick(self._acknowledge)
 
     def end(self, error: CastyError) -> None:
         """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
@@ -203,8 +230,17 @@ class LogClient:
         if response is NOTHING:  # frequent on the leader
             return None
         if response.status is Status.OK:
-            return self._results.decode(response.data)
+            return self.decode(response.data)
         raise ApplyError(f"the command is committed, but the state machine failed: {response.data.decode()}")
+
+    def decode(self, data: bytes) -> Any:
+        """The result of a command. Raises ResultLostError if this node cannot decode it."""
+        try:
+            return self._results.decode(data)
+        except SerializationError as error:
+            raise ResultLostError(
+                f"the command has taken effect, but its result cannot be decoded: {error}"
+            ) from error
 
     async def execute_many(self, commands: Iterable[object], machine: str, seconds: float) -> list[Any]:
         """See `LogReplicationMixin.execute_many`."""
@@ -229,9 +265,8 @@ class LogClient:
     def encode(self, command: object) -> bytes:
         """The bytes of a command. Raises SerializationError if some member could not read it, and
         MessageTooLargeError."""
-        data = self._host.compatibility.downgrade(
-            self._commands.encode(command)
-        )  # an older leader cannot do it
+        data = self._commands.encode(command)
+        self._host.compatibility.check_types(data)  # the leader may not know that another member is older
         self._host.proposals.check_size(data)
         return data
 
@@ -246,20 +281,20 @@ class LogClient:
         await self._node.require_running("execute()")
         await applier.calls.outlive_callback("execute()")
         now = self._node.loop.time()
-        attempts = _Attempts(deadline := now + seconds)
+        attempts, ticket = _Attempts(deadline := now + seconds), next(self._tickets)
         try:
             while True:
                 session, request = self._session, None
-                if session is not None and not self._queue and not session.is_idle(now):
+                if session is not None and not self._queue and not session.is_over(now):
                     request = session.begin(command, machine, now)
                 if session is None or request is None:
-                    session, request = await self._wait_for_number(command, machine, deadline)
+                    session, request = await self._wait_for_number(ticket, command, machine, deadline)
                 is_executed = False
                 try:
                     if self._paused:
                         await self._wait_for_retry(request, attempts, seconds)  # the others go first
                         request = session.again(request)
-                    while (applied := await self._attempt(request, attempts)) is None:
+                    while (applied := await self._attempt(session, request, attempts)) is None:
                         await self._wait_for_retry(request, attempts, seconds)
                         request = session.again(request)
                     if applier.last_applied < applied.index and self._host.peers.gets_log:
@@ -270,19 +305,39 @@ class LogClient:
                     session.end(request, is_executed=is_executed)
                     if self._queue:
                         self._number_waiting()
-                response = applied.response
-                if response.status in _DONE:
-                    if self.on_done is not None:
-                        self.on_done(request)
-                    return response
-                if response.status is Status.EXPIRED and self._session is session:
-                    self._session = None
-                if response.status is not Status.EXPIRED or attempts.may_have_effect:
-                    text = "the command may have been applied; the cluster no longer knows the response"
-                    raise CommitUncertainError(f"{text} ({response.status})")
+                if applied.response.status is not Status.EXPIRED:
+                    return self._checked(session, request, applied.response)
+                if attempts.may_have_effect:
+                    text = "the command may have taken effect; its session has ended, so its result is unknown"
+                    raise CommitUncertainError(text)
                 now = self._node.loop.time()
+        except UnknownMachineError as error:
+            raise NotExecutedError(str(error)) from None
         except (TimeoutError, SystemStoppedError, StorageError) as error:
             raise self._outcome(error, attempts, seconds) from None
+
+    def _checked(self, session: _Session, request: ClientRequest, response: Response) -> Response:
+        """The response to a command that has taken effect. Raises ResultLostError if it has no result."""
+        if self.on_done is not None:
+            self.on_done(request)
+        status, data = response
+        session.large_bytes += len(data)
+        if status is Status.OUTDATED:  # a later request was executed, which waits for this one
+            why = f"the cluster keeps only {Limits().size:,} bytes of results for this node"
+        elif status is Status.FAILED and data.startswith(LOST):
+            why = data.removeprefix(LOST).decode(errors="replace")
+        else:
+            return response
+        raise ResultLostError(f"the command has taken effect, but {why}")
+
+    def _acknowledge(self) -> None:
+        """Lets the members forget large responses, because the next command may come much later."""
+        if (session := self._session) is not None and (request := session.acknowledgement()) is not None:
+            self._node.create_task(self._send_once(session, request))
+
+    async def _send_once(self, session: _Session, request: ClientRequest) -> None:
+        with contextlib.suppress(CastyError, TimeoutError):
+            await self._attempt(session, request, _Attempts(self._node.loop.time() + TICK_SECONDS))
 
     def _outcome(self, error: Exception, attempts: _Attempts, seconds: float) -> Exception:
         """The error of a command that got no response in time, or before this node ended."""
@@ -309,11 +364,11 @@ class LogClient:
             self._paused.pop((request.session, request.serial), None)
 
     async def _wait_for_number(
-        self, command: bytes, machine: str, deadline: float | None
+        self, ticket: int, command: bytes, machine: str, deadline: float | None
     ) -> tuple[_Session, ClientRequest]:
         """Numbers a command as soon as this node has a session with room for one more request."""
         waiter: asyncio.Future[tuple[_Session, ClientRequest]] = self._node.loop.create_future()
-        self._queue.append((waiter, command, machine))
+        heappush(self._queue, (ticket, waiter, command, machine))
         self._number_waiting()
         try:
             async with asyncio.timeout_at(deadline):
@@ -328,7 +383,7 @@ class LogClient:
     def _number_waiting(self) -> None:
         """Numbers as many waiting commands as fit into the session. Opens a session if necessary."""
         session = self._session
-        if session is not None and not session.is_idle(self._node.loop.time()):
+        if session is not None and not session.is_over(self._node.loop.time()):
             self._number(session)
         elif not self._is_opening:
             self._is_opening = True
@@ -337,19 +392,24 @@ class LogClient:
     def _number(self, session: _Session) -> None:
         now = self._node.loop.time()
         while self._queue:
-            waiter, command, machine = self._queue[0]
+            _, waiter, command, machine = self._queue[0]
             if not waiter.done():
                 request = session.begin(command, machine, now)
                 if request is None:
                     return
                 waiter.set_result((session, request))
-            self._queue.popleft()
+            heappop(self._queue)
 
-    async def _attempt(self, request: ClientRequest, attempts: _Attempts) -> Applied | None:
+    async def _attempt(
+        self, session: _Session | None, request: ClientRequest, attempts: _Attempts
+    ) -> Applied | None:
         """Sends a request to the leader once. Returns None if it must be repeated.
 
         Raises the error of a request that the leader refuses for good, and TimeoutError at the deadline.
         """
+        if session is not None and (session.has_ended or session.cluster_id != self._host.peers.home):
+            session.has_ended = True
+            return Applied(Index(0), Response(Status.EXPIRED))
         before, attempts.may_have_effect = attempts.may_have_effect, True
         deadline, window = attempts.deadline, self._window
         # The leader must not refuse a repeat by its timeout: only the response ends the uncertainty.
@@ -363,18 +423,25 @@ class LogClient:
         except OverloadedError as error:
             attempts.may_have_effect, attempts.reason = before, str(error)
             window.limit()
-        except (NotExecutedError, *_REFUSALS) as error:
+        except _REFUSALS as error:
+            if before:
+                raise CommitUncertainError(
+                    f"the command may have taken effect; a repetition failed: {error}"
+                ) from None
+            attempts.may_have_effect = False
+            raise
+        except NotExecutedError as error:
             attempts.may_have_effect, attempts.reason = before, str(error)
-            if isinstance(error, _REFUSALS) and not before:
-                raise
         except CastyError as error:
             attempts.reason = str(error)
         else:
-            if applied.response.status in _DONE:
+            status = applied.response.status
+            if status not in (Status.EXPIRED, Status.EARLY):
                 window.executed += 1
                 return applied
             attempts.may_have_effect = before
-            if applied.response.status is not Status.EARLY:
+            if status is Status.EXPIRED and session is not None:
+                session.has_ended = True
                 return applied
         finally:
             window.unanswered -= 1
@@ -386,31 +453,57 @@ class LogClient:
         """Sends a request to another node, which leads."""
         try:
             return applied_of(await self._leader.ask(ACTOR, message, deadline))
-        except MessageTooLargeError as error:  # the answer: `encode` has checked the size of the command
-            raise CommitUncertainError(str(error)) from None
+        except ResultLostError as error:  # only the answer with a result can be too large for a frame
+            return Applied(Index(0), Response(Status.FAILED, LOST + str(error).encode()))
 
     async def _open_session(self) -> None:
         """Opens a session. If that fails for good, the commands that wait for it get the error."""
         self._opening = _Attempts()
         try:
-            while (applied := await self._attempt(_OPEN, self._opening)) is None:
+            while True:
+                cluster_id, self._opening.may_have_effect = (
+                    self._host.peers.home,
+                    False,
+                )  # a spare one is harmless
+                if (applied := await self._attempt(None, _OPEN, self._opening)) is not None:
+                    break
                 await self._leader.pause()
         except CastyError as error:
-            waiting, self._queue = self._queue, deque()
-            for waiter, _, _ in waiting:
+            waiting, self._queue = self._queue, []
+            for _, waiter, _, _ in waiting:
                 fail(waiter, error)
         else:
             self._opening.reason = ""
-            self._session = _Session(applied.index, self._node.loop.time())
+            self._session = _Session(applied.index, cluster_id, self._node.loop.time())
             self._number(self._session)
         finally:
             self._is_opening = False
+
+    async def renew(self, name: str, token: int, seconds: float) -> int:
+        """Renews a lease, apart from the commands of this node. Returns 0 if another node has taken it.
+
+        Raises NotExecutedError if no leader has answered within `seconds`, and the errors of `execute`.
+        """
+
+        async def attempt() -> int:
+            if self._host.proposals.leads:
+                return await self._host.proposals.renew(name, token, None)
+            return index_of(await self._leader.ask(ACTOR, {"op": "renew", "name": name, "token": token}))
+
+        try:
+            return await self._leader.retry(attempt, seconds)
+        except SerializationError:  # the leader does not know this op
+            index: int = await self.execute(["renew", name, token], LEASES, seconds)
+            return index
 
     # ---------------------------------------------------------------------------------------------- reads
 
     async def read_barrier(self, seconds: float) -> None:
         """See `LogReplicationMixin.read_barrier`."""
         await self._host.require_member("read_barrier()")
+        if why := self._host.health.outvoted:
+            await asyncio.sleep(0)  # a loop of retries must let others run
+            raise NotExecutedError(f"this node serves no reads: {why}")
         try:
             async with asyncio.timeout(seconds):
                 if self._read is None:
@@ -476,11 +569,16 @@ class LogClient:
 
 def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoReturn:
     """Raises the first error of `execute_many`, but never one that denies the effect of other commands."""
-    done = sum(isinstance(each, ApplyError) or not isinstance(each, BaseException) for each in results)
+    done = sum(
+        isinstance(each, ApplyError | ResultLostError) or not isinstance(each, BaseException)
+        for each in results
+    )
     unknown = sum(isinstance(each, CommitUncertainError) for each in results)
     text = f"{done:,} of {len(results):,} commands have taken effect, and {unknown:,} more may have"
     text += f"; the first error is that of commands[{place}]"
-    if (done or unknown) and isinstance(error, NotExecutedError | OverloadedError):
+    if (done or unknown) and not isinstance(
+        error, ApplyError | ResultLostError | CommitUncertainError | asyncio.CancelledError
+    ):
         raise CommitUncertainError(f"{text}, which has no effect ({type(error).__name__})") from error
     error.add_note(text)
     raise error
@@ -489,8 +587,5 @@ def _raise_for_all(error: BaseException, place: int, results: list[Any]) -> NoRe
 _OPEN: Final = ClientRequest(pack(None), Millis(0), SESSIONS)
 """Opens a session."""
 
-_REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError)
+_REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError, UnknownMachineError)
 """The errors of a request that was certainly not appended, and that another attempt would get, too."""
-
-_DONE: Final = (Status.OK, Status.FAILED)
-"""Of a request that has taken effect."""

@@ -20,6 +20,7 @@ from casty.errors import (
     SerializationError,
 )
 from casty.raft.types import Index, Millis
+from casty.replication.compatibility import UnknownMachineError
 from casty.replication.requests import SESSIONS, ClientRequest, are_counts
 from casty.replication.sessions import Response, Status
 
@@ -52,6 +53,8 @@ class LogService(Service):
             match message:
                 case {"op": "read"}:
                     return {"index": await self._host.read_index()}
+                case {"op": "renew", "name": str(name), "token": token} if are_counts([token]):
+                    return {"index": await self._host.proposals.renew(name, token, None)}
                 case {"op": "execute"}:
                     request, seconds = _request_in(message), _seconds_in(message)
                     self._host.proposals.check(request.machine, request.command)
@@ -60,11 +63,15 @@ class LogService(Service):
                     status, data = applied.response
                     return {"index": applied.index, "status": str(status), "data": data}
                 case _:
-                    raise SerializationError(f"{ACTOR} takes the op execute or read, not {shown(message)}")
+                    raise SerializationError(
+                        f"{ACTOR} takes the op execute, read or renew, not {shown(message)}"
+                    )
         except CastyError as error:
             fault = SerializationError(str(error)) if isinstance(error, MessageTooLargeError) else error
             code = next((code for code, kind in _ERRORS.items() if isinstance(fault, kind)), "uncertain")
-            return {"code": code, "text": str(error)}
+            return {"code": code, "text": str(error)} | (
+                {"final": True} if isinstance(error, UnknownMachineError) else {}
+            )
 
 
 def message_of(request: ClientRequest, seconds: float | None = None) -> dict[str, Any]:
@@ -109,7 +116,7 @@ def applied_of(answer: object) -> Applied:
 
 
 def index_of(answer: object) -> Index:
-    """The index for a read that `$log` has answered. Raises like `applied_of`."""
+    """The index for a read or a renewal that `$log` has answered. Raises like `applied_of`."""
     match answer:
         case {"index": int(index)}:
             return Index(index)
@@ -120,6 +127,8 @@ def index_of(answer: object) -> Index:
 def error_of(answer: object) -> CastyError:
     """The error in an answer of `$log`."""
     match answer:
+        case {"code": "not_executed", "text": str(text), "final": True}:
+            return UnknownMachineError(text)
         case {"code": str(code), "text": str(text)} if code in _ERRORS:
             return _ERRORS[code](text)
         case _:

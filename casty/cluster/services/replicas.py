@@ -30,6 +30,7 @@ from casty.errors import (
     NodeUnreachableError,
     NotExecutedError,
     OverloadedError,
+    ResultLostError,
     StorageError,
 )
 from casty.replication.actors import EntityType, Query, ReplicatedActor, address_of, is_query
@@ -145,7 +146,7 @@ class Replicas:
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
         if response.status is Status.OK:
-            return self._values.decode(response.data)
+            return self._client.decode(response.data)
         kind, _, text = response.data.decode().partition(": ")
         raise ActorFailedError(kind, text, None, address, type(message).__qualname__)
 
@@ -198,17 +199,19 @@ class Replicas:
         try:
             await self._client.response_to(command, address.partition("/")[0], SEND_SECONDS)
         except CastyError as error:
-            self._dead_letter(address, message, str(error))
+            is_unknown = isinstance(error, CommitUncertainError)
+            if not isinstance(error, ResultLostError):
+                self._dead_letter(address, message, str(error), may_be_handled=is_unknown)
         except asyncio.CancelledError:
-            self._dead_letter(address, message, "this node has shut down")
+            self._dead_letter(address, message, "this node has shut down", may_be_handled=True)
             raise
         finally:
             self._room.release()
             del self._sent[is_over]
             is_over.set()
 
-    def _dead_letter(self, address: str, message: object, why: str) -> None:
-        self._node.registry.dead_letters.add(DeadLetter(message, address, None, why))
+    def _dead_letter(self, address: str, message: object, why: str, *, may_be_handled: bool = False) -> None:
+        self._node.registry.dead_letters.add(DeadLetter(message, address, None, why, may_be_handled))
 
     # ----------------------------------------------------------------------------- for nodes without replicas
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.cluster.raft_host.applier import YIELD_EVERY
-from casty.errors import ApplyError, StorageError, SystemStoppedError
+from casty.errors import ApplyError, CommitUncertainError, StorageError, SystemStoppedError
 from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
@@ -205,7 +205,7 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
     with pytest.raises(fatal):
         run(main())
     (ended,) = ends
-    assert all(isinstance(error, (ApplyError, RuntimeError)) for error in ended)
+    assert all(isinstance(error, (CommitUncertainError, RuntimeError)) for error in ended)
     assert len(ended) == (where in ("apply", "create"))
     assert len(benches[0].fatal) == (where != "create")
 

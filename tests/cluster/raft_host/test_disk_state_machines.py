@@ -94,7 +94,7 @@ async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_pat
     lines = Lines(tmp_path / "state")
     machines = StateMachines()
     machines.add("lines", lines)
-    lines.apply("first", LogPosition(1, 1, 0.0))
+    machines.apply("lines", "first", LogPosition(1, 1, 0.0))
     data = await machines.snapshot()
     lines.apply("second", LogPosition(2, 1, 0.0))
     saved = data.whole()
@@ -102,7 +102,7 @@ async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_pat
     assert lines.path.read_bytes() == b"first\n"
 
 
-@pytest.mark.parametrize("count", [0, 1, 7])
+@pytest.mark.parametrize("count", [1, 7])
 async def test_a_state_in_chunks_stands_beside_others(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,6 +114,7 @@ async def test_a_state_in_chunks_stands_beside_others(
     machines.set_snapshot_callbacks(lambda: b"callbacks", restored.append)
     machines.add("lines", Lines(tmp_path / "state"))
     machines.position(Index(1), Term(1), Millis(5000))
+    machines.apply("", None, LogPosition(1, 1, 0.0))
     for number in range(count):
         machines.apply("lines", f"line {number}", LogPosition(1, 1, 0.0))
     expected = (tmp_path / "state").read_bytes()

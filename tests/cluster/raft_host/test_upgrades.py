@@ -209,7 +209,7 @@ async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_
 
 
 async def test_a_state_machine_must_be_on_all_members() -> None:
-    """REQUEST-6: `execute` waits for it, because members get theirs one after the other."""
+    """REQUEST-6: `execute` waits a moment for a new one, because members get theirs one after the other."""
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         for each in nodes:
@@ -219,9 +219,10 @@ async def test_a_state_machine_must_be_on_all_members() -> None:
         with pytest.raises(NotExecutedError, match=r"no state machine 'new' on n., n."):
             await leader.execute(1, to="new", timeout=2)
         first, second = others(nodes, leader)
-        first.replicate("new", Ledger())
-        call = executed(leader, 1, "new")
-        second.replicate("new", Ledger())
+        for each in (leader, first):
+            each.replicate("newer", Ledger())
+        call = executed(leader, 1, "newer")
+        second.replicate("newer", Ledger())
         assert await call == 1
 
 
@@ -298,11 +299,11 @@ async def test_a_member_with_another_state_says_so(
         ledgers[nodes.index(wrong)].count = 7
         for _ in range(3):
             await executed(leader, Pay1(1))
-        await until(lambda: wrong._parts.raft_host.difference)
+        await until(lambda: wrong._parts.raft_host.health.difference)
         same = f"(Pay1) was not the same on {wrong.node_id} as on {leader.node_id}"
-        assert wrong._parts.raft_host.difference.endswith(same)
-        assert status(wrong._parts.raft_host)["difference"] == wrong._parts.raft_host.difference
-        assert [each._parts.raft_host.difference for each in nodes if each is not wrong] == ["", ""]
+        assert wrong._parts.raft_host.health.difference.endswith(same)
+        assert status(wrong._parts.raft_host)["difference"] == wrong._parts.raft_host.health.difference
+        assert [each._parts.raft_host.health.difference for each in nodes if each is not wrong] == ["", ""]
         assert caplog.text.count("the states differ") == 1
 
 

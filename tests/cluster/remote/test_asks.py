@@ -15,6 +15,7 @@ from casty import (
     AskTimeoutError,
     MessageTooLargeError,
     NodeUnreachableError,
+    ResultLostError,
     SerializationError,
 )
 from casty.wire import _protocol as p
@@ -43,9 +44,9 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
             ActorFailedError, match="UnhandledMessage: actor Counter takes Add or Total, not str"
         ):
             await b.ref("a", "Counter").ask("what", timeout=None)
-        with pytest.raises(SerializationError, match="cannot send a value of type object"):
+        with pytest.raises(ResultLostError, match="cannot send a value of type object"):
             await b.ref("a", "Odd").ask("object", timeout=None)
-        with pytest.raises(MessageTooLargeError, match="limit is 16,777,216"):
+        with pytest.raises(ResultLostError, match="limit is 16,777,216"):
             await b.ref("a", "Odd").ask(17 << 20, timeout=None)
         assert await b.ref("a", "Odd").ask(3) == bytes(3)
         with pytest.raises(SerializationError, match=r"\[1\]"):

@@ -17,7 +17,7 @@ from casty import (
     AskTimeoutError,
     Context,
     NodeUnreachableError,
-    SerializationError,
+    ResultLostError,
 )
 from tests.cluster.actors import Mute, spawned
 from tests.cluster.harness import client, dialled, pair, until, within
@@ -89,10 +89,10 @@ async def test_a_reply_that_cannot_be_sent_names_its_actor(caplog: pytest.LogCap
         await a.spawn(Replying, name="r")
         ref = b.ref("a", "r")
         for message, why in [("object", "cannot send a value of type object"), ("sly", "OutcomeError")]:
-            with pytest.raises(SerializationError) as failed:
+            with pytest.raises(ResultLostError) as failed:
                 await ref.ask(message, timeout=None)
             text = str(failed.value)
-            assert text.startswith("the reply cannot be sent: ")
+            assert text.startswith("the message was handled, but the reply cannot be sent: ")
             assert why in text
             assert text.endswith(" (actor r on node a, message str)")
         assert await ref.ask("hello") == "hello"

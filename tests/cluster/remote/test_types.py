@@ -14,7 +14,7 @@ from typing import Any, cast
 import msgpack
 import pytest
 
-from casty import Actor, Context, SerializationError, UnknownTypeError
+from casty import Actor, Context, ResultLostError, SerializationError, UnknownTypeError
 from casty.wire import _protocol as p
 from tests.cluster.actors import Add, Color, Counter, Echo, Keeper, Nested, Point, Total, spawned
 from tests.cluster.harness import client, pair
@@ -132,7 +132,7 @@ async def test_a_type_that_is_not_admitted_is_refused_by_name_and_nothing_is_imp
         with pytest.raises(UnknownTypeError, match=r"register_type.*\(actor .* on node a, message Point\)"):
             await ref.ask(Point(1))
         a.register_type(Point)
-        with pytest.raises(UnknownTypeError, match="the reply of node a"):
+        with pytest.raises(ResultLostError, match="the reply of node a"):
             await ref.ask(Point(1))
         b.register_type(Point)
         assert await ref.ask(Point(1)) == Point(1)
@@ -191,7 +191,7 @@ async def test_what_no_node_could_read_fails_where_it_is_sent() -> None:
         with pytest.raises(SerializationError, match=r"list\[0\]: two of its 2 keys or elements are equal"):
             await ref.ask(bad)
         with pytest.raises(
-            SerializationError,
+            ResultLostError,
             match=r"two of its 2 keys or elements are equal \(actor undecided on node a, message str\)",
         ):
             await ref.ask("bad")

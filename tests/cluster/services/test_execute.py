@@ -21,6 +21,7 @@ from casty import (
     NotExecutedError,
     ReentrancyError,
     Request,
+    ResultLostError,
     SerializationError,
     StateMachine,
     SystemStoppedError,
@@ -202,12 +203,12 @@ async def test_an_error_says_whether_the_command_has_an_effect(caplog: pytest.Lo
         with pytest.raises(ApplyError, match=r"the state machine failed: ValueError\('bad'\)"):
             await alone.execute("bad", to="total")
         assert "state machine 'total' raised ValueError('bad') on entry" in caplog.text
-        with pytest.raises(ApplyError, match="failed: the result, of type object, cannot be sent"):
+        with pytest.raises(
+            ResultLostError, match="has taken effect, but the result, of type object, cannot be sent"
+        ):
             await alone.execute("object", to="total")
         assert len(total.seen) == 2
-        with pytest.raises(
-            NotExecutedError, match=r"within 0\.1 s: the leader, n1, has no state machine 'other'"
-        ):
+        with pytest.raises(NotExecutedError, match=r"^the leader, n1, has no state machine 'other'"):
             await alone.execute(Add(1), to="other", timeout=0.1)
         with pytest.raises(NotExecutedError, match="has no apply callback; see to="):
             await alone.execute(Add(1), timeout=0.1)
@@ -243,7 +244,7 @@ async def test_a_result_or_command_that_is_too_long_has_the_same_error_on_each_n
         (total,) = with_totals([alone])
         await meshed(alone, outside)
         for each in (alone, outside):
-            with pytest.raises(ApplyError, match=r"MessageTooLargeError: the result has 16,777,\d+ bytes"):
+            with pytest.raises(ResultLostError, match=r"has taken effect, but the result has 16,777,\d+ bytes"):
                 await each.execute("long", to="total", timeout=BOUND)
             with pytest.raises(MessageTooLargeError, match=r"the command has 16,777,\d+ bytes; the limit is"):
                 await each.execute(bytes(FRAME_BYTES_MAX), to="total", timeout=BOUND)

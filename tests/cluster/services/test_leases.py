@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -175,20 +176,21 @@ async def test_a_call_that_is_cancelled_leaves_no_lease_behind(
 async def test_the_holder_counts_from_before_it_asked(monkeypatch: pytest.MonkeyPatch) -> None:
     """LEASE-3: however late the answers come."""
     async with node(size=1) as alone:
-        late, now, execute = 0.0, alone._parts.leases.now, alone._parts.log_client.execute
+        late, now, log = 0.0, alone._parts.leases.now, alone._parts.log_client
         began = now()
         renewed = asyncio.Event()
 
-        async def slow(command: Any, machine: str, seconds: float) -> Any:
+        async def slow(call: Any, *arguments: Any) -> Any:
             nonlocal late
-            result = await execute(command, machine, seconds)
-            if command[0] == "renew":
+            result = await call(*arguments)
+            if call.__name__ == "renew":
                 renewed.set()
             late += 100.0
             return result
 
         monkeypatch.setattr(alone._parts.leases, "now", lambda: began + late)
-        monkeypatch.setattr(alone._parts.log_client, "execute", slow)
+        monkeypatch.setattr(log, "execute", partial(slow, log.execute))
+        monkeypatch.setattr(log, "renew", partial(slow, log.renew))
         async with alone.lease(NAME, duration=600) as lease:
             assert lease.seconds_left == pytest.approx(500)
             late += 100.0

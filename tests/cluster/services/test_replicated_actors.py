@@ -272,10 +272,10 @@ async def test_members_that_do_not_do_the_same_are_found(monkeypatch: pytest.Mon
         await (await leader.lookup("careless/1")).ask(Deposit(1), timeout=BOUND)
         for each in others(nodes, leader):
             host = each._parts.raft_host
-            while not host.difference:
+            while not host.health.difference:
                 await asyncio.sleep(0.002)
             same = f"(Deposit for careless/1) was not the same on {each.node_id} as on {leader.node_id}"
-            assert each._parts.raft_host.difference.endswith(same)
+            assert each._parts.raft_host.health.difference.endswith(same)
 
 
 class Forgetful(ReplicatedActor[Deposit]):
@@ -303,11 +303,11 @@ async def test_a_member_that_differs_from_itself_is_found(
     async with forgetful(tmp_path) as nodes:
         leader = await leader_of(nodes)
         await (await leader.lookup("forgetful")).ask(Deposit(1), timeout=BOUND)
-        await until(lambda: others(nodes, leader)[0]._parts.raft_host.difference)
+        await until(lambda: others(nodes, leader)[0]._parts.raft_host.health.difference)
     async with forgetful(tmp_path) as nodes:
         again = next(each._parts.raft_host for each in nodes if each.node_id == leader.node_id)
-        await until(lambda: again.difference)
-        assert again.difference.endswith(f"was not the same on {leader.node_id} as before its restart")
+        await until(lambda: again.health.difference)
+        assert again.health.difference.endswith(f"was not the same on {leader.node_id} as before its restart")
 
 
 async def test_names_have_no_slash() -> None:

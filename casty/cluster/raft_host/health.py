@@ -1,0 +1,218 @@
+"""`Health`: what members tell each other once a second, and what follows from it (spec PEER-21).
+
+They tell their clocks, which give the time of the log, and whether their results agree with the checks in the
+log. A member is impaired if it cannot apply the next entry, or if a majority agrees on another result.
+
+What must never happen: an impaired member spreads its state. So it sends no snapshot and serves no reads. If it
+leads, it only replicates, and hands over (spec REQUEST-8).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Final, NamedTuple
+
+from casty.base import platform
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.limited_logger import LimitedLogger
+from casty.cluster.node.node import Node
+from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.loop import RaftLoop
+from casty.raft.events import Outcome, Role, TransferRequested
+from casty.raft.types import Millis, ServerId
+from casty.replication.compatibility import Compatibility
+from casty.replication.divergence import Agreement, Difference, majority_against
+from casty.replication.log_time import LogClock, majority_time
+from casty.wire.messages import Peers
+
+logger = logging.getLogger(__name__)
+
+SKEW_SECONDS: Final = 2.0
+WARN_TICKS: Final = 3
+"""A node warns if its clock is so far off for so many ticks. One late message looks like a wrong clock."""
+
+
+class Report(NamedTuple):
+    """What a member has last told."""
+
+    offset: float
+    """Its wall clock minus this node's uptime, in seconds."""
+    agreement: Agreement | None = None
+    is_impaired: bool = False
+
+
+class Health(MeshObserver):
+    """The clocks and results of the connected members, and the condition of this one."""
+
+    def __init__(
+        self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier, compatibility: Compatibility
+    ) -> None:
+        self.difference = ""
+        """The first result here that differed from the leader's; empty if there was none."""
+        self.outvoted = ""
+        """Why the state of this member is wrong; empty if no majority has shown that."""
+        self._node = node
+        self._mesh = mesh
+        self._loop = loop
+        self._applier = applier
+        self._compatibility = compatibility
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._platform = platform.current()
+        self._clock = LogClock()
+        self._reports: dict[ServerId, Report | None] = {}
+        """Of each connected member; None if it tells nothing."""
+        self._skewed_ticks = self._lacking_ticks = 0
+        self._transfer: asyncio.Future[Outcome] | None = None
+        applier.machines.on_difference = self._note_difference
+        applier.machines.on_restored = self._forget_difference
+        mesh.observers.append(self)
+        node.on_tick(self._tick)
+
+    @property
+    def impairment(self) -> str:
+        """Why this member must not serve; empty if it may.
+
+        A member without any state machine only keeps the log, as the user wants it.
+        """
+        return self.outvoted or (self._applier.machines.is_active and self._applier.lack) or ""
+
+    def _tick(self) -> None:
+        if self._loop.raft is None:
+            return
+        self._compare_results()
+        self._warn()
+        for connection in self._mesh.routes.to_all("raft"):
+            self._tell(connection)
+        if self.impairment:
+            self.hand_over()
+
+    # ------------------------------------------------------------------------------------------ the reports
+
+    def _tell(self, connection: Connection) -> None:
+        if connection.hello is not None and connection.hello.clock is not None:
+            agreement = self._applier.machines.results.agreement
+            results = None if agreement is None else agreement.encode()
+            message = Peers(self._node.identity.node_id, (), clock=wall_clock(), results=results)
+            connection.send(self._node.wire.encode(message._replace(impaired=bool(self.impairment) or None)))
+
+    def peer_up(self, connection: Connection) -> None:
+        hello, server = connection.hello, connection.server
+        if hello is not None and hello.member and server is not None and server not in self._reports:
+            self._reports[server] = None if hello.clock is None else Report(self._offset(hello.clock))
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        if message.clock is not None and connection.server in self._reports:
+            agreement = Agreement.decode(message.results or b"")
+            self._reports[connection.server] = Report(
+                self._offset(message.clock), agreement, bool(message.impaired)
+            )
+
+    def connection_ended(self, connection: Connection) -> None:
+        server, others = connection.server, self._mesh.routes.of(connection.node_id)
+        if server is not None and not any(other.server == server for other in others):
+            self._reports.pop(server, None)
+
+    def _offset(self, clock: int) -> float:
+        return clock / 1000 - self._platform.uptime()
+
+    @property
+    def _voters(self) -> tuple[ServerId, ...]:
+        raft = self._loop.raft
+        return raft.configuration.voters if raft is not None and raft.configuration is not None else ()
+
+    # --------------------------------------------------------------------------------------------- the time
+
+    def now(self) -> Millis:
+        """The time for a command that this node appends."""
+        uptime = self._platform.uptime()
+        least = self._clock.advance(self._applier.machines.time / 1000, uptime)
+        agreed = self._agreed_time(uptime)
+        return Millis(int(1000 * (least or self._platform.time() if agreed is None else max(least, agreed))))
+
+    def _agreed_time(self, uptime: float) -> float | None:
+        voters, me, reports = self._voters, self._node.server, self._reports
+        clocks, silent = [self._platform.time()] if me in voters else [], 0
+        for voter in voters:
+            if (report := reports.get(voter)) is not None:
+                clocks.append(uptime + report.offset)
+            else:
+                silent += voter in reports
+        return majority_time(clocks, len(voters), silent)
+
+    def clock_errors(self) -> tuple[float, float]:
+        """The seconds by which this node's clock, and the time of the log, are ahead of the voters' clocks."""
+        uptime = self._platform.uptime()
+        least, agreed = (
+            self._clock.advance(self._applier.machines.time / 1000, uptime),
+            self._agreed_time(uptime),
+        )
+        return (0.0, 0.0) if agreed is None else (self._platform.time() - agreed, max(0.0, least - agreed))
+
+    def _warn(self) -> None:
+        (skew, _), me = self.clock_errors(), self._node.known_as
+        self._skewed_ticks = self._skewed_ticks + 1 if abs(skew) > SKEW_SECONDS else 0
+        self._lacking_ticks = self._lacking_ticks + 1 if self.impairment and not self.outvoted else 0
+        if self._skewed_ticks >= WARN_TICKS:
+            where = "ahead of" if skew > 0 else "behind"
+            self._log.warning(
+                f"the clock of {me} is {abs(skew):,.1f} s {where} those of the voters", key=("skew",)
+            )
+        if self._lacking_ticks >= WARN_TICKS:
+            self._log.error(f"{me} applies nothing more: {self.impairment}", key=("lack",), on_change=True)
+
+    # ------------------------------------------------------------------------------------------ the results
+
+    def _note_difference(self, found: Difference) -> None:
+        """Reports that a command had another result here than on the leader (spec REQUEST-7)."""
+        if not self.difference:
+            entry, me = f"entry {found.entry} ({found.kind})", self._node.known_as
+            there = f"on {found.leader}" if found.leader != me else "before its restart"
+            self.difference = f"the result of {entry} was not the same on {me} as {there}"
+            logger.error("%s, so the states differ", self.difference)
+
+    def _forget_difference(self) -> None:
+        self.difference = self.outvoted = ""
+        self._applier.snapshotter.refusal = ""
+
+    def _compare_results(self) -> None:
+        """Finds out whether a majority agrees on another result than this member. That stays known when those
+        members restart, and forget their results."""
+        mine = self._applier.machines.results.agreement
+        if self.outvoted or mine is None or not self._compatibility.is_uniform:
+            return
+        reports = (self._reports.get(voter) for voter in self._voters)
+        others = [report.agreement for report in reports if report is not None and report.agreement is not None]
+        if (entry := majority_against(mine, others, len(self._voters))) is not None:
+            me = self._node.known_as
+            self.outvoted = f"a majority agrees on another result of entry {entry} than {me}"
+            self._applier.snapshotter.refusal = self.outvoted
+            advice = "Find the cause, and start it again with an empty directory"
+            logger.error("%s. So %s serves no reads, and does not lead. %s", self.outvoted, me, advice)
+
+    def hand_over(self, machine: str | None = None) -> None:
+        """If this node leads, lets a voter lead that is not impaired, and has this state machine."""
+        raft = self._loop.raft
+        if (
+            raft is None
+            or raft.role is not Role.LEADER
+            or not (self._transfer is None or self._transfer.done())
+        ):
+            return
+        able = [
+            follower
+            for follower in raft.followers()
+            if follower.server in self._voters and follower.server in self._reports
+            if not ((report := self._reports[follower.server]) and report.is_impaired)
+            if self._compatibility.can_apply(follower.server, machine)
+        ]
+        if able:
+            best = min(able, key=lambda follower: (follower.silent > 1000, -follower.match))
+            self._transfer = self._node.loop.create_future()
+            self._loop.post(TransferRequested(self._transfer, best.server.node_id))
+
+
+def wall_clock() -> Millis:
+    """This node's clock, as it tells it to others."""
+    return Millis(max(0, int(platform.current().time() * 1000)))
