@@ -192,4 +192,4 @@ class StorageError(CastyError, OSError):
 
 
 class UnusableStoreError(StorageError):
-    """The data directory is corrupt, in use, or belongs to another node. Nothing in it was changed."""
+    """The data directory is corrupt, of another format, in use, or another node's. Nothing was changed."""

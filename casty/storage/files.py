@@ -36,6 +36,7 @@ from casty.raft.log import UNLIMITED, size_of
 from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, SnapshotChunk, StoreId, Write
 from casty.storage import recovery, snapshots
 from casty.storage.directory import Directory
+from casty.storage.refusals import REMEDY
 from casty.storage.removal import Remover
 from casty.storage.replayed_state import NO_CHANGE, Change, Metadata, change_of
 from casty.storage.scrub import PAUSE_SECONDS, Scrubber
@@ -171,7 +172,7 @@ class FileStore:
         except (OSError, ValueError) as error:
             if self._metadata.has(first):
                 text = f"{self._directory.path}: entry {first + len(entries)} cannot be read: {error}"
-                raise StorageError(text) from error
+                raise StorageError(f"{text}; {REMEDY}" if isinstance(error, ValueError) else text) from error
             return ()  # it has just been discarded
         return tuple(entries)
 

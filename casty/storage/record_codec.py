@@ -25,6 +25,7 @@ from casty.raft.types import (
     Snapshot,
     StoreId,
 )
+from casty.storage.refusals import OtherFormatError
 from casty.storage.replayed_state import Change
 
 FORMAT = 4
@@ -93,7 +94,7 @@ def unpack_changes(payload: memoryview) -> list[Change]:
 
 
 def unpack_segment_header(payload: memoryview) -> SegmentHeader:
-    """The header of a segment. Raises ValueError for another payload or format version."""
+    """The header of a segment. Raises OtherFormatError, and ValueError for another payload."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
@@ -109,7 +110,7 @@ def unpack_segment_header(payload: memoryview) -> SegmentHeader:
 
 
 def unpack_snapshot_header(payload: memoryview) -> SnapshotHeader:
-    """The header of a snapshot file. Raises ValueError for another payload or format version."""
+    """The header of a snapshot file. Raises OtherFormatError, and ValueError for another payload."""
     try:
         version, *fields = _unpack(payload)
         _check_format(version)
@@ -128,8 +129,10 @@ def _unpack(payload: memoryview) -> Any:
 
 
 def _check_format(version: object) -> None:
+    if not isinstance(version, int):
+        raise TypeError(f"format is {version!r:.100}; expected a number")
     if version != FORMAT:
-        raise ValueError(f"format is {version!r}; this version reads {FORMAT}")
+        raise OtherFormatError(version, FORMAT)
 
 
 def _fields_of(value: object) -> tuple[object, ...]:

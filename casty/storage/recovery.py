@@ -18,6 +18,7 @@ from casty.storage import snapshots
 from casty.storage.directory import Directory
 from casty.storage.record_codec import SegmentHeader, unpack_changes, unpack_segment_header
 from casty.storage.records import Record, RecordType, Scan, scan, scan_one
+from casty.storage.refusals import OtherFormatError, damaged, of_other_format
 from casty.storage.replayed_state import Metadata, ReplayedState
 from casty.storage.segments import (
     EntryIndex,
@@ -76,7 +77,7 @@ def read_log(
     names = _segment_names(directory)
     if not names:
         if snapshots.are_in(directory):
-            raise UnusableStoreError(f"{directory.path}: snapshots, but no segment; expected both or neither")
+            raise damaged(directory.path, "snapshots, but no segment; expected both or neither")
         return None
     reader = _Reader(directory, node_id, sizes, log_bytes_max)
     *older, newest = names
@@ -135,14 +136,14 @@ def _segment_names(directory: Directory) -> dict[int, str]:
         return names
     if len(names) < len(found):
         both = ", ".join(name for _, name in found)
-        raise UnusableStoreError(f"{directory.path}: two segments of one number; found {both}")
+        raise damaged(directory.path, f"two segments of one number; found {both}")
     oldest, newest = min(names), max(names)
     missing = [number for number in range(oldest, newest) if number not in names]
     if names[newest] == closed_name(newest):
         missing.append(newest + 1)
     if missing:
         there = ", ".join(names.values())
-        raise UnusableStoreError(f"{directory.path}: segment {missing[0]} is missing; found {there}")
+        raise damaged(directory.path, f"segment {missing[0]} is missing; found {there}")
     return names
 
 
@@ -183,7 +184,7 @@ class _Reader:
         if first < seen_from:
             missing = f"segment {min(names) - 1} is missing"
             why = f"the log begins at entry {first}, the segments at entry {seen_from}"
-            raise UnusableStoreError(f"{self._directory.path}: {missing}: {why}")
+            raise damaged(self._directory.path, f"{missing}: {why}")
 
     def _begin(self, number: int, record: Record) -> None:
         """Reads a segment's header. The oldest one gives the initial state; the others must match the state."""
@@ -231,9 +232,11 @@ def _segment_header(path: Path, record: Record) -> SegmentHeader:
         raise _corrupt(path, 0, f"record of type {record.type.name}; expected SEGMENT")
     try:
         return unpack_segment_header(record.payload)
+    except OtherFormatError as error:
+        raise of_other_format(path, error) from error
     except ValueError as error:
         raise _corrupt(path, 0, str(error)) from error
 
 
 def _corrupt(path: Path, offset: int, text: str) -> UnusableStoreError:
-    return UnusableStoreError(f"{path}: corrupt at offset {offset}: {text}")
+    return damaged(path, f"corrupt at offset {offset}: {text}")

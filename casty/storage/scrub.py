@@ -17,6 +17,7 @@ from casty.raft.types import Snapshot
 from casty.storage import snapshots
 from casty.storage.directory import Directory
 from casty.storage.records import scan
+from casty.storage.refusals import REMEDY
 from casty.storage.segments import closed_names
 
 logger = logging.getLogger("casty.storage")
@@ -67,8 +68,7 @@ class Scrubber:
                 damage = self._read(name, self._segment)
                 if damage is not None and name not in self._known:
                     self._known.add(name)
-                    text = "%s: %s; restore it from a majority of the others before another disk fails"
-                    logger.error(text, self._directory.path / name, damage)
+                    logger.error("%s: %s; %s", self._directory.path / name, damage, REMEDY)
             ref = self._snapshot()
             if ref is not None:
                 damage = self._read(snapshots.name_of(ref), partial(self._data, ref))

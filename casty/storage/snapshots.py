@@ -26,6 +26,7 @@ from casty.storage.record_codec import (
     unpack_snapshot_header,
 )
 from casty.storage.records import ALIGNMENT_BYTES, Chain, RecordType, scan_one
+from casty.storage.refusals import OtherFormatError, damaged, of_other_format
 
 _SUFFIX: Final = ".snap"
 _DIGITS: Final = 20
@@ -140,7 +141,7 @@ def begin_of_data(head: bytes) -> int:
 def verify(read: Read) -> tuple[Snapshot, Iterator[bytes]]:
     """Reads a whole file. Returns the snapshot, and its data in chunks, which are read again.
 
-    Raises ValueError if the file is damaged, or no snapshot.
+    Raises OtherFormatError, and ValueError if the file is damaged, or no snapshot.
     """
     head = read(0, PIECE_BYTES)
     record, start = scan_one(head)
@@ -169,24 +170,30 @@ def check(directory: Directory, snapshot: Snapshot) -> None:
     """Verifies the file of the snapshot. Raises UnusableStoreError if it is missing, corrupt or another one."""
     name = name_of(snapshot)
     try:
-        found, _ = verify(partial(directory.read, name))
-        if found != snapshot:
-            raise ValueError(f"header at offset 0 is of {found}; the log refers to {snapshot}")
+        found, _ = _verified(directory, name)
     except FileNotFoundError as error:
         if not _convert_older(directory, snapshot):
-            raise UnusableStoreError(f"{directory.path / name}: missing; the log refers to it") from error
+            raise damaged(directory.path / name, "missing; the log refers to it") from error
+        return
+    if found != snapshot:
+        what = f"corrupt: header at offset 0 is of {found}; the log refers to {snapshot}"
+        raise damaged(directory.path / name, what)
+
+
+def _verified(directory: Directory, name: str) -> tuple[Snapshot, Iterator[bytes]]:
+    try:
+        return verify(partial(directory.read, name))
+    except OtherFormatError as error:
+        raise of_other_format(directory.path / name, error) from error
     except ValueError as error:
-        raise UnusableStoreError(f"{directory.path / name}: corrupt: {error}") from error
+        raise damaged(directory.path / name, f"corrupt: {error}") from error
 
 
 def _convert_older(directory: Directory, snapshot: Snapshot) -> bool:
     """Saves a snapshot of an older format, whose file has another name, in the present one."""
     for name in _names(directory):
         if name[:_DIGITS] == name_of(snapshot)[:_DIGITS]:
-            try:
-                found, chunks = verify(partial(directory.read, name))
-            except ValueError as error:
-                raise UnusableStoreError(f"{directory.path / name}: corrupt: {error}") from error
+            found, chunks = _verified(directory, name)
             if found == snapshot:
                 save(directory, snapshot, chunks)
                 return True
@@ -206,11 +213,14 @@ def name_file(path: Path, writer: SnapshotWriter, snapshot: Snapshot) -> None:
 
 def read_file(path: Path) -> tuple[Snapshot, Iterator[bytes]]:
     """Verifies such a file. Returns the snapshot, and its data in chunks. Raises UnusableStoreError if it is no
-    snapshot or damaged, and OSError."""
+    snapshot, damaged or of another format, and OSError."""
     try:
         return verify(partial(Disk().read, path))
+    except OtherFormatError as error:
+        raise UnusableStoreError(f"{path}: {error}") from error
     except ValueError as error:
-        raise UnusableStoreError(f"{path}: no backup, or a damaged one: {error}") from error
+        what = f"no backup, or a damaged one: {error}; use another copy, or an older backup"
+        raise UnusableStoreError(f"{path}: {what}") from error
 
 
 def are_in(directory: Directory) -> bool:

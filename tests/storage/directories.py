@@ -12,6 +12,7 @@ import pytest
 from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
 from casty.raft.types import Recovered, Write
+from casty.storage.refusals import REMEDY
 from tests.storage.histories import append, commands
 from tests.storage.stores import file_store
 
@@ -45,7 +46,7 @@ def contents_of(path: Path) -> dict[str, bytes]:
 
 
 def refusal(path: Path) -> str:
-    """Why the directory is refused, without its path. Nothing in it was changed, and it is refused again."""
+    """Why the directory is refused, without path and remedy. Nothing was changed, and it is refused again."""
     before = contents_of(path)
     for _ in range(2):
         with pytest.raises(UnusableStoreError) as refused:
@@ -54,7 +55,10 @@ def refusal(path: Path) -> str:
     text = str(refused.value)
     assert text.startswith(str(path))
     assert not text.endswith(".")
-    return text.removeprefix(str(path)).lstrip(":/ ")
+    why = text.removeprefix(str(path)).lstrip(":/ ")
+    is_damage = any(word in why for word in ("corrupt", "missing", "segment"))
+    assert why.endswith(REMEDY) is is_damage
+    return why.removesuffix(f"; {REMEDY}")
 
 
 def output_of(command_line: Sequence[str]) -> list[str]:
