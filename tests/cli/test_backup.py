@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 from pathlib import Path
 
 import pytest
@@ -142,3 +143,18 @@ def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
     (tmp_path / "disk" / "lost+found").mkdir(parents=True)
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "disk"), "--node-id", "m1"]) == 0
     assert in_store(tmp_path / "disk")[0].last_included_index == 7
+
+
+def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> None:
+    """Root runs the commands, and another user runs the node. Others than root can only check the mode."""
+    owner = (4711, 4712) if os.geteuid() == 0 else (os.geteuid(), os.getegid())
+    write_backup(tmp_path / "backup")
+    place = tmp_path / "disk" / "n1"
+    place.mkdir(parents=True)
+    place.chmod(0o750)
+    os.chown(place, *owner)
+    assert main(["restore", str(tmp_path / "backup"), str(place), "--node-id", "n1"]) == 0
+    (place / "lock").unlink()
+    assert main(["recover", str(place), "--new-cluster", "--yes"]) == 0
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in place.parent.rglob("*")} == {owner}
+    assert place.stat().st_mode & 0o777 == 0o750

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterator, Sequence
+import contextlib
+import os
+import stat
+from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -99,9 +102,10 @@ def _restore(arguments: argparse.Namespace) -> int:
     node_id = checked_node_id(arguments.node_id)
     snapshot, chunks = snapshots.read_file(absolute(arguments.file, "the file"))
     place = absolute(arguments.directory, "the directory")
-    if place.exists() and any(file.name != "lost+found" for file in place.iterdir()):  # of a new file system
+    if place.exists() and _files(place):
         raise UnusableStoreError(f"{place}: not empty; expected an empty directory, or none")
     begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, ())
+    _give(_files(place), place.stat())
     print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
     print(_NEXT)
     return 0
@@ -112,7 +116,7 @@ def _recover(arguments: argparse.Namespace) -> int:
     place = absolute(
         arguments.directory, "the directory"
     ).resolve()  # behind a symbolic link, and on the same disk
-    if not _is_store(place):
+    if not (segments := _segments(place)):
         raise UnusableStoreError(f"{place}: not the data directory of a node")
     if place.is_mount():
         raise UnusableStoreError(
@@ -123,6 +127,7 @@ def _recover(arguments: argparse.Namespace) -> int:
     for other in (new, old):
         if other.exists():
             raise UnusableStoreError(f"{other}: left by an earlier recovery; move it away first")
+    owner, folder = segments[0].stat(), place.stat()
     store = FileStore.open(place, None)
     try:
         found = store.load(PART_BYTES)
@@ -143,6 +148,10 @@ def _recover(arguments: argparse.Namespace) -> int:
         begin_new_cluster(new, store.node_id, found.hard_state.term, snapshot, chunks, log)
     finally:
         store.close()
+        _give(_files(place), owner)  # opening a store may create files
+    _give(_files(new), owner)
+    new.chmod(stat.S_IMODE(folder.st_mode))
+    _give([new], folder)
     place.rename(old)
     new.rename(place)
     print(f"The old directory is now {old.name}.\n{_NEXT}")
@@ -161,9 +170,21 @@ Start this node; it leads a cluster of its own. Start the others with empty dire
   casty members add NODE… --seeds HOST:PORT"""
 
 
-def _is_store(place: Path) -> bool:
-    """Whether a node has written to the directory."""
-    return place.is_dir() and any(file.suffix in (".open", ".log") for file in place.iterdir())
+def _files(place: Path) -> list[Path]:
+    """The content of a directory, without what a new file system has."""
+    return sorted(file for file in place.iterdir() if file.name != "lost+found")
+
+
+def _segments(place: Path) -> list[Path]:
+    """The files of the log; none if no node has written to the directory."""
+    return [file for file in _files(place) if file.suffix in (".open", ".log")] if place.is_dir() else []
+
+
+def _give(paths: Iterable[Path], owner: os.stat_result) -> None:
+    """Sets the owner and the group. A node cannot open what root has written for it."""
+    for path in paths:
+        with contextlib.suppress(PermissionError):  # only root may give files away
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _is_confirmed(node_id: str) -> bool:
