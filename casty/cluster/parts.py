@@ -106,7 +106,7 @@ class Parts:
         node.tick()
         await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning)
         if options.member:
-            await self._spawn(ACTOR, Operations, self.raft_host, self.leader_calls)
+            await self._spawn(ACTOR, Operations, self.raft_host, self.remote, self.leader_calls)
             await self._spawn(LOG_ACTOR, LogService, self.raft_host)
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(node.loop, options.heartbeat_interval, str(node.known_as))

@@ -125,6 +125,11 @@ class FileStore:
         """See `Store.revision`."""
         return self._metadata.revision
 
+    @property
+    def damage(self) -> str:
+        """The first damage that the scrubber has found in a segment that is still needed; empty if none."""
+        return min(self._scrubber.damaged.copy().values(), default="") if self._scrubber is not None else ""
+
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
         """See `Store.load`."""
         self._require_running()
@@ -314,7 +319,11 @@ class FileStore:
                 with self._saved_changed:
                     needed = (*write.kept, *self._saved)
                 old = snapshots.superseded(self._directory, write.snapshot, needed)
-                self._remover.remove([*old, *log.discard(self._metadata)])
+                segments = log.discard(self._metadata)
+                self._remover.remove([*old, *segments])
+                if self._scrubber is not None:
+                    for name in segments:
+                        self._scrubber.damaged.pop(name, None)
                 return
 
     def _receive(self, chunk: SnapshotChunk) -> None:

@@ -49,8 +49,8 @@ class Scrubber:
         self._rate = bytes_per_second
         self._pause = pause_seconds
         self._ended = platform.current().event()
-        self._known: set[str] = set()
-        """Damaged segments that were reported."""
+        self.damaged: dict[str, str] = {}
+        """The damage of each segment that was reported. The store takes out those that it removes."""
         self._thread = platform.current().thread(self._run, "casty-scrubber")
 
     def start(self) -> None:
@@ -66,8 +66,8 @@ class Scrubber:
         while not self._ended.wait(self._pause):
             for name in closed_names(self._directory.names()):
                 damage = self._read(name, self._segment)
-                if damage is not None and name not in self._known:
-                    self._known.add(name)
+                if damage is not None and name not in self.damaged:
+                    self.damaged[name] = f"{self._directory.path / name}: {damage}"
                     logger.error("%s: %s; %s", self._directory.path / name, damage, REMEDY)
             ref = self._snapshot()
             if ref is not None:

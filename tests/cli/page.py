@@ -125,7 +125,7 @@ def _replaced(text: str, names: dict[str, str]) -> str:
 def settled(text: str) -> str:
     """The text without what differs from run to run: who leads, and how long the log is."""
     text = re.sub(r" leader | voter  ", " voter ", text)
-    text = re.sub(r"(?<= )[\d,]+(?=  )|(?<=entry )[\d,]+", "N", text)
+    text = re.sub(r"(?<= )…?[\d,]+(?=  )|(?<=entry )[\d,]+", "N", text)
     return re.sub(r" +", " ", text)
 
 

@@ -186,6 +186,81 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
     assert text(report).endswith("n3 is cut off. It is a copy.\n  stop it")
 
 
+@pytest.mark.parametrize(
+    ("more", "state", "words"),
+    [
+        ({"impaired": "it needs a type", "applied": 2}, State.IMPAIRED, "It needs a type. It stores the log"),
+        ({"impaired": "it differs", "difference": "entry 7"}, State.IMPAIRED, "It differs."),
+        ({"skew": -2.5}, State.SKEWED, "It is 2.5 s behind the other voters."),
+        ({"stuck": 7.0, "applied": 2}, State.STUCK, "It has applied nothing for 7 s."),
+        ({"damage": "/data/1.log: corrupt"}, State.DAMAGED, "/data/1.log: corrupt. It cannot restart"),
+        ({"difference": "entry 7 differs"}, State.DIFFERS, "Entry 7 differs."),
+        ({"applied": 2}, State.BEHIND, "Its lag is 7."),
+    ],
+)
+def test_voters_that_store_the_log_count_for_a_majority(more: dict[str, Any], state: State, words: str) -> None:
+    """The cluster accepts commands although something is wrong with two of three."""
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n2"] |= more
+    nodes["n3"] |= more
+    report = Report(nodes, committed=9)
+    assert (report.exit_status, report.flaws(report.members["n3"])) == (1, [state])
+    spare = "none" if state in (State.IMPAIRED, State.STUCK) else 1  # only n1 could apply commands
+    assert text(report).startswith(f"The cluster has 3 of 3 voters and needs 2: {spare} may fail.")
+    assert f"n3 {state}. {words}" in text(report)
+
+
+def test_a_voter_without_the_committed_entries_does_not_count() -> None:
+    """No disk is lost, so a recovery would be wrong."""
+    nodes = cluster("n1", "n2", n3=None)
+    nodes["n2"] |= {"last": 2, "applied": 2}
+    report = Report(nodes, committed=9)
+    assert (report.exit_status, report.voters, "recover" in text(report)) == (2, (1, 3, 2), False)
+
+
+def test_a_cluster_of_impaired_members_accepts_no_commands() -> None:
+    nodes = {name: status | {"impaired": "it fails"} for name, status in cluster("n1", "n2", "n3").items()}
+    assert (Report(nodes).exit_status, "recover" in text(Report(nodes))) == (2, False)
+
+
+def test_all_that_is_wrong_with_a_member_is_said() -> None:
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n3"] |= {"skew": 60.0, "snapshot_failure": "OSError(28)"}
+    assert Report(nodes).flaws(Report(nodes).members["n3"]) == [State.UNSAVED, State.SKEWED]
+    assert text(Report(nodes)).count("\nn3 ") == 2
+
+
+def test_a_log_that_is_ahead_of_the_clocks_is_only_mentioned() -> None:
+    """That ends by itself."""
+    nodes = cluster("n1", "n2", "n3")
+    nodes["n1"] |= {"log_ahead": 2.0, "skew": 2.0}
+    assert (Report(nodes).exit_status, "ahead" in text(Report(nodes))) == (0, False)
+    nodes["n1"] |= {"log_ahead": 3600.0}
+    assert (Report(nodes).exit_status, "3,600 s ahead" in text(Report(nodes))) == (0, True)
+
+
+def test_a_leader_that_has_ended_does_not_lead_because_others_name_it() -> None:
+    nodes = cluster("n1", "n2", "n3")
+    silent = Report(nodes | {"n1": None})
+    assert (silent.exit_status, silent.obstacle) == (2, "its leader does not answer")
+    failed = Report(nodes | {"n1": nodes["n1"] | {"failure": "no space left", "role": "none", "members": []}})
+    assert (failed.exit_status, failed.obstacle) == (2, "they are electing a leader")
+
+
+def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:
+    """The log of a restored cluster begins at the time in microseconds."""
+    start = 1_798_271_061_000_123
+    nodes = cluster("n1", "n2")
+    nodes["n1"] |= {"commit": start + 4, "applied": start + 4, "snapshot": start}
+    nodes["n2"] |= {"commit": 0, "applied": 0}
+    assert [line.split()[-6:-2] for line in table(Report(nodes, start + 4), is_coloured=False)][1:] == [
+        ["…061,000,127", "…061,000,127", "0", "…061,000,123"],
+        ["0", "0", "all", "0"],
+    ]
+    nodes["n1"] |= {"snapshot": start - 10**9}
+    assert "1,798,270,061,000,123" in [*table(Report(nodes), is_coloured=False)][1]
+
+
 def test_a_silent_node_that_only_an_old_configuration_names_is_left_out() -> None:
     report = Report({**cluster("n1", "n2"), "n3": answer("n3", rows("n3", "n4"), None, term=2), "n4": None})
     assert [line.split()[0] for line in table(report, is_coloured=False)] == ["NODE", "n1", "n2", "n3"]

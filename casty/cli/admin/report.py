@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import StrEnum
-from itertools import starmap
-from typing import Any, NamedTuple
+from itertools import chain, starmap
+from typing import Any, Final, NamedTuple
 
 from casty.raft.quorum import majority
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.services.admin.status`)."""
+
+WRITE_SECONDS: Final = 1.0
+"""A disk hangs if one write has taken so long."""
+STUCK_SECONDS: Final = 5.0
+"""A member that has applied nothing for so long does not catch up."""
+SKEW_SECONDS: Final = 2.0
+"""A clock that is off by more is reported."""
 
 
 class State(StrEnum):
@@ -24,7 +31,18 @@ class State(StrEnum):
     FAILED = "has failed"
     LOST = "lost its data"
     TWICE = "runs twice"
+    HANGS = "waits for its disk"
+    IMPAIRED = "is impaired"
+    LACKS = "lacks a state machine"
     DIFFERS = "has another state"
+    STUCK = "is stuck"
+    DAMAGED = "has a damaged log"
+    UNSAVED = "fails to take snapshots"
+    SKEWED = "has a wrong clock"
+
+
+GONE: Final = frozenset({State.AWAY, State.FAILED, State.LOST})
+"""The states of members whose data may be lost."""
 
 
 class Listed(NamedTuple):
@@ -45,6 +63,10 @@ class Report:
     """The answer of each node; None for a member that does not answer."""
     committed: int = 0
     """The log index up to which every member should have applied the log by now."""
+    relays: Mapping[str, str] = field(default_factory=dict[str, str])
+    """For each node that did not answer the command itself, the node that has asked it instead."""
+    twins: Sequence[tuple[str, str]] = ()
+    """The processes that the command itself has refused, like `twins` in an answer."""
 
     @property
     def clusters(self) -> dict[bytes, list[Status]]:
@@ -69,8 +91,13 @@ class Report:
 
     @property
     def leader(self) -> str | None:
-        """The node that leads; None if it does not answer."""
-        return self.known_leader if self.nodes.get(self.known_leader or "") is not None else None
+        """The node that leads; None if it does not answer, or says that it no longer leads."""
+        leader = self.known_leader or ""
+        status, member = self.nodes.get(leader), self.members.get(leader)
+        if status is None or status["role"] == "leader":
+            return leader if status is not None else None
+        is_twin = member and member.is_connected and (status["store"] != member.store or self.twins_of(leader))
+        return leader if is_twin else None  # the answer is that of another process
 
     @property
     def listed(self) -> tuple[Listed, ...]:
@@ -99,23 +126,77 @@ class Report:
         status = self.nodes[node_id] or {}
         return max(0, self.committed - status.get("applied", self.committed))
 
-    def state(self, member: Listed) -> State:
+    def lacking(self, node_id: str) -> list[str]:
+        """The state machines that other members have, and this one has not."""
+        machines = {each: (self.nodes[each] or {}).get("machines", ()) for each in self.members}
+        return sorted({name for names in machines.values() for name in names}.difference(machines[node_id]))
+
+    def twins_of(self, node_id: str) -> list[str]:
+        """The addresses of the processes that some node has refused, because another one has this node id."""
+        seen = chain(self.twins, *(status.get("twins", ()) for status in self.nodes.values() if status))
+        return [address for who, address in seen if who == node_id]
+
+    def flaws(self, member: Listed) -> list[State]:
+        """All that is wrong with a member, the worst first."""
         status = self.nodes[member.node_id]
         if status is None:
-            return State.AWAY
+            return [State.AWAY]
         if status["failure"] is not None:
-            return State.FAILED
+            return [State.FAILED]
         if status["store"] != member.store:
-            return State.TWICE if member.is_connected else State.LOST
-        if status.get("difference"):
-            return State.DIFFERS
-        if self.leader is not None and not member.is_connected:
-            return State.CUT_OFF
-        return State.BEHIND if self.lag(member.node_id) else State.OK
+            return [State.TWICE if member.is_connected else State.LOST]
+        if self.twins_of(member.node_id):
+            return [State.TWICE]  # the answer may be that of either process
+        causes = {
+            State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
+            State.CUT_OFF: self._is_cut_off(member, status),
+            State.LACKS: "machines" in status and self.lacking(member.node_id),
+            State.IMPAIRED: status.get("impaired"),
+        }
+        is_late = self.lag(member.node_id) and not any(causes.values())
+        found = causes | {
+            State.DIFFERS: status.get("difference") and not status.get("impaired"),
+            State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
+            State.DAMAGED: status.get("damage"),
+            State.UNSAVED: status.get("snapshot_failure"),
+            State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
+        }
+        return [state for state, is_so in found.items() if is_so]
+
+    def _is_cut_off(self, member: Listed, status: Status) -> bool:
+        """Whether it does not hear the leader. Without one: whether the network keeps it from a majority."""
+        if self.leader is not None:
+            return not member.is_connected or status["leader"] != self.leader
+        voters = [each for each in starmap(Listed, status["members"]) if each.role in ("voter", "incoming")]
+        reached = sum(each.is_connected for each in voters)
+        running = sum(bool((self.nodes.get(each.node_id) or {}).get("members")) for each in voters)
+        return reached < majority(len(voters)) <= running
+
+    def state(self, member: Listed) -> State:
+        return next(iter(self.flaws(member)), State.OK)
+
+    def counts(self, member: Listed) -> bool:
+        """Whether a member helps to commit a command now. For that it needs the log, but no state."""
+        status, flaws = self.nodes[member.node_id] or {}, self.flaws(member)
+        if State.TWICE in flaws:
+            return member.is_connected
+        has_log = status.get("last", self.committed) >= self.committed
+        return has_log and not {*GONE, State.CUT_OFF, State.HANGS}.intersection(flaws)
+
+    def _applies(self, member: Listed) -> bool:
+        return not {State.IMPAIRED, State.STUCK}.intersection(self.flaws(member))
+
+    @property
+    def may_settle(self) -> bool:
+        """Whether something is wrong that a healthy cluster has for a moment, too."""
+        writing = max((status.get("writing", 0) for status in self.nodes.values() if status), default=0)
+        if writing > WRITE_SECONDS / 10 or any(map(self.lag, self.members)):
+            return True
+        return self.spare >= 0 if self.leader is None else State.CUT_OFF in self.troubles.values()
 
     @property
     def troubles(self) -> dict[str, State]:
-        """The members that do not work."""
+        """The members with which something is wrong, and the worst of it."""
         states = {node_id: self.state(member) for node_id, member in self.members.items()}
         return {node_id: state for node_id, state in states.items() if state is not State.OK}
 
@@ -128,20 +209,35 @@ class Report:
         return min(map(self._voters_with, ("incoming", "outgoing")), key=lambda each: each[0] - each[2])
 
     def _voters_with(self, role: str) -> tuple[int, int, int]:
-        states = [self.state(member) for member in self.listed if member.role in ("voter", role)]
-        return states.count(State.OK), len(states), majority(len(states))
+        voters = [member for member in self.listed if member.role in ("voter", role)]
+        return sum(map(self.counts, voters)), len(voters), majority(len(voters))
 
     @property
     def spare(self) -> int:
-        """How many more voters may fail; negative if too many have failed already."""
+        """How many more voters may fail; negative if too many have failed already.
+
+        A majority must be left, and one voter that can apply commands.
+        """
         working, _, needed = self.voters
-        return working - needed
+        voters = (member for member in self.listed if member.role in ("voter", "incoming", "outgoing"))
+        return min(working - needed, sum(self.counts(each) and self._applies(each) for each in voters) - 1)
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why a command would get no result now; None if it would get one."""
+        if self.spare < 0:
+            return "it accepts no commands"
+        if self.leader is None:
+            is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
+            return "its leader does not answer" if is_silent else "they are electing a leader"
+        leader = self.members.get(self.leader)
+        return "its leader applies no commands" if leader and State.STUCK in self.flaws(leader) else None
 
     @property
     def exit_status(self) -> int:
-        """0 if all is well, 1 if a member does not work or is being changed, 2 if the cluster accepts no
-        commands, or if there are several."""
-        if self.leader is None or self.spare < 0 or len(self.clusters) > 1:
+        """0 if all is well, 1 if something is wrong with a member or the members are being changed, 2 if the
+        cluster accepts no commands, or if there are several."""
+        if self.obstacle is not None or len(self.clusters) > 1:
             return 2
         return int(self.is_changing or bool(self.troubles))
 
@@ -159,6 +255,9 @@ class Report:
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
 HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "ADDRESS")
 RED, END = "\x1b[31m", "\x1b[0m"
+INDEXES = ("commit", "applied", "snapshot")
+LONG = 10**12
+"""Only the log of a restored cluster has such indexes, because it begins at the time of the restore."""
 
 
 def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
@@ -178,10 +277,29 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
         if status is None:
             return node_id, role, state, *["-"] * (len(NUMBERS) + 1), member.address or "-"
     assert status is not None, "only members are known without an answer"
-    numbers = [*(status.get(name) for name in ("term", "commit", "applied")), lag, status.get("snapshot")]
-    shown = (f"{number:,}" if number is not None else "-" for number in numbers)
+    commit, applied, snapshot = (_index(report, status.get(name)) for name in INDEXES)
+    shown = (
+        _number(status.get("term")),
+        commit,
+        applied,
+        "all" if (lag or 0) >= LONG else _number(lag),
+        snapshot,
+    )
     disk = "yes" if status["disk"] else "memory"
     return node_id, "leader" if node_id == report.leader else role, state, *shown, disk, status["address"]
+
+
+def _number(number: int | None) -> str:
+    return f"{number:,}" if number is not None else "-"
+
+
+def _index(report: Report, index: int | None) -> str:
+    """A long index is shown without its first digits, if all long ones in the table have the same."""
+    indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
+    starts = {each // 10**9 for each in indexes if each >= LONG}
+    if index is None or index < LONG or len(starts) > 1:
+        return _number(index)
+    return f"…{index % 10**9:011,}"
 
 
 def _aligned(row: Sequence[str], widths: Sequence[int]) -> str:
@@ -203,21 +321,33 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
     if report.is_changing:
         yield "The members are being changed."
     working, total, needed = report.voters
-    if report.spare < 0:
-        conclusion = "it accepts no commands"
-    elif report.leader is None:
-        conclusion = "they are electing a leader"
-    else:
-        conclusion = f"{report.spare or 'none'} may fail"
+    conclusion = report.obstacle or f"{report.spare or 'none'} may fail"
     yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
     others = iter(report.others)
-    for node_id, state in report.troubles.items():
-        yield f"\n{node_id} {state}. {_advice(report, node_id, state, others, options)}"
-    if report.spare < 0:
-        yield "\nIf a majority of the disks is lost for good: casty recover --help"
+    for node_id, member in report.members.items():
+        for state in report.flaws(member):
+            advice = _finding(report, node_id, state) or _advice(report, node_id, state, others, options)
+            yield f"\n{node_id} {state}. {advice}"
+    yield from (f"\n{note}" for note in _notes(report))
+    if report.spare >= 0:
+        for node_id in others:
+            yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
         return
-    for node_id in others:
-        yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
+    states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
+    if states.count(State.AWAY) >= needed:
+        yield "\nIf those nodes run, check the network: they may accept commands behind the cut."
+    if sum(state not in GONE for state in states) < needed:
+        yield "\nIf a majority of the disks is lost for good: casty recover --help"
+
+
+def _notes(report: Report) -> Iterator[str]:
+    """What an operator should know, although the cluster needs nothing."""
+    for node_id, via in report.relays.items():
+        if status := report.nodes.get(node_id):
+            yield f"This command cannot reach {node_id} at {status['address']}, so {via} has asked it."
+    ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
+    if ahead > SKEW_SECONDS:
+        yield f"The time of the log is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
 
 
 def several_clusters(report: Report) -> str | None:
@@ -240,20 +370,50 @@ def _sentence(diagnosis: str) -> str:
     return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])
 
 
-def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
-    """What to do about a member that does not work. One of the `others` may take its place."""
-    status, replace = report.nodes[node_id] or {}, f"casty members replace {node_id}"
-    why = f"{status['failure']}. " if state is State.FAILED else ""
+def _finding(report: Report, node_id: str, state: State) -> str | None:
+    """What is wrong with a member that runs, and what to do; None for the states that `_advice` knows."""
+    status, lag = report.nodes[node_id] or {}, report.lag(node_id)
     match state:
         case State.BEHIND:
-            return f"Its lag is {report.lag(node_id):,}. Wait until that is 0."
+            return f"Its lag is {lag:,}. Wait until that is 0." if lag < LONG else "Wait until its lag is 0."
         case State.CUT_OFF:
             return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
         case State.TWICE:
-            return f"The member is at {report.members[node_id].address}. Stop the one at {status['address']}."
+            address = report.members[node_id].address
+            twins = " and ".join(sorted({status["address"], *report.twins_of(node_id)} - {address}))
+            which = f"the one at {twins}" if twins else "the other one, which announces the same address"
+            return f"The member is at {address}. Stop {which}."
+        case State.HANGS:
+            return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
+        case State.LACKS:
+            names = ", ".join(repr(name) if name else "the apply callback" for name in report.lacking(node_id))
+            return f"Other members have {names}. Start the same version of your program on all members."
+        case State.IMPAIRED:
+            return f"{_sentence(status['impaired'])} It stores the log, but serves no reads."
         case State.DIFFERS:
             how = "Find the cause first. Then start the wrong one of the two again with an empty directory."
             return f"{_sentence(status['difference'])} {how}"
+        case State.STUCK:
+            return (
+                f"It has applied nothing for {status['stuck']:,.0f} s. Check what its state machines wait for."
+            )
+        case State.DAMAGED:
+            return f"{status['damage']}. It cannot restart with it. Give it an empty directory, and replace it."
+        case State.UNSAVED:
+            how = "Its log grows. Remove the cause; its next snapshot, or a restart, then ends this report."
+            return f"The last one raised {status['snapshot_failure']}.\n  {how}"
+        case State.SKEWED:
+            way = "ahead of" if status["skew"] > 0 else "behind"
+            return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Set it."
+        case _:
+            return None
+
+
+def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
+    """What to do about a member that is gone. One of the `others` may take its place."""
+    status, replace = report.nodes[node_id] or {}, f"casty members replace {node_id}"
+    why = f"{status['failure']}. " if state is State.FAILED else ""
+    match state:
         case State.LOST if status["replaces"]:
             return "It gets everything from the others, and soon its vote."
         case State.LOST if report.spare >= 0:

@@ -12,10 +12,10 @@ import time
 from casty.base import platform
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
-from casty.cli.admin.status import ANSWER_SECONDS, show_status
+from casty.cli.admin.status import show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
-from casty.cluster.services.admin import ACTOR
+from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError

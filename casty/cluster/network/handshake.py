@@ -191,6 +191,8 @@ class Handshakes:
         if rejection is not None:
             if rejection.code == "SELF_CONNECTION":
                 self._found_self(connection)
+            if rejection.code == "NODE_ID_IN_USE":
+                self._routes.note_twin(connection, hello, self._node.loop.time())
             raise rejection
         if self._tls is not None and self._tls.check_node_id:
             names = certificate_names(connection.certificate)
@@ -248,6 +250,7 @@ class Handshakes:
         if connection.is_over:
             return
         if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
+            self._routes.note_twin(connection, hello, self._node.loop.time())
             text = f"another running node has the node id {hello.node_id}"
             self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
             return

@@ -17,11 +17,11 @@ from casty.base import platform
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.node.node import Node
+from casty.cluster.node.node import TICK_SECONDS, Node
 from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.raft.events import Outcome, Role, TransferRequested
-from casty.raft.types import Millis, ServerId
+from casty.raft.types import Index, Millis, ServerId
 from casty.replication.compatibility import Compatibility
 from casty.replication.divergence import Agreement, Difference, majority_against
 from casty.replication.log_time import LogClock, majority_time
@@ -53,6 +53,9 @@ class Health(MeshObserver):
         """The first result here that differed from the leader's; empty if there was none."""
         self.outvoted = ""
         """Why the state of this member is wrong; empty if no majority has shown that."""
+        self.stuck_seconds = 0.0
+        """For about so long, committed entries have waited and none was applied."""
+        self._applied_at_tick: Index | None = None
         self._node = node
         self._mesh = mesh
         self._loop = loop
@@ -82,11 +85,20 @@ class Health(MeshObserver):
         if self._loop.raft is None:
             return
         self._compare_results()
+        self._watch_applier(self._loop.raft.commit_index)
         self._warn()
         for connection in self._mesh.routes.to_all("raft"):
             self._tell(connection)
         if self.impairment:
             self.hand_over()
+
+    def _watch_applier(self, commit_index: Index) -> None:
+        """Counts `stuck_seconds`. A large snapshot takes long to restore, so that does not count."""
+        applied = self._applier.last_applied
+        waits = applied < commit_index and not self._applier.unrestored
+        is_stuck = waits and applied == self._applied_at_tick
+        self.stuck_seconds = self.stuck_seconds + TICK_SECONDS if is_stuck else 0.0
+        self._applied_at_tick = applied if waits else None
 
     # ------------------------------------------------------------------------------------------ the reports
 

@@ -139,18 +139,27 @@ class LogWriter:
         self._finished: SimpleQueue[_Batch] = platform.current().queue()
         self._open = 0
         """Writes that were submitted and not reported."""
+        self._busy_since = 0.0
+        """When the thread began its present batch, by the clock of the loop."""
         self._waits_from = 0.0
         """When the loop may wait for a write again, by its clock."""
         self._is_waiting = False
         """The loop waits for the thread, which need not wake it in another way."""
         self._thread = platform.current().thread(self._run, "casty-writer")
 
+    @property
+    def busy_seconds(self) -> float:
+        """How long the present write has taken so far; 0 without one."""
+        return self._loop.time() - self._busy_since if self._open else 0.0
+
     def start(self) -> None:
         self._thread.start()
 
     def submit(self, write: Write) -> None:
         """Queues a write. On a fast disk, it is durable and reported when this returns."""
-        waits = not self._open and self._loop.time() >= self._waits_from
+        if not self._open:
+            self._busy_since = self._loop.time()
+        waits = not self._open and self._busy_since >= self._waits_from
         self._open += 1
         self._is_waiting = waits
         self._queue.put(write)
@@ -175,6 +184,8 @@ class LogWriter:
 
     def _note(self, batch: _Batch) -> None:
         self._open -= batch.size
+        if self._open:
+            self._busy_since = self._loop.time()
         self._durable(batch.token)
 
     def stop(self) -> None:
@@ -271,6 +282,11 @@ class LogStore:
         elif self.store is not None:
             self.store.write([write])
             self._durable(write.token)
+
+    @property
+    def damage(self) -> str:
+        """What the scrubber has found in the log; empty if nothing."""
+        return self.store.damage if isinstance(self.store, FileStore) else ""
 
     def require_open(self) -> Store:
         """The store. Raises StorageError if it is closed."""

@@ -80,6 +80,8 @@ class Snapshotter:
     ) -> None:
         self.refusal = ""
         """Why the state must not be saved; empty if it may."""
+        self.failure = ""
+        """Why the last snapshot failed; empty if it did not."""
         self._machines = machines
         self._calls = calls
         self._schedule = schedule
@@ -132,8 +134,13 @@ class Snapshotter:
     def _request(self) -> asyncio.Future[bool]:
         if self._wanted is None:
             self._wanted = asyncio.get_running_loop().create_future()
+            self._wanted.add_done_callback(self._note_outcome)
             self._wake()
         return self._wanted
+
+    def _note_outcome(self, snapshot: asyncio.Future[bool]) -> None:
+        error = snapshot.exception() if not snapshot.cancelled() else None
+        self.failure = text_of(error, repr) if error is not None and self._ended is None else ""
 
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None

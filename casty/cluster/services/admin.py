@@ -219,6 +219,9 @@ def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | T
             raise ValueError(msg)
 
 
+ANSWER_SECONDS = 2.0
+"""How long a node has to say its status. A node that takes longer counts as one that does not answer."""
+
 PART_BYTES = 1 << 20
 """The most data in one answer."""
 
@@ -229,22 +232,29 @@ SNAPSHOT_SECONDS = 30.0
 class Operations(Service):
     """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
 
-    def __init__(self, host: RaftHost, calls: LeaderCalls) -> None:
+    def __init__(self, host: RaftHost, remote: RemoteMessaging, calls: LeaderCalls) -> None:
         super().__init__()
         self._host = host
+        self._remote = remote
         self._calls = calls
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
-        if msg.get("op") == "status":
+        if msg.get("op") == "status" and "of" not in msg:
             ctx.reply(status(self._host))
         else:
             self.reply_later(ctx, self._answer(msg))
 
     async def _answer(self, request: dict[str, Any]) -> dict[str, Any]:
         try:
-            return await (
-                self._part(request) if request.get("op") == "snapshot" else self._calls.perform(request)
-            )
+            match request:
+                case {"op": "status", "of": str(node_id)}:  # for a command that cannot reach that node
+                    ref = self._remote.ref(NodeId(node_id), ACTOR)
+                    answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
+                    return answer
+                case {"op": "snapshot"}:
+                    return await self._part(request)
+                case _:
+                    return await self._calls.perform(request)
         except Exception as error:
             return _answer(Result.REFUSED, str(error) or repr(error))
 
@@ -293,6 +303,7 @@ def status(host: RaftHost) -> dict[str, Any]:
         "role": "none",
         "store": identity.store_id,
         "servers": sorted(server.node_id for server in mesh.address_book.discovered(node.loop.time())),
+        "twins": [list(twin) for twin in mesh.routes.running_twins(node.loop.time())],
         "members": [],
         "outlook": None,
     }
@@ -301,7 +312,7 @@ def status(host: RaftHost) -> dict[str, Any]:
             [each.node_id, each.role, each.store_id, each.address, each.is_connected]
             for each in members_of(raft, node, mesh)
         ]
-        now, machine = raft.status(), host.applier
+        now, machine, writer = raft.status(), host.applier, host.log_store.writer
         if raft.leader is None:
             answer["outlook"] = ": ".join(host.readiness.diagnose(raft))
         answer |= {
@@ -312,6 +323,11 @@ def status(host: RaftHost) -> dict[str, Any]:
             "commit": now.commit_index,
             "applied": machine.last_applied if machine.machines.is_active else now.commit_index,
             "snapshot": now.snapshot_index,
+            "snapshot_failure": machine.snapshotter.failure,
+            "machines": sorted(name for name in machine.machines.names if not name.startswith("$")),
+            "stuck": host.health.stuck_seconds,
+            "writing": writer.busy_seconds if writer is not None else 0.0,
+            "damage": host.log_store.damage,
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer

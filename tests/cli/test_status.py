@@ -1,0 +1,194 @@
+"""`casty status` agrees with the truth: whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any
+
+import pytest
+
+from casty import DistributedActorSystem, LogPosition, StateMachine
+from casty.cli.admin.report import State
+from casty.cli.admin.status import look, shown
+from casty.cluster.network.twins import FORGET_SECONDS
+from casty.testing import Cluster, run
+from casty.testing.cluster import PORT
+from casty.testing.sim.process import Host
+from casty.testing.virtual_time import ADDRESS
+
+
+class Notes(StateMachine[str, Any]):
+    """Its commands make it fail in the ways that they name."""
+
+    def __init__(self) -> None:
+        self.last = ""
+
+    def apply(self, command: str, at: LogPosition) -> Any:
+        self.last = command
+        return asyncio.Event().wait() if command == "hang" else command
+
+    def snapshot(self) -> bytes:
+        if self.last == "no snapshots":
+            raise ValueError(self.last)
+        return self.last.encode()
+
+    def restore(self, data: bytes) -> None:
+        self.last = data.decode()
+
+
+def in_cluster(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> Callable[[], None]:
+    """Runs the test in virtual time, with three members of which n1 leads."""
+
+    async def main() -> None:
+        cluster = Cluster()
+        system = await cluster.start(3, lambda node: node.replicate("notes", Notes()))
+        await system.transfer_leadership("n1")
+        assert (await look(system)).exit_status == 0
+        await test(cluster, system)
+
+    @wraps(test, assigned=("__name__", "__doc__"))
+    def virtual() -> None:
+        run(main)
+
+    delattr(virtual, "__wrapped__")  # pytest would take the parameters of the test for fixtures
+    return virtual
+
+
+def host_of(cluster: Cluster, node: str) -> Host:
+    return cluster.computers.hosts[cluster.computers.names.index(node)]
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_seeds_with_other_addresses_than_the_nodes_do_not_disturb(seed: int) -> None:
+    """PEER-7: as with DNS names, the second connection to a node replaces the one with the question."""
+
+    async def main() -> None:
+        cluster = Cluster()
+        await cluster.start(3)
+        network, hosts = cluster.computers.network, cluster.computers.hosts
+        network.hosts |= {f"127.2.0.{number}": host.interface for number, host in enumerate(hosts)}
+        seeds = [f"127.2.0.{number}:{PORT}" for number in range(3)]
+        for number in range(3):
+            async with DistributedActorSystem(ADDRESS, 0, seeds, member=False, node_id=f"c{number}") as system:
+                await system.lookup("$cluster")
+                report = await look(system)
+                assert (report.exit_status, report.relays) == (0, {})
+
+    run(main, seed=seed)
+
+
+@in_cluster
+async def test_nodes_that_only_the_command_cannot_reach_are_asked_through_another(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    """The leader and a majority are among them."""
+    for node in ("n1", "n2"):
+        cluster.computers.network.cut(ADDRESS, host_of(cluster, node).address)
+    for _ in range(3):  # also when the command has given up its connections
+        report = await look(system)
+        assert (report.exit_status, report.leader, report.relays) == (0, "n1", {"n1": "n3", "n2": "n3"})
+        await asyncio.sleep(3)
+    assert f"This command cannot reach n1 at 127.1.1.1:{PORT}, so n3 has asked it." in shown(report, "")
+    await cluster.kill("n2")
+    report = await look(system)
+    assert (report.exit_status, report.troubles) == (1, {"n2": State.AWAY})
+
+
+@in_cluster
+async def test_members_that_cannot_reach_each_other_are_cut_off(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    """They elect no leader, and no disk is lost."""
+    cluster.partition(["n1", "n2"], ["n3"])
+    await asyncio.sleep(2.5)  # the connections have not ended yet
+    report = await look(system)
+    assert (report.exit_status, report.troubles) == (1, {"n3": State.CUT_OFF})
+    cluster.partition(["n1"], ["n2"])
+    await asyncio.sleep(10)
+    report = await look(system)
+    assert (report.exit_status, {*report.troubles.values()}) == (2, {State.CUT_OFF})
+    assert "it accepts no commands" in shown(report, "")
+    assert "recover" not in shown(report, "")
+
+
+@in_cluster
+async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
+    """Also if the write has only just begun. Its member does not count for a majority."""
+    host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
+    await system.execute("a", to="notes")
+    report = await look(system)
+    assert (report.exit_status, report.troubles, report.spare) == (1, {"n3": State.HANGS}, 0)
+    await asyncio.sleep(20)
+    assert (await look(system)).exit_status == 0
+
+
+@in_cluster
+async def test_a_failed_snapshot_is_reported_until_the_next_one(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    await system.execute("no snapshots", to="notes")
+    with pytest.raises(ValueError, match="no snapshots"):
+        await cluster.run_on("n1", lambda node: node.create_snapshot())
+    report = await look(system)
+    assert (report.exit_status, report.troubles, report.spare) == (1, {"n1": State.UNSAVED}, 1)
+    assert "The last one raised ValueError('no snapshots')." in shown(report, "")
+    await system.execute("a", to="notes")
+    await cluster.run_on("n1", lambda node: node.create_snapshot())
+    assert (await look(system)).exit_status == 0
+
+
+@in_cluster
+async def test_a_member_that_lacks_a_state_machine_is_named(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    async def add(node: DistributedActorSystem) -> None:
+        node.replicate("more", Notes())
+
+    for node in ("n1", "n2"):
+        await cluster.run_on(node, add)
+    report = await look(system)
+    assert (report.exit_status, report.troubles) == (1, {"n3": State.LACKS})
+    assert "n3 lacks a state machine. Other members have 'more'." in shown(report, "")
+    await cluster.run_on("n3", add)
+    assert (await look(system)).exit_status == 0
+
+
+@in_cluster
+async def test_a_state_machine_that_hangs_does_not_catch_up(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    with pytest.raises(Exception, match="10 s"):
+        await system.execute("hang", to="notes", timeout=10)
+    report = await look(system)
+    assert (report.exit_status, {*report.troubles.values()}) == (2, {State.STUCK})
+
+
+@pytest.mark.parametrize(("twin_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
+def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(twin_of: str, seed: str) -> None:
+    """HELLO-6, HELLO-7: the command has no address of it. The members that refuse it have."""
+
+    @in_cluster
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        seeds = [f"{host_of(cluster, seed).address}:{PORT}"]
+        async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=twin_of):
+            for _ in range(10):
+                await asyncio.sleep(4)
+                report = await look(system)
+                assert (report.exit_status, report.troubles, report.spare) == (1, {twin_of: State.TWICE}, 1)
+            assert f"Stop the one at {ADDRESS}:5000." in shown(report, "")
+        await asyncio.sleep(FORGET_SECONDS + 2)
+        assert (await look(system)).exit_status == 0
+
+    test()
+
+
+@in_cluster
+async def test_a_member_that_restarts_is_not_there_twice(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    for node in ("n1", "n2", "n3"):
+        await cluster.kill(node)
+        await cluster.restart(node)
+        assert (await look(system)).exit_status == 0
