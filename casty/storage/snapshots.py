@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
+from casty.base import platform
 from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
 from casty.raft.types import Snapshot
@@ -202,7 +203,8 @@ def _convert_older(directory: Directory, snapshot: Snapshot) -> bool:
 
 def begin_file(path: Path, snapshot: Snapshot) -> SnapshotWriter:
     """Begins a snapshot file outside of a store. It has no name before `name_file`."""
-    return SnapshotWriter(UnfinishedFile(Disk(), path.with_name(f"{path.name}.unfinished")), snapshot)
+    name = f"{path.name}.{platform.current().random.getrandbits(32):08x}.unfinished"  # two may run at once
+    return SnapshotWriter(UnfinishedFile(Disk(), path.with_name(name)), snapshot)
 
 
 def name_file(path: Path, writer: SnapshotWriter, snapshot: Snapshot) -> None:

@@ -219,16 +219,16 @@ def test_whole_records_that_say_nonsense_are_refused(
 def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
     """STORE-3: what follows in the file may be what this version does not know."""
     path = store_with(tmp_path / "store")
-    newer = Chain().append(RecordType.SEGMENT, b"\x93\x04\xc0\xc0")
-    (path / FIRST).write_bytes(newer + b"whatever version 4 writes")
+    newer = Chain().append(RecordType.SEGMENT, b"\x93\x05\xc0\xc0")
+    (path / FIRST).write_bytes(newer + b"whatever version 5 writes")
     assert refusal(path) == (
-        "0000000001.open: has format 4, and this version of Casty reads format 4. Keep it: "
+        "0000000001.open: has format 5, and this version of Casty reads format 4. Keep it: "
         "a newer version wrote it, so use that version; to change the version of a member, start it with "
         "another, empty directory and replace it"
     )
 
 
-@pytest.mark.parametrize(("number", "which"), [(1, "an older"), (4, "a newer")])
+@pytest.mark.parametrize(("number", "which"), [(1, "an older"), (5, "a newer")])
 def test_a_snapshot_of_another_format_is_not_called_corrupt(tmp_path: Path, number: int, which: str) -> None:
     """STORE-3: an operator would delete it."""
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))

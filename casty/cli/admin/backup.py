@@ -13,12 +13,12 @@ from typing import Any
 
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
-from casty.cli.admin.status import look_at_one_cluster
+from casty.cli.admin.report import GONE, Report, State
+from casty.cli.admin.status import ask_again, look_at_one_cluster
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cluster.node.options import checked_node_id
-from casty.cluster.services.admin import ACTOR
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import UnusableStoreError
+from casty.errors import CastyError, UnusableStoreError
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
 from casty.replication.new_cluster import begin_new_cluster
@@ -31,7 +31,7 @@ PART_BYTES = 1 << 20
 """How much of a log is in memory at a time."""
 
 ANSWER_SECONDS = 60.0
-"""How long the leader has for the first part of a snapshot: it must make the snapshot first."""
+"""How long a member has for the first part of a snapshot: it must make the snapshot first."""
 
 
 async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
@@ -39,36 +39,68 @@ async def back_up(system: DistributedActorSystem, arguments: argparse.Namespace)
     path = absolute(arguments.file, "the file").resolve()  # the file behind a symbolic link
     if path.exists() and not (path.is_file() and await run_in_thread(_may_be_replaced, path)):
         raise ValueError(f"{path}: expected a new file or an older backup; a backup replaces nothing else")
-    leader = (await look_at_one_cluster(system)).leader
-    if leader is None:
-        complain("casty backup: the cluster has no leader now")
-        return EXIT_REFUSED
-    ref = system.ref(leader, ACTOR)
-    request: dict[str, Any] = {"op": "snapshot", "index": None, "offset": 0}
-    part: dict[str, Any] = await ref.ask(request, timeout=ANSWER_SECONDS)
-    if part["reason"]:
-        complain(f"casty backup: {part['reason']}")
-        return EXIT_REFUSED
-    snapshot = _snapshot_of(part)
-    try:
-        file = snapshots.begin_file(path, snapshot)
+    report = await look_at_one_cluster(system)
+    refusals: dict[str, list[str]] = {}
+    for node_id in _sources(report):
         try:
-            file.append(part["data"])
-            while file.size < snapshot.size:
-                request = {"op": "snapshot", "index": snapshot.last_included_index, "offset": file.size}
-                part = await ref.ask(request, timeout=ANSWER_SECONDS)
-                if part["reason"]:
-                    complain(f"casty backup: {part['reason']}")
-                    return EXIT_REFUSED
-                file.append(part["data"])
-            snapshots.name_file(path, file, snapshot)
-        finally:
-            file.discard()
-    except OSError as error:
-        complain(f"casty backup: {path}: {error}")
-        return EXIT_DISK
-    print(f"{arguments.file}: the state after entry {snapshot.last_included_index:,}")
-    return 0
+            snapshot = await _copy(system, node_id, path)
+        except (CastyError, _NoBackupError) as error:
+            refusals.setdefault(str(error), []).append(node_id)
+        except OSError as error:
+            complain(f"casty backup: {path}: {error}")
+            return EXIT_DISK
+        else:
+            print(f"{arguments.file}: the state after entry {snapshot.last_included_index:,}")
+            return 0
+    why = (
+        "the cluster has no leader now" if report.leader is None else "no member can give one; see casty status"
+    )
+    reasons = (f"{', '.join(node_ids)}: {reason}" for reason, node_ids in refusals.items())
+    complain(f"casty backup: {'; '.join(reasons) or why}")
+    return EXIT_REFUSED
+
+
+class _NoBackupError(Exception):
+    """A member gives no backup, or a damaged one."""
+
+
+def _sources(report: Report) -> list[str]:
+    """The members to ask, in order: those without a flaw first, and of those the leader.
+
+    Each waits until it has applied all that is committed. Members whose results differed from the leader's
+    are only asked if there is no other: then the leader was the wrong one.
+    """
+    unfit = {*GONE, State.TWICE, State.CUT_OFF, State.IMPAIRED}
+    fit = [name for name, member in report.members.items() if unfit.isdisjoint(report.flaws(member))]
+    reached = [name for name in fit if name not in report.relays and report.leader is not None]
+    agreeing = [name for name in reached if State.DIFFERS not in report.flaws(report.members[name])]
+    return sorted(agreeing or reached, key=lambda name: (name in report.troubles, name != report.leader))
+
+
+async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Snapshot:
+    """Copies a new snapshot of that member to the file. After an error the file is as it was."""
+
+    async def part_at(offset: int, number: int | None) -> dict[str, Any]:
+        request = {"op": "snapshot", "backup": number, "offset": offset}
+        part = await ask_again(system, node_id, request, ANSWER_SECONDS)
+        if part["reason"]:
+            raise _NoBackupError(part["reason"])
+        return part
+
+    first = await part_at(0, None)
+    snapshot = _snapshot_of(first)
+    file = snapshots.begin_file(path, snapshot)
+    try:
+        file.append(first["data"])
+        while file.size < snapshot.size:
+            file.append((await part_at(file.size, first["backup"]))["data"])
+        if file.checksum != snapshot.checksum:
+            what = f"checksum {file.checksum:08x}; expected {snapshot.checksum:08x}"
+            raise _NoBackupError(f"its snapshot is damaged: it has {what}")
+        snapshots.name_file(path, file, snapshot)
+    finally:
+        file.discard()
+    return snapshot
 
 
 def _may_be_replaced(file: Path) -> bool:

@@ -42,6 +42,7 @@ from casty.cluster.raft_host.proposals import Proposals
 from casty.cluster.raft_host.readiness import Readiness
 from casty.cluster.raft_host.skips import Skips
 from casty.cluster.raft_host.snapshot_files import SnapshotFiles, SnapshotLoader
+from casty.cluster.raft_host.snapshotter import NO_CALLBACKS
 from casty.errors import (
     CastyError,
     NotExecutedError,
@@ -227,8 +228,8 @@ class RaftHost:
         """Writes to the store; the core gets `Persisted` when the write is durable (spec PERSIST-1)."""
         if write.snapshot is not None:
             self.snapshots.write_begins(write.token, write.snapshot)
-            backup = () if self.snapshots.backup is None else (self.snapshots.backup,)
-            write = write._replace(kept=(*write.kept, *self.applier.unrestored, *backup))
+            backups = self.snapshots.backups.values()
+            write = write._replace(kept=(*write.kept, *self.applier.unrestored, *backups))
         self.log_store.write(self.peers.with_revisions(write))
 
     def _on_persisted(self, token: int) -> None:
@@ -302,4 +303,6 @@ class RaftHost:
         await self.node.require_running("create_snapshot()")
         await self.node.start_finished.wait()
         await self.require_member("create_snapshot()")
+        if not self.applier.machines.saves:
+            raise RuntimeError(NO_CALLBACKS)
         return await self.applier.calls.outcome(asyncio.shield(self.applier.snapshotter.create()))

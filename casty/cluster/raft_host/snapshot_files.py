@@ -36,8 +36,8 @@ class SnapshotFiles:
         self._node = node
         self._loop = loop
         self._log_store = log_store
-        self.backup: Snapshot | None = None
-        """The snapshot that `casty backup` copies. The store keeps it meanwhile."""
+        self.backups: dict[int, Snapshot] = {}
+        """The snapshots that `casty backup` copies, by the number of the backup. The store keeps them."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
         """The writes of the log that name a snapshot and are not durable yet, by token."""
         self._waiting: tuple[Snapshot, asyncio.Future[None]] | None = None

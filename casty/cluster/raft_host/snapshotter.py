@@ -26,6 +26,8 @@ SNAPSHOT_ENTRIES: Final = 100_000
 SNAPSHOT_BYTES: Final = 64 << 20
 """A snapshot is also due after so many bytes of commands, or as many as the last snapshot had."""
 
+NO_CALLBACKS: Final = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
+
 
 class SnapshotSchedule:
     """Counts what was applied since the last snapshot.
@@ -102,6 +104,11 @@ class Snapshotter:
         one."""
         return self._wanted is not None and not self.is_saving
 
+    @property
+    def _is_possible(self) -> bool:
+        """A node without state machines of the user saves its sessions and leases."""
+        return self._machines.saves or not self._machines.is_active
+
     def create(self) -> asyncio.Future[bool]:
         """Requests a snapshot of the state between two commands. Calls that overlap share one.
 
@@ -111,9 +118,8 @@ class Snapshotter:
         """
         if self._ended is not None:
             raise self._ended
-        if not self._machines.saves:
-            msg = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
-            raise RuntimeError(msg)
+        if not self._is_possible:
+            raise RuntimeError(NO_CALLBACKS)
         if self.refusal:
             msg = f"this node saves no snapshot: {self.refusal}"
             raise RuntimeError(msg)
@@ -128,7 +134,7 @@ class Snapshotter:
     def request_if_possible(self) -> None:
         """Requests a snapshot that has no caller. Its failure is logged."""
         is_idle = self._ended is None and self._wanted is None and not self.is_saving and not self.refusal
-        if is_idle and (self._machines.saves or not self._machines.is_active):
+        if is_idle and self._is_possible:
             self._request().add_done_callback(self._log_failure)
 
     def _request(self) -> asyncio.Future[bool]:

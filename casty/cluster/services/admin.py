@@ -12,12 +12,12 @@ from typing import Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
 from casty.base.text import shown
-from casty.base.threads import run_in_thread
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.service import Service
+from casty.cluster.services.backups import Backups
 from casty.cluster.services.leader import PAUSE_SECONDS, Leader
 from casty.errors import (
     ActorNotFoundError,
@@ -29,10 +29,9 @@ from casty.errors import (
     NotExecutedError,
     SystemStoppedError,
 )
-from casty.raft.configuration import encode_configuration
 from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
 from casty.raft.node import Raft
-from casty.raft.types import Configuration, Millis, NodeId, ServerId
+from casty.raft.types import Millis, NodeId, ServerId
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
@@ -222,12 +221,6 @@ def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | T
 ANSWER_SECONDS = 2.0
 """How long a node has to say its status. A node that takes longer counts as one that does not answer."""
 
-PART_BYTES = 1 << 20
-"""The most data in one answer."""
-
-SNAPSHOT_SECONDS = 30.0
-"""How long this node may take to apply everything before it makes a snapshot for a backup."""
-
 
 class Operations(Service):
     """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
@@ -237,6 +230,7 @@ class Operations(Service):
         self._host = host
         self._remote = remote
         self._calls = calls
+        self._backups = Backups(host)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         if msg.get("op") == "status" and "of" not in msg:
@@ -252,35 +246,11 @@ class Operations(Service):
                     answer: dict[str, Any] = await ref.ask({"op": "status"}, timeout=ANSWER_SECONDS)
                     return answer
                 case {"op": "snapshot"}:
-                    return await self._part(request)
+                    return await self._backups.part(request.get("backup"), int(request.get("offset", 0)))
                 case _:
                     return await self._calls.perform(request)
         except Exception as error:
             return _answer(Result.REFUSED, str(error) or repr(error))
-
-    async def _part(self, request: dict[str, Any]) -> dict[str, Any]:
-        """A part of a snapshot. Without an index, it is a new one with all that is committed now."""
-        index, offset, raft = request.get("index"), int(request.get("offset", 0)), self._host.raft
-        if index is None and raft is not None:
-            await self._host.readiness.wait(SNAPSHOT_SECONDS)
-            await self._host.create_snapshot()
-            self._host.snapshots.backup = raft.snapshot
-        snapshot = self._host.snapshots.backup
-        if snapshot is None or index not in (None, snapshot.last_included_index):
-            return {"reason": "there is no such snapshot; begin again"}
-        data = await run_in_thread(self._host.snapshots.read, snapshot, offset, PART_BYTES)
-        if offset + len(data) == snapshot.size:
-            self._host.snapshots.backup = None
-        return {
-            "reason": "",
-            "index": snapshot.last_included_index,
-            "term": snapshot.last_included_term,
-            "origin": encode_configuration(Configuration(snapshot.configuration.cluster_id, snapshot.origin)),
-            "configuration": encode_configuration(snapshot.configuration),
-            "size": snapshot.size,
-            "checksum": snapshot.checksum,
-            "data": data,
-        }
 
 
 def status(host: RaftHost) -> dict[str, Any]:
