@@ -112,6 +112,8 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     demote = changes.add_parser("demote", help="make learners of voters")
     for parser in (add, remove, promote, demote):
         parser.add_argument("node", nargs="+", help="a node id")
+    for parser in (remove, demote):
+        parser.add_argument("--yes", action="store_true", help="do not ask if fewer voters may fail afterwards")
     transfer = command("transfer", help="let another node lead")
     transfer.add_argument("to", nargs="?", help="its node id (default: the one with the newest log)")
     backup = command("backup", help="save the state of a running cluster in a file")

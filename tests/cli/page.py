@@ -102,16 +102,19 @@ class Machines:
     async def _ask(self, arguments: list[str], expected: str, names: dict[str, str]) -> str:
         """Runs a command for the cluster. Repeats its report until it is the expected one."""
         end = time.monotonic() + (BOUND if expected else NEW_SECONDS)
+        asked = ""
         while True:
-            with patch("sys.stdin", io.StringIO("n1\n")):
+            typed = "n1\n" if arguments[0] == "recover" else "yes\n"
+            with patch("sys.stdin", io.StringIO(typed)):
                 done = await casty(*arguments)
             assert not done.err, done
-            output = QUESTION.sub(r"\1n1\n", _replaced(done.out, names))
+            output = asked + QUESTION.sub(rf"\1{typed}", _replaced(done.out, names))
             if settled(output) == settled(expected) or arguments[0] not in ("members", "status"):
                 return output
             if time.monotonic() > end:
                 return output
             await asyncio.sleep(PAUSE_SECONDS)
+            asked = output[: question.end()] if (question := QUESTION.search(output)) else ""
             arguments = ["status"]  # a change is not repeated; it has printed a report, too
 
 

@@ -5,18 +5,25 @@ from __future__ import annotations
 import argparse
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
-from casty.cli.admin.report import Listed
+from casty.base.threads import run_in_thread
+from casty.cli.admin.report import Listed, Report
 from casty.cli.admin.status import look, look_at_one_cluster, shown
 from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
+from casty.raft.quorum import majority
 
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Adds, removes, replaces, promotes or demotes members, and prints the state of the cluster afterwards."""
-    change = _requested(arguments, (await look_at_one_cluster(system)).members)
+    report = await look_at_one_cluster(system)
+    change = _requested(arguments, report.members)
+    if arguments.change in ("remove", "demote") and (warning := loss_of_tolerance(report, arguments.node)):
+        print(warning)
+        if not arguments.yes and not await run_in_thread(_is_confirmed):  # the connections must stay alive
+            raise ChangeRefusedError("not confirmed; nothing was changed. With --yes it does not ask")
     try:
         await system.change_members(**change, timeout=arguments.timeout)
     except ChangeRefusedError as error:
@@ -28,6 +35,29 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         raise ChangeRefusedError(text) from None
     print(shown(await look(system), arguments.options))
     return 0
+
+
+def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
+    """A warning if fewer voters may fail without these votes, now or when all work again; else None."""
+    before = [member for member in report.members.values() if member.role in ("voter", "incoming")]
+    after = [member for member in before if member.node_id not in leaving]
+    if not after:
+        return None  # the leader refuses that
+    needed, working = majority(len(after)), sum(map(report.counts, after))
+    spare_before = sum(map(report.counts, before)) - majority(len(before))
+    if working - needed >= spare_before and len(after) - needed >= len(before) - majority(len(before)):
+        return None
+    outcome = f"{working - needed or 'none'} may fail" if working >= needed else "it accepts no commands"
+    voters = f"{working} of {len(after)} voters and needs {needed}"
+    return f"This lowers the fault tolerance. Afterwards the cluster has {voters}: {outcome}."
+
+
+def _is_confirmed() -> bool:
+    try:
+        return input("Type yes to go on: ").strip().lower() in ("y", "yes")
+    except EOFError:
+        print()
+        return False
 
 
 def _requested(arguments: argparse.Namespace, members: Mapping[str, Listed]) -> dict[str, list[str]]:

@@ -1,0 +1,56 @@
+"""`casty members` asks before it lowers the fault tolerance."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+
+from casty import ChangeRefusedError
+from casty.cli.admin.members import change_members, loss_of_tolerance
+from casty.cli.admin.report import Report
+from casty.cli.admin.status import look
+from casty.cli.arguments import parse
+from casty.testing import Cluster, run
+from tests.cli.test_report import cluster
+
+
+@pytest.mark.parametrize(
+    ("running", "away", "leaving", "afterwards"),
+    [
+        ("n1 n2 n3", "", "n3", "2 of 2 voters and needs 2: none may fail"),
+        ("n1 n2", "n3", "n3", "2 of 2 voters and needs 2: none may fail"),  # n3 could have come back
+        ("n1 n2", "n3", "n2", "1 of 2 voters and needs 2: it accepts no commands"),
+        ("n1 n2 n3 n4 n5", "n6", "n4 n5", "3 of 4 voters and needs 3: none may fail"),
+        ("n1 n2 n3 n4", "", "n4", None),
+        ("n1 n2 n3", "n4", "n4", None),
+        ("n1 n2 n3", "", "a-learner", None),
+    ],
+)
+def test_the_warning_says_what_is_left(running: str, away: str, leaving: str, afterwards: str | None) -> None:
+    report = Report(cluster(*running.split(), members=None, **dict.fromkeys(away.split())))
+    expected = afterwards and f"This lowers the fault tolerance. Afterwards the cluster has {afterwards}."
+    assert loss_of_tolerance(report, leaving.split()) == expected
+
+
+@pytest.mark.parametrize(
+    ("line", "typed", "voters"),
+    [("remove n3", "", 3), ("demote n3", "no\n", 3), ("remove n3", "yes\n", 2), ("demote n3 --yes", "", 2)],
+)
+def test_a_vote_is_only_taken_after_a_yes(
+    line: str, typed: str, voters: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(typed))
+    arguments = parse(["members", *line.split()])
+    arguments.options = ""
+
+    async def main() -> None:
+        system = await Cluster().start(3)
+        if voters == 3:
+            with pytest.raises(ChangeRefusedError, match="not confirmed"):
+                await change_members(system, arguments)
+        else:
+            await change_members(system, arguments)
+        assert (await look(system)).voters[1] == voters
+
+    run(main)
