@@ -1,4 +1,4 @@
-"""`casty members` asks before it lowers the fault tolerance."""
+"""`casty members` and `casty transfer` look at the cluster before they change it."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import io
 import pytest
 
 from casty import ChangeRefusedError
-from casty.cli.admin.members import change_members, loss_of_tolerance
+from casty.cli.admin.members import change_members, loss_of_tolerance, transfer
 from casty.cli.admin.report import Report
 from casty.cli.admin.status import look
 from casty.cli.arguments import parse
 from casty.testing import Cluster, run
+from casty.testing.virtual_time import ADDRESS
 from tests.cli.test_report import cluster
 
 
@@ -52,5 +53,17 @@ def test_a_vote_is_only_taken_after_a_yes(
         else:
             await change_members(system, arguments)
         assert (await look(system)).voters[1] == voters
+
+    run(main)
+
+
+def test_a_command_that_cannot_reach_the_leader_says_that_nothing_was_done() -> None:
+    async def main() -> None:
+        nodes = Cluster()
+        system = await nodes.start(3)
+        await system.transfer_leadership("n1")
+        nodes.computers.network.cut(ADDRESS, nodes.computers.hosts[0].address)
+        with pytest.raises(ChangeRefusedError, match="cannot reach the leader, n1"):
+            await transfer(system, parse(["transfer", "n2"]))
 
     run(main)

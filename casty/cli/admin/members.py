@@ -18,7 +18,7 @@ from casty.raft.quorum import majority
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Adds, removes, replaces, promotes or demotes members, and prints the state of the cluster afterwards."""
-    report = await look_at_one_cluster(system)
+    report = await _look_at_leader(system)
     change = _requested(arguments, report.members)
     if arguments.change in ("remove", "demote") and (warning := loss_of_tolerance(report, arguments.node)):
         print(warning)
@@ -35,6 +35,14 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
         raise ChangeRefusedError(text) from None
     print(shown(await look(system), arguments.options))
     return 0
+
+
+async def _look_at_leader(system: DistributedActorSystem) -> Report:
+    """Like `look_at_one_cluster`. Raises ChangeRefusedError if only other nodes can reach the leader."""
+    report = await look_at_one_cluster(system)
+    if report.leader in report.relays:
+        raise ChangeRefusedError(f"nothing was done: this command cannot reach the leader, {report.leader}")
+    return report
 
 
 def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
@@ -92,7 +100,7 @@ def _check_listed(node_ids: Iterable[str], members: Mapping[str, Listed]) -> Non
 
 async def transfer(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Lets another voter lead, and says which one does."""
-    report = await look_at_one_cluster(system)
+    report = await _look_at_leader(system)
     if arguments.to is not None:
         _check_listed([arguments.to], report.members)
     end = time.monotonic() + arguments.timeout
