@@ -463,8 +463,8 @@ class Context[M](Spawner, ABC):
         """Sends `msg` to this actor every `interval` seconds.
 
         The rate is fixed: how long the actor takes does not delay the next message. Messages that are due while
-        the event loop is blocked are left out. For a fixed pause between two messages, call `send_after` in
-        `receive`.
+        the event loop is blocked are left out. So are those that are due while the last one still waits in a
+        mailbox that has a size. For a fixed pause between two messages, call `send_after` in `receive`.
         """
 
     @abstractmethod

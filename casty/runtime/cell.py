@@ -26,6 +26,7 @@ import logging
 from asyncio import CancelledError
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext
 from enum import Enum
 from functools import partial
 from typing import Any
@@ -44,9 +45,10 @@ from casty.base.exceptions import (
 )
 from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
 from casty.runtime.context import MessageContext
+from casty.runtime.deadlocks import waiting_for
 from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
 from casty.runtime.host import Host
-from casty.runtime.mailbox import BATCH_SIZE
+from casty.runtime.mailbox import BATCH_SIZE, Queue
 from casty.runtime.message_types import message_types
 from casty.runtime.stop_report import Fault, StopReport
 from casty.runtime.timers import Timers
@@ -114,10 +116,10 @@ class Cell(TreeNode["Cell"]):
         # Copied from the spawner. Without it, a task would run with the variables of the sender that started
         # it.
         self.variables = contextvars.copy_context()
-        # Two names of one deque. Senders check only `inbox`, which is None while the actor is idle and after it
+        # Two names of one queue. Senders check only `inbox`, which is None while the actor is idle and after it
         # has closed. The actor takes messages from `_queue`.
-        self.inbox: deque[Envelope] | None = None
-        self._queue: deque[Envelope] | None = None
+        self.inbox: Queue | None = None
+        self._queue: Queue | None = None
         self._notices: deque[Callable[[], Awaitable[None]]] | None = None
         """What comes between two messages, such as the end of a child."""
         self._deferred: PendingSet[tuple[Asker, str]] | None = None
@@ -163,7 +165,7 @@ class Cell(TreeNode["Cell"]):
         if self.task is None:
             self._launch()
 
-    def _open(self) -> deque[Envelope]:
+    def _open(self) -> Queue:
         if self.state is not LIVE:
             raise self.stopped_error()
         self.inbox = self._queue = self.new_mailbox()
@@ -372,7 +374,8 @@ class Cell(TreeNode["Cell"]):
         task = self._launch()
         assert task is not None, "`Registry.spawn` waits if too many first steps are nested"
         try:
-            await task
+            with nullcontext() if task.done() else waiting_for(self):
+                await task
         except CancelledError as exc:
             spawner = asyncio.current_task()
             if spawner is not None and spawner.cancelling():
@@ -564,7 +567,8 @@ class Cell(TreeNode["Cell"]):
         if self._stopped is None:
             self._stopped = self.host.loop.create_future()
         # Not `await self._stopped`: cancelling one waiter would cancel the future for all.
-        await asyncio.wait((self._stopped,))
+        with waiting_for(self):
+            await asyncio.wait((self._stopped,))
         return self._stopped.result()
 
     # Children and timers.

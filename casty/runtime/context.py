@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from casty.actor import Actor, ActorRef, Asker, Context, Envelope, Supervision, System, Timer
 from casty.runtime.host import Host
+from casty.runtime.mailbox import Queue
 from casty.runtime.timers import Timers
 from casty.runtime.watches import Watches
 
@@ -19,6 +20,7 @@ class Owner(Protocol):
     actor: Actor[Any]
     kind: type[Actor[Any]]
     task: asyncio.Task[Any] | None
+    inbox: Queue | None
     timers: Timers | None
     watches: Watches | None
 

@@ -18,6 +18,7 @@ from casty.base.arguments import checked_count, checked_timeout, shown_value
 from casty.base.containers import OrderedSet
 from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime.cell import Cell
+from casty.runtime.deadlocks import Subtask, waiting_for
 from casty.runtime.host import Host
 from casty.runtime.local_ref import LocalRef
 from casty.wire._protocol import GROUP_MEMBERS_MAX
@@ -167,13 +168,23 @@ class SharedGroup(Group[Any]):
         """Sends in a task for each member, so that one with a full mailbox does not delay the others."""
         loop, me = asyncio.get_running_loop(), asyncio.current_task()
         sending: list[asyncio.Task[None]] = []
-        for count, ref in enumerate(self.refs, 1):
-            if isinstance(ref, LocalRef) and ref.cell.task is me:
-                await ref.send(msg)  # only in its own task, an actor does not wait for its own mailbox
-            else:
-                sending.append(asyncio.Task(ref.send(msg), loop=loop, eager_start=True))
-            if not count % YIELD_EVERY:
-                await asyncio.sleep(0)
+        name = me.get_name() if me is not None else None
+        try:
+            for count, ref in enumerate(self.refs, 1):
+                if isinstance(ref, LocalRef) and ref.cell.task is me:
+                    await ref.send(msg)  # only in its own task, an actor does not wait for its own mailbox
+                else:
+                    sending.append(asyncio.Task(ref.send(msg), loop=loop, name=name, eager_start=True))
+                if not count % YIELD_EVERY:
+                    await asyncio.sleep(0)
+            for task in sending:
+                if not task.done():
+                    with waiting_for(Subtask(task)):
+                        await asyncio.wait((task,))
+        except asyncio.CancelledError:
+            for task in sending:
+                task.cancel()
+            raise
         await asyncio.gather(*sending)
 
     async def wait(self, count: int = 1, *, timeout: float | None = None) -> tuple[ActorRef[Any], ...]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
-from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -17,7 +16,7 @@ from typing import Any
 from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervision, System
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import CastyError
-from casty.runtime.mailbox import ASKS_MAX, maker_of
+from casty.runtime.mailbox import ASKS_MAX, Queue, maker_of
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import Tracing
 
@@ -52,7 +51,7 @@ class Host[C]:
         self.late_reply_count = 0
         self.mailbox = mailbox
         """For actors whose class has none."""
-        self.new_mailbox: Callable[[], deque[Envelope]] = maker_of(mailbox)
+        self.new_mailbox: Callable[[], Queue] = maker_of(mailbox)
         self.nested = 0
         """How many actor tasks are in their first step, each started inside the one before."""
         self.asks_until_pause = ASKS_MAX

@@ -75,8 +75,9 @@ class LocalRef[M](ActorRef[M]):
             host.check_loop()
         ask = CheckedAsk(self, msg, host) if host.is_checked else LocalAsk(loop=host.loop)
         ask.progress = "still queued"
+        envelope = msg, ask
         try:
-            cell.ask((msg, ask))
+            cell.ask(envelope)
         except ActorStoppedError:
             await asyncio.sleep(0)  # so that a loop of retries does not block the event loop
             raise
@@ -93,6 +94,8 @@ class LocalRef[M](ActorRef[M]):
         finally:
             if timer is not None:
                 timer.cancel()
+            if isinstance(cell.inbox, BoundedMailbox):
+                cell.inbox.withdraw(envelope)
 
     async def terminated(self) -> Terminated:
         cell = self.cell
@@ -176,11 +179,13 @@ def make_room(cell: Cell, *, can_wait: bool) -> None:
     inbox = cell.inbox
     if not isinstance(inbox, BoundedMailbox) or not inbox.is_full:
         return
+    if (inbox.when_full == "wait" and can_wait) or inbox.has_room():
+        return
     text = f"the mailbox of actor {cell.ref.address} is full: {inbox.size:,} messages{cell.host.on_node()}"
     if inbox.when_full == "drop_oldest":
         error = MailboxFullError(f"{text}; this was the oldest one")
         cell.host.refuse(cell.ref.address, inbox.popleft(), error)
-    elif inbox.when_full == "refuse" or not can_wait:
+    else:
         raise MailboxFullError(text)
 
 

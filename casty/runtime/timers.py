@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from casty.actor import Envelope
 from casty.base.arguments import checked_seconds
 from casty.base.containers import PendingSet
 from casty.runtime.host import Host
+from casty.runtime.mailbox import BoundedMailbox, Queue
 
 
 class Owner(Protocol):
     """The part of a cell that timers need."""
 
     task: asyncio.Task[Any] | None
+    inbox: Queue | None
 
     @property
     def host(self) -> Host[Any]: ...
@@ -23,12 +25,19 @@ class Owner(Protocol):
     def post(self, envelope: Envelope) -> None: ...
 
 
+class Tick(NamedTuple):
+    """The envelope of a timer's message."""
+
+    message: Any
+    asker: None = None
+
+
 class Timer:
     """A message that is sent once, or again and again."""
 
     def __init__(self, owner: Owner, message: Any) -> None:
         self._owner = owner
-        self._message = message
+        self._tick = Tick(message)
         self._handle: asyncio.TimerHandle | None = None
 
     def at(self, when: float) -> None:
@@ -51,8 +60,13 @@ class Timer:
         self._send()
 
     def _send(self) -> None:
+        inbox = self._owner.inbox
+        if isinstance(inbox, BoundedMailbox) and id(self._tick) in inbox:
+            if inbox.size is not None:
+                return  # a timer cannot wait for room, so it takes at most one place
+            self._tick = Tick(self._tick.message)
         if self._owner.is_open:
-            self._owner.post((self._message, None))
+            self._owner.post(self._tick)
 
 
 class Interval(Timer):

@@ -9,8 +9,6 @@ The values stay until the next message, so that `on_error` and the log lines abo
 
 from __future__ import annotations
 
-import sys
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, Token
@@ -97,21 +95,21 @@ class TracedMailbox(BoundedMailbox):
     __slots__ = ("_senders", "_tracing")
 
     def __init__(self, tracing: Tracing, mailbox: Mailbox) -> None:
-        super().__init__(mailbox.size or sys.maxsize, mailbox.when_full)
+        super().__init__(mailbox.size, mailbox.when_full)
         self._tracing = tracing
-        self._senders: deque[Values] = deque()
+        self._senders: dict[int, Values] = {}
 
     def append(self, envelope: Envelope) -> None:
-        self._senders.append(self._tracing.values())
+        self._senders[id(envelope)] = self._tracing.values()
         super().append(envelope)
 
     def popleft(self) -> Envelope:
-        self._tracing.sender = self._senders.popleft()
+        self._tracing.sender = self._senders[next(iter(self))]
         return super().popleft()
 
-    def _remove_at(self, place: int) -> None:
-        del self._senders[place]
-        super()._remove_at(place)
+    def withdraw(self, envelope: Envelope) -> None:
+        self._senders.pop(id(envelope), None)
+        super().withdraw(envelope)
 
 
 class TracedActor:
