@@ -115,7 +115,7 @@ class Actor[M](ABC):
     """The actor's own context, set before `on_start`. It has no asker, so its `reply` does nothing."""
 
     stop_timeout: ClassVar[float | None] = 5.0
-    """Seconds until `on_stop` is cancelled; None means no limit."""
+    """Seconds until `on_stop` is cancelled, and at a restart the children; None means no limit."""
 
     mailbox: ClassVar[Mailbox | None] = None
     """How many messages may wait, and what happens to further ones. None: as the system says."""

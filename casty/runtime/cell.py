@@ -141,6 +141,16 @@ class Cell(TreeNode["Cell"]):
         """Whether it accepts messages, timers and children."""
         return self.state is LIVE or self.state is STARTING
 
+    @property
+    def has_work(self) -> bool:
+        """Whether it will handle another message: it is open, or stops after those that are queued."""
+        return self.is_open or bool(self._queue)
+
+    @property
+    def is_restarting(self) -> bool:
+        """Whether a new object is starting. See `SupervisedCell`."""
+        return False
+
     # Messages.
 
     def post(self, envelope: Envelope) -> None:
@@ -292,10 +302,11 @@ class Cell(TreeNode["Cell"]):
         self._mark_stopped()
         return True
 
-    async def _call_hook(self, hook: Callable[..., Awaitable[None]], *args: object) -> None:
+    async def _call_hook(self, hook: Callable[..., Awaitable[None]], *args: object, is_strategy: bool) -> None:
         """Calls a hook between two messages. Its failure is one of the actor."""
         try:
-            await hook(*args)
+            if self.has_work if is_strategy else self.is_open:
+                await hook(*args)
         except BaseException as exc:
             await self._recover(exc, hook)
 
@@ -437,7 +448,7 @@ class Cell(TreeNode["Cell"]):
         if self.is_open:
             is_idle = self._queue is None
             self.state = CLOSING
-            self.inbox = self._notices = None
+            self.inbox = None
             for ending in (self.timers, self.watches):
                 if ending is not None:
                     ending.end()
@@ -546,7 +557,7 @@ class Cell(TreeNode["Cell"]):
             )
         if self._stopped is not None:
             self._stopped.set_result(report.cause if report is not None else None)
-        self._queue = self.task = None
+        self._queue = self._notices = self.task = None
         # Refs may keep the cell alive for long. Free the actor's state, and what tracebacks hold of it.
         del self.actor
         if report is not None or logger.isEnabledFor(logging.DEBUG):
@@ -578,11 +589,14 @@ class Cell(TreeNode["Cell"]):
         if was_started and self.is_open and self._overrides("on_child_stopped"):
             self.notify(self.actor.on_child_stopped, child.ref, cause)
 
-    def notify(self, hook: Callable[..., Awaitable[None]], *args: object) -> None:
-        """Calls a hook in the actor's task, before its next message."""
+    def notify(self, hook: Callable[..., Awaitable[None]], *args: object, is_strategy: bool = False) -> None:
+        """Calls a hook in the actor's task, before its next message.
+
+        An actor that is stopping gets only the steps of a strategy, and only while it has messages left.
+        """
         if self._notices is None:
             self._notices = deque()
-        self._notices.append(partial(self._call_hook, hook, *args))
+        self._notices.append(partial(self._call_hook, hook, *args, is_strategy=is_strategy))
         if self._queue is None:
             self._open()
             self._launch_soon()

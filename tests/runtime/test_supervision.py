@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+from random import Random
 from typing import Any, ClassVar
 
 import pytest
@@ -23,7 +24,8 @@ from casty import (
     Supervision,
 )
 from casty.dead_letters import DeadLetter
-from tests.support import logged
+from tests.support import logged, seeds
+from tests.support.actors import Noted, spawn_child
 
 AT_ONCE = Restart(times=3, pause=0.0)
 
@@ -224,7 +226,7 @@ async def test_an_escalated_failure_is_one_of_the_parent() -> None:
 
 
 async def test_an_actor_can_be_stopped_during_the_pause() -> None:
-    """[ACTOR-22]: the pause ends at once, and the queued messages are dead letters."""
+    """[ACTOR-22]: the pause ends at once, and a new object handles the queued messages."""
     dead: list[DeadLetter] = []
     log: list[str] = []
     async with ActorSystem(on_dead_letter=dead.append) as system:
@@ -233,8 +235,8 @@ async def test_an_actor_can_be_stopped_during_the_pause() -> None:
         await failed(server)
         await server.send("queued")
         await system.stop(server, timeout=None)
-        assert [letter.message for letter in dead] == ["queued"]
-        assert log.count("stop") == log.count("start") == 2
+        assert dead == []
+        assert log[-3:] == ["start", "queued", "stop"]
 
 
 async def test_a_cancelled_actor_is_not_restarted() -> None:
@@ -286,3 +288,93 @@ async def test_another_strategy_is_an_error(wrong: Any) -> None:
     for options in ({"times": 0}, {"times": 1.5}, {"within": -1.0}, {"pause": float("nan")}, {"siblings": 1}):
         with pytest.raises((TypeError, ValueError)):
             Restart(**options)
+
+
+class Family(Noted):
+    """Needs a line of descendants to start."""
+
+    async def on_start(self) -> None:
+        if len(self.label) < 2:
+            await self.context.spawn(Family, self.notes, self.label + "+")
+
+
+@seeds(20)
+async def test_a_stop_does_not_change_which_messages_are_handled(seed: int, virtual_time: None) -> None:
+    """[ACTOR-22], [ACTOR-26], [ACTOR-46]: whenever it comes, also in a restart or its pause."""
+    rng = Random(seed)
+    failures: dict[Supervision, int] = {Resume(): 99, Restart(times=3): 3, Restart(times=9): 9, Stop(): 0}
+    strategy, allowed = rng.choice(list(failures.items()))
+    notes, expected = list[str](), list[str]()
+    async with ActorSystem(supervision=strategy) as system:
+        ref = await system.spawn(Family, notes)
+        for number in range(12):
+            if rng.random() < 0.4:
+                allowed -= 1
+                await ref.send(ValueError())
+            else:
+                expected += [f"handles {number}"] if allowed >= 0 else []
+                await ref.send(number)
+        if rng.random() < 0.5:
+            await asyncio.sleep(rng.uniform(0, 0.3))
+        if rng.random() < 0.5:
+            await system.stop(ref)
+    assert [note for note in notes if note.startswith("handles")] == expected
+    assert notes.count("stops") == notes.count("+ stops") == notes.count("++ stops")
+
+
+@pytest.mark.parametrize(("strategy", "starts"), [(Escalate(), 4), (Restart(siblings=True), 3)])
+async def test_a_failure_during_a_stop_reaches_parent_and_siblings(
+    strategy: Supervision, starts: int, virtual_time: None
+) -> None:
+    """[ACTOR-46]"""
+    log: list[str] = []
+    async with ActorSystem() as system:
+        parent = await system.spawn(Parent, log=log, strategy=strategy, supervision=AT_ONCE)
+        one, _ = await parent.ask("children")
+        await one.send("fail")
+        await system.stop(one)
+        await asyncio.sleep(1)
+        assert log.count("start") == starts
+
+
+async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
+    virtual_time: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-46]: the failure is in the log before the wait."""
+    async with ActorSystem() as system:
+        parent = await system.spawn(Noted, [], name="parent", supervision=AT_ONCE)
+        child = await parent.ask(spawn_child([]))
+        await parent.send(ValueError())
+        await child.send(lambda ctx: parent.ask("more work?", timeout=None))
+        await asyncio.sleep(1)
+        assert logged(caplog) == ["actor parent failed in receive of ValueError and is restarted: ValueError()"]
+        assert await parent.ask("ping") == "ping"
+        assert logged(caplog)[1].endswith("its children had not stopped in 5 s and are cancelled: child")
+
+
+@pytest.mark.parametrize("size", [None, 2])
+async def test_no_tick_of_the_old_object_reaches_the_new_one(
+    size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
+) -> None:
+    """[ACTOR-28], [ACTOR-23]: neither a queued one nor one of `on_stop`, whose failure is logged."""
+
+    class Ticking(Noted):
+        async def on_stop(self) -> None:
+            self.context.send_after(1, "tick")
+            raise OSError
+
+    async def fail_later(ctx: Context[Any]) -> None:
+        ctx.send_every(1, "tick")
+        ctx.send_after(1, "tick")
+        await asyncio.sleep(5)
+        raise ValueError
+
+    notes: list[str] = []
+    async with ActorSystem(mailbox_size=size) as system:
+        ref = await system.spawn(Ticking, notes, supervision=AT_ONCE)
+        await ref.send(fail_later)
+        await asyncio.sleep(3)
+        await ref.send("queued")
+        await asyncio.sleep(10)
+        assert notes == ["starts", "starts", "handles queued"]
+        assert logged(caplog)[-1] == "actor @1 failed in on_stop and its restart goes on: OSError()"
