@@ -52,6 +52,7 @@ from casty.runtime.mailbox import BATCH_SIZE, Queue
 from casty.runtime.message_types import message_types
 from casty.runtime.stop_report import Fault, StopReport
 from casty.runtime.timers import Timers
+from casty.runtime.tracing import Tracing
 from casty.runtime.watches import Watches
 
 logger = logging.getLogger(__name__)
@@ -240,9 +241,12 @@ class Cell(TreeNode["Cell"]):
         assert queue is not None, "an actor has a queue as long as it has a task"
         assert task is not None, "this runs in a task"
         try:
-            left = BATCH_SIZE
+            left, tracing = BATCH_SIZE, self.host.tracing
             while True:
                 while queue or self._notices:
+                    if tracing is not None and tracing.has_leftovers():
+                        await self._renew_context(task, tracing)
+                        return
                     if self._notices:
                         await self._notices.popleft()()
                         receive, unasked = self.actor.receive, self.actor.context
@@ -277,6 +281,14 @@ class Cell(TreeNode["Cell"]):
         self.inbox = self._queue = self.task = None
         if self.timers is not None:
             self.timers.idle_since = self.host.loop.time()
+
+    async def _renew_context(self, task: asyncio.Task[Any], tracing: Tracing) -> None:
+        """Lets a new task continue, because a task cannot change its context. This one must end then."""
+        if task.cancelling():
+            await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
+        self.variables = tracing.context_of(self.variables)
+        self.task = None
+        self._launch()
 
     async def _abort(self, exc: BaseException) -> bool:
         """Stops the actor after `exc` has ended its task. Returns whether the task shall raise `exc`."""

@@ -37,7 +37,7 @@ logger = logging.getLogger(__name__)
 class SupervisedCell(Cell):
     """Does what the strategy says when the actor fails and its `on_error` does not keep it."""
 
-    __slots__ = ("_failures", "_is_starting", "_make", "_strategy", "_wakeup")
+    __slots__ = ("_failures", "_is_starting", "_make", "_strategy", "_values", "_wakeup")
 
     def __init__(
         self,
@@ -51,6 +51,8 @@ class SupervisedCell(Cell):
         super().__init__(host, actor, parent)
         self._strategy = strategy
         self._make = make
+        self._values = host.tracing.values() if host.tracing is not None else ()
+        """The spawner's values of the context variables that travel."""
         self._is_starting = False
         self._failures: deque[float] | None = None
         """When the actor failed within the last `within` seconds."""
@@ -121,11 +123,13 @@ class SupervisedCell(Cell):
         return True
 
     async def _start_object(self) -> None:
+        tracing = self.host.tracing
+        if tracing is not None:
+            tracing.set_values(self._values)
         self._is_starting = True
         try:
             actor = self._make()
             give_context(actor, MessageContext(self, None))
-            tracing = self.host.tracing
             self.actor = actor if tracing is None else tracing.traced(actor, self.ref)
             await actor.on_start()
         except BaseException as raised:

@@ -5,6 +5,9 @@ a message had (`TracedMailbox`), and the actor's object in its cell is replaced 
 these values before it calls the real `receive`. The actor's ref is a `TracedRef`.
 
 The values stay until the next message, so that `on_error` and the log lines about a failure have them, too.
+
+Python can unset a variable only with the token of the call that has set it. So if the actor's own code sets a
+variable that had no value, the actor continues in a new task with a new context (`Cell._renew_context`).
 """
 
 from __future__ import annotations
@@ -64,6 +67,13 @@ class Tracing:
         pairs = zip(self.variables, values, strict=True)
         _tokens.set(tuple([variable.set(value) for variable, value in pairs if value is not _UNSET]))
 
+    def has_leftovers(self) -> bool:
+        """Whether the current context has a value that `set_values` cannot take back."""
+        count = 0
+        for variable in self.variables:
+            count += variable.get(_UNSET) is not _UNSET
+        return count > len(_tokens.get())
+
     def around(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[object]:
         """What the interceptor does before and after the operation. It does not see Casty's own actors."""
         if self._interceptor is None or ref.address.startswith("$"):
@@ -78,11 +88,11 @@ class Tracing:
         """Makes mailboxes as described."""
         return lambda: TracedMailbox(self, mailbox)
 
-    def context_of(self, spawner: Context) -> Context:
-        """The context of a new actor. Its `on_start` has the values of the spawner, who calls this."""
+    def context_of(self, caller: Context) -> Context:
+        """A context for an actor: a copy of the caller's, in which `set_values` can take back all values."""
         # A variable can be taken back only where it was set. So the context begins without these variables.
         context = Context()
-        for variable, value in spawner.items():
+        for variable, value in caller.items():
             if variable not in self.variables and variable is not _tokens:
                 context.run(variable.set, value)
         context.run(self.set_values, self.values())

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
+from random import Random
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from casty.actor import Actor, ActorRef, Interceptor, Mailbox, Restart
 from casty.actor import Context as ActorContext
 from casty.errors import ActorFailedError
 from casty.system import ActorSystem
+from tests.support import seeds
 from tests.support.actors import Recorder, make_busy
 
 request_id: ContextVar[str] = ContextVar("request_id")
@@ -248,3 +250,63 @@ def test_a_wrong_context_or_interceptor_is_refused(
     """[ACTOR-48], [ACTOR-49]"""
     with pytest.raises(error, match=text):
         ActorSystem(**options)
+
+
+@seeds(10)
+async def test_a_message_has_only_the_values_of_its_sender(seed: int, virtual_time: None) -> None:
+    """[ACTOR-48] Whatever was set before: by `receive`, a hook, the interceptor or an object that failed."""
+    rng = Random(seed)
+    own: ContextVar[int] = ContextVar("own", default=0)
+    starts: list[tuple[str, str]] = []
+
+    def set_some() -> None:
+        if rng.random() < 0.3:
+            rng.choice([request_id, tenant]).set("admin")
+
+    @contextmanager
+    def interceptor(operation: str, actor: ActorRef[Any], message: object) -> Generator[None]:
+        yield
+        set_some()
+
+    class Careless(Actor[str]):
+        supervision = Restart(times=100, pause=0.0)
+
+        async def on_start(self) -> None:
+            starts.append(seen())
+            set_some()
+
+        async def on_stop(self) -> None:
+            set_some()
+
+        async def on_terminated(self, event: object) -> None:
+            set_some()
+
+        def on_error(self, exc: Exception) -> bool:
+            set_some()
+            return rng.random() < 0.5
+
+        async def receive(self, msg: str, ctx: ActorContext[str]) -> None:
+            own.set(own.get() + 1)
+            ctx.reply((*seen(), own.get()))
+            set_some()
+            if msg == "fail":
+                raise ValueError(msg)
+            if msg == "watch":
+                ctx.watch(ended)
+            if msg == "wait":
+                await asyncio.sleep(0.01)
+
+    async with ActorSystem(context=[request_id, tenant], interceptor=interceptor) as system:
+        ended = await system.spawn(Relay)
+        await system.stop(ended)
+        actor = await asyncio.create_task(system.spawn(Careless), context=within(tenant="spawner"))
+        calls, expected = list[asyncio.Task[Any]](), list[tuple[str, str, int]]()
+        for number in range(1, 100):
+            values = {name: str(number) for name in ("request_id", "tenant") if rng.random() < 0.3}
+            msg = rng.choice(["fail", "watch", "wait", "x", "x"])
+            calls.append(asyncio.create_task(actor.ask(msg), context=within(**values)))
+            expected.append((values.get("request_id", "unset"), values.get("tenant", "none"), number))
+            if rng.random() < 0.1:
+                await asyncio.sleep(1)
+        assert await asyncio.gather(*calls) == expected
+    assert set(starts) == {("unset", "spawner")}
