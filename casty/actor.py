@@ -256,6 +256,15 @@ class ActorRef[M](ABC):
         """The node or system of the address. Refs are equal if this and the address are equal."""
         return self.node_id
 
+    @property
+    def _incarnation(self) -> object:
+        """Differs for each actor that gets this address. If this node cannot tell, it differs for each call."""
+        return None
+
+    async def _watch(self, watcher: object) -> Terminated | None:
+        """Like `terminated`. May return None early if the watcher waits for the same actor in a later call."""
+        return await self.terminated()
+
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, ActorRef):
             return NotImplemented
@@ -443,8 +452,8 @@ class Context[M](Spawner, ABC):
     def watch(self, ref: ActorRef[Any]) -> None:
         """Calls this actor's `on_terminated` once, when the other one has ended: at once if it does not exist.
 
-        The other actor may be on any node. A second watch of the same actor has no effect until then. Raises
-        TypeError for anything but a ref.
+        The other actor may be on any node. A second watch of the same actor has no effect until then. The next
+        actor with its name needs a watch of its own. Raises TypeError for anything but a ref.
         """
 
     @abstractmethod

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
 from casty.actor import Actor, ActorRef, Asker, Context, Envelope, Supervision, System, Timer
+from casty.errors import CastyError
 from casty.runtime.host import Host
 from casty.runtime.mailbox import Queue
 from casty.runtime.timers import Timers
@@ -69,6 +70,11 @@ class MessageContext(Context[Any]):
         else:
             cell = self._cell
             cell.host.note_unwanted_reply(cell.ref, cell.kind, is_second=self.has_replied)
+
+    def fail(self, error: CastyError) -> None:
+        """Answers the ask with an error, without a failure of the actor."""
+        if self._asker is not None and not self._asker.done():
+            self._asker.fail(error)
 
     def _spawn(
         self,

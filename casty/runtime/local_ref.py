@@ -50,6 +50,10 @@ class LocalRef[M](ActorRef[M]):
         # Without a cluster, an address means nothing outside its system.
         return self.node_id or self._cell.host.system
 
+    @property
+    def _incarnation(self) -> object:
+        return self.cell
+
     async def send(self, msg: M) -> None:
         inbox = self._cell.inbox
         if inbox is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from random import Random
 from typing import Any
 
 import pytest
@@ -10,7 +11,8 @@ import pytest
 from casty import Actor, ActorFailedError, ActorRef, ActorSystem, Context, Restart, Terminated
 from casty.testing import Probe
 from tests.cluster.harness import BOUND, client, pair, within
-from tests.support import settle
+from tests.support import seeds, settle
+from tests.support.actors import Noted
 
 
 class Watcher(Actor[ActorRef[Any]]):
@@ -147,3 +149,73 @@ async def test_a_watcher_learns_that_a_node_is_gone(virtual_time: None) -> None:
                 "unreachable",
                 "the connection with node b was lost, or there was none",
             )
+
+
+@seeds(10)
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int, virtual_time: None) -> None:
+    """[ACTOR-47], WATCH-1: the watcher is busy meanwhile, so earlier ends have not been reported yet."""
+
+    class Busy(Noted):
+        async def on_terminated(self, event: Terminated) -> None:
+            self.note(event.text)
+
+    rng, notes = Random(seed), list[str]()
+    async with pair() as (a, b):
+        home, watcher = b if is_remote else a, Busy(notes)
+        ref, worker = await a.spawn(lambda: watcher), a.ref(str(home.node_id), "worker")
+        await ref.send(go := asyncio.Event())
+        watched = dict[int, None]()
+        for number in range(30):
+            local = await home.spawn(Noted, [], name="worker")
+            for _ in range(rng.randrange(5)):
+                if rng.random() < 0.1:
+                    watcher.context.unwatch(worker)
+                    watched.clear()
+                else:
+                    watcher.context.watch(worker if is_remote or rng.random() < 0.5 else local)
+                    watched[number] = None
+            if is_remote:
+                await worker.ask("the watches have arrived")
+            with pytest.raises(ActorFailedError):
+                await local.ask(ValueError(number))
+        go.set()
+        await asyncio.sleep(1)
+        assert notes[3:] == [f"ValueError({number})" for number in watched]
+
+
+@pytest.mark.parametrize("reason", ["stopped", "unreachable"])
+async def test_repeated_watches_of_a_remote_actor_count_once(reason: str, virtual_time: None) -> None:
+    """[ACTOR-47], WATCH-1: and they leave no tasks and no open asks behind."""
+    async with pair() as (a, b):
+        probe = Probe[str]()
+        await a.spawn(lambda: probe)
+        local = await b.spawn(Fragile, name="fragile")
+        there, tasks = await a.lookup("fragile"), len(asyncio.all_tasks())
+        for _ in range(100):
+            probe.watch(there)
+        await asyncio.sleep(1)
+        assert len(asyncio.all_tasks()) <= tasks + 4
+        if reason == "stopped":
+            await b.stop(local)
+        else:
+            for connection in list(b._parts.mesh.routes.all()):
+                connection.close()
+        probe.watch(there)
+        assert (await probe.expect_terminated(there)).reason == reason
+        with pytest.raises(AssertionError, match="has not ended"):
+            await probe.expect_terminated(there)
+
+
+async def test_a_remote_watch_begins_before_the_next_ask(virtual_time: None) -> None:
+    """[ACTOR-47]: also if both arrive together."""
+    async with pair() as (a, b):
+        probe = Probe[str]()
+        await a.spawn(lambda: probe)
+        for name in ("other", "fragile"):
+            await b.spawn(Fragile, name=name)
+        probe.watch(a.ref("b", "other"))  # a single ask leaves at once; the next ones leave together
+        probe.watch(there := a.ref("b", "fragile"))
+        with pytest.raises(ActorFailedError):
+            await there.ask("fail")
+        assert (await probe.expect_terminated(there)).reason == "failed"

@@ -25,7 +25,7 @@ from casty.cluster.node.timer import Timer
 from casty.cluster.remote.ask_errors import code_of, error_of, named
 from casty.cluster.remote.lookup import Lookups
 from casty.cluster.remote.tracing import RemoteContext
-from casty.cluster.remote.watches import RemoteWatches
+from casty.cluster.remote.watches import ACTOR, RemoteWatches
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorNotFoundError,
@@ -72,6 +72,11 @@ class RemoteRef[M](ActorRef[M]):
     def node_id(self) -> NodeId:
         return self._node_id
 
+    @property
+    def _incarnation(self) -> object:
+        node = self._messaging.node
+        return node.registry.find(self.address) if self._node_id == node.known_as else object()
+
     async def send(self, msg: M) -> None:
         await self._messaging.send_remote(self._node_id, self.address, msg)
 
@@ -79,11 +84,16 @@ class RemoteRef[M](ActorRef[M]):
         return self._messaging.ask_remote(self._node_id, self.address, msg, timeout)
 
     async def terminated(self) -> Terminated:
+        event = await self._watch(None)
+        assert event is not None, "only the call of a watcher ends early"
+        return event
+
+    async def _watch(self, watcher: object) -> Terminated | None:
         messaging = self._messaging
         messaging.node.registry.check_loop()
         if self._node_id == messaging.node.known_as and messaging.node.registry.find(self.address) is not None:
             return await messaging.ref(self._node_id, self.address).terminated()
-        return await messaging.watches.terminated(self, self._node_id)
+        return await messaging.watches.terminated(self, self._node_id, watcher)
 
 
 class TracedRemoteRef[M](RemoteRef[M]):
@@ -425,7 +435,6 @@ class RemoteMessaging(MeshObserver):
         for ask in self.asks.drain():
             fail(ask, error)
         self.lookups.end(error)
-        self.watches.end()
         self._look_again()
         self._ask_timer.cancel()
 
@@ -469,7 +478,8 @@ class RemoteMessaging(MeshObserver):
             asker.fail(content.error)
         else:
             # Asks that arrived together are handled together: the actor runs after the last one is delivered.
-            self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch)
+            # But a watch begins at once, because the next message may end its actor.
+            self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch or actor == ACTOR)
 
 
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:

@@ -12,7 +12,7 @@ from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR
-from casty.errors import OverloadedError
+from casty.errors import CastyError, OverloadedError
 from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry
 
@@ -24,7 +24,7 @@ SWEEP_SIZE_MIN: Final = 64
 LAST_ANSWERS_SECONDS: Final = 0.5
 """For the last answers of a node that shuts down. Only an actor that cannot be stopped needs so long."""
 
-type Place = tuple[str, str, str]
+type Place = tuple[str, str, object]
 """The node that asks, the op and what it is about."""
 
 
@@ -67,7 +67,8 @@ class ActorService(Service):
         self._make_room()
         match msg:
             case {"op": "watch", "actor": str(address), "node": str(node_id)}:
-                self._answer((node_id, "watch", address), self._end_of(address), ctx)
+                # By cell: the watch of an actor that has just ended must still get its answer.
+                self._answer((node_id, "watch", self._registry.find(address)), self._end_of(address), ctx)
             case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
                 self._answer((node_id, "group", name), self._members_of(name, known), ctx)
             case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
@@ -89,12 +90,11 @@ class ActorService(Service):
         self._sweep_size = min(max(SWEEP_SIZE_MIN, 2 * len(self.open)), OPEN_MAX)
 
     def _answer(self, place: Place, answer: Coroutine[Any, Any, Any], ctx: Context[dict[str, Any]]) -> None:
-        """Replies when the answer is there.
-
-        A node that asks the same again has lost its connection, and the first ask with it.
-        """
+        """Replies when the answer is there. An earlier ask of the same node about the same thing fails."""
         if place in self.open:
-            self.open[place][1].cancel()
+            earlier, task = self.open.pop(place)
+            earlier.fail(CastyError("a later ask has replaced this one"))
+            task.cancel()
         task = self.reply_later(ctx, answer)
         if not task.done():
             self.open[place] = cast("MessageContext", ctx), task

@@ -63,6 +63,10 @@ class SingletonRef[M](ActorRef[M]):
     def _home(self) -> object:
         return self._singletons
 
+    @property
+    def _incarnation(self) -> object:
+        return self._singletons.token_of(self.address)
+
     async def send(self, msg: M) -> None:
         await self._singletons.send(self.address, msg)
 
@@ -175,6 +179,11 @@ class Singletons:
         """The node that has the lease; this node if there is none."""
         grant = self._leases.table.grants.get(_lease_of(name))
         return self._node.known_as if grant is None else grant.holder
+
+    def token_of(self, name: str) -> int | None:
+        """The token of the lease, which is another one for each actor; None if no node has the lease."""
+        grant = self._leases.table.grants.get(_lease_of(name))
+        return None if grant is None else grant.token
 
     def target(self, name: str) -> ActorRef[Any] | None:
         """The ref of the actor on its present node; None if this node cannot reach one."""
