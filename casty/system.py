@@ -141,12 +141,12 @@ class ActorSystem(Spawner):
     @overload
     def group[T](self, name: str, actor: type[Actor[T]]) -> Group[T]: ...
     def group(self, name: str, actor: type[Actor[Any]] | None = None) -> Group[Any]:
-        """The group of that name: actors join it, and others send to its members. Always the same object.
+        """The group of that name: actors join it, and others send to its members.
 
-        With `actor`, type checkers know which messages the members take. In a cluster, the other nodes are
-        asked for their members from the first call on, until the end of this node; so use a limited number of
-        names. The caller's fault: ValueError or TypeError for a wrong argument, and RuntimeError in another
-        event loop.
+        It is the same object as long as you keep it. A group without members that no code refers to is freed;
+        in a cluster, one or two minutes after its last use. With `actor`, type checkers know which messages the
+        members take. The caller's fault: ValueError or TypeError for a wrong argument, and RuntimeError in
+        another event loop.
         """
         check_name(checked_text("a group's name", name), "group")
         _check_actor_class("group", actor)

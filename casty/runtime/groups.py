@@ -31,13 +31,15 @@ YIELD_EVERY: Final = 256
 
 
 class Groups:
-    """The groups that code of this system has used, by name."""
+    """The groups of this system, by name. One lives as long as a member here or other code refers to it."""
 
     def __init__(self, host: Host[Cell]) -> None:
         self.host = host
-        self.found: dict[str, SharedGroup] = {}
-        self.on_new: Callable[[SharedGroup], None] = lambda group: None
-        """Gets each group when it is first used."""
+        self.found: WeakValueDictionary[str, SharedGroup] = WeakValueDictionary()
+        self.on_new: Callable[[str], None] = lambda name: None
+        """Gets the name of each group that is created."""
+        self.on_use: Callable[[SharedGroup], None] = lambda group: None
+        """Gets a group whenever code asks for it, and when its members change."""
         self.numbers = numbers_from(1)
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
         """Only those who wait for a change keep its event."""
@@ -47,7 +49,8 @@ class Groups:
         group = self.found.get(name)
         if group is None:
             group = self.found[name] = SharedGroup(self, name)
-            self.on_new(group)
+            self.on_new(name)
+        self.on_use(group)
         return group
 
     def members_here(self, name: str) -> tuple[int, list[str]]:
@@ -129,6 +132,10 @@ class SharedGroup(Group[Any]):
         self.number = next(self._groups.numbers)
         self._change()
 
+    @property
+    def has_members(self) -> bool:
+        return bool(self.here or self._elsewhere)
+
     def set_members_of(self, node_id: str, refs: tuple[ActorRef[Any], ...]) -> None:
         """Replaces the members on another node."""
         before = self._elsewhere.pop(node_id, ())
@@ -139,6 +146,7 @@ class SharedGroup(Group[Any]):
 
     def _change(self) -> None:
         self._refs = None
+        self._groups.on_use(self)
         self._groups.tell(self.name)
 
     @property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections import Counter
 from typing import Any
 
@@ -210,3 +211,13 @@ async def test_a_member_sends_to_all_without_waiting_for_itself() -> None:
         await talker.send("begin")
         async with asyncio.timeout(10):
             await done.wait()
+
+
+async def test_a_group_is_freed_after_its_last_member() -> None:
+    """[ACTOR-55]"""
+    async with ActorSystem() as system:
+        worker = await system.spawn(Worker)
+        group = weakref.ref(system.group("workers"))
+        assert system.group("workers").refs == (worker,)
+        await system.stop(worker)
+        assert group() is None

@@ -4,7 +4,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import Any, Final, cast
 
 from casty.actor import Actor, Context
@@ -17,15 +18,15 @@ from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry
 
 OPEN_MAX: Final = 100_000
-"""The most asks that wait for an answer. They are long, so a peer could otherwise fill the memory."""
+"""The most asks of one op that wait for an answer. They are long, so a peer could otherwise fill the memory."""
 
 SWEEP_SIZE_MIN: Final = 64
 
 LAST_ANSWERS_SECONDS: Final = 0.5
 """For the last answers of a node that shuts down. Only an actor that cannot be stopped needs so long."""
 
-type Place = tuple[str, str, object]
-"""The node that asks, the op and what it is about."""
+type Place = tuple[str, object]
+"""The node that asks, and what it is about."""
 
 
 class Service(Actor[dict[str, Any]]):
@@ -52,32 +53,28 @@ class Service(Actor[dict[str, Any]]):
             task.cancel()
 
 
-class ActorService(Service):
-    """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
+class OpenAsks:
+    """The asks of one op that wait for their answers. Each op has its own limit, so none blocks another."""
 
-    def __init__(self, registry: Registry, spawning: Spawning) -> None:
-        super().__init__()
+    def __init__(self, service: Service, registry: Registry) -> None:
+        self._service = service
         self._registry = registry
-        self._spawning = spawning
         self.open: dict[Place, tuple[MessageContext, asyncio.Task[None]]] = {}
         self._sweep_size = SWEEP_SIZE_MIN
-        self._spawned = 0
 
-    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+    def answer(
+        self, place: Place, ctx: Context[dict[str, Any]], find: Callable[[], Coroutine[Any, Any, object]]
+    ) -> None:
+        """Replies when `find` has the answer. An earlier ask of the same place fails."""
+        if place in self.open:
+            earlier, task = self.open.pop(place)
+            earlier.fail(CastyError("a later ask has replaced this one"))
+            task.cancel()
         self._make_room()
-        match msg:
-            case {"op": "watch", "actor": str(address), "node": str(node_id)}:
-                # By cell: the watch of an actor that has just ended must still get its answer.
-                self._answer((node_id, "watch", self._registry.find(address)), self._end_of(address), ctx)
-            case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
-                self._answer((node_id, "group", name), self._members_of(name, known), ctx)
-            case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
-                self._spawned += 1
-                place = "", "spawn", str(self._spawned)
-                self._answer(place, self._spawning.spawn(kind, name, msg["arguments"]), ctx)
-            case _:
-                error = f"{ACTOR} takes the ops watch, group and spawn with their fields, not {shown(msg)}"
-                raise ValueError(error)
+        task = self._service.reply_later(ctx, find())
+        if not task.done():
+            self.open[place] = cast("MessageContext", ctx), task
+            task.add_done_callback(lambda done: self._forget(place, done))
 
     def _make_room(self) -> None:
         """Forgets the asks whose connections have ended. Raises OverloadedError if too many are left."""
@@ -89,20 +86,33 @@ class ActorService(Service):
             raise OverloadedError(f"{OPEN_MAX:,} asks of {ACTOR} wait for an answer{self._registry.on_node()}")
         self._sweep_size = min(max(SWEEP_SIZE_MIN, 2 * len(self.open)), OPEN_MAX)
 
-    def _answer(self, place: Place, answer: Coroutine[Any, Any, Any], ctx: Context[dict[str, Any]]) -> None:
-        """Replies when the answer is there. An earlier ask of the same node about the same thing fails."""
-        if place in self.open:
-            earlier, task = self.open.pop(place)
-            earlier.fail(CastyError("a later ask has replaced this one"))
-            task.cancel()
-        task = self.reply_later(ctx, answer)
-        if not task.done():
-            self.open[place] = cast("MessageContext", ctx), task
-            task.add_done_callback(lambda done: self._forget(place, done))
-
     def _forget(self, place: Place, task: asyncio.Task[None]) -> None:
         if place in self.open and self.open[place][1] is task:
             del self.open[place]
+
+
+class ActorService(Service):
+    """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
+
+    def __init__(self, registry: Registry, spawning: Spawning) -> None:
+        super().__init__()
+        self._registry = registry
+        self._spawning = spawning
+        self.watches, self.groups, self.spawns = (OpenAsks(self, registry) for _ in range(3))
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        match msg:
+            case {"op": "watch", "actor": str(address), "node": str(node_id)}:
+                # By cell: the watch of an actor that has just ended must still get its answer.
+                cell = self._registry.find(address)
+                self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
+            case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
+                self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
+            case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
+                self.spawns.answer(("", ctx), ctx, partial(self._spawning.spawn, kind, name, msg["arguments"]))
+            case _:
+                error = f"{ACTOR} takes the ops watch, group and spawn with their fields, not {shown(msg)}"
+                raise ValueError(error)
 
     async def _end_of(self, address: str) -> list[str]:
         cell = self._registry.find(address)
@@ -121,7 +131,7 @@ class ActorService(Service):
 
     async def on_stop(self) -> None:
         """Answers the open watches first, because all actors of this node have ended."""
-        watches = [task for (_, op, _), (_, task) in self.open.items() if op == "watch"]
+        watches = [task for _, task in self.watches.open.values()]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)
         await super().on_stop()

@@ -154,7 +154,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
                 request = {"op": "group", "group": f"g{number}", "known": 0, "node": b.node_id}
                 asking = asyncio.create_task(there.ask(request, timeout=None))
                 asking.add_done_callback(lambda done: done.exception())
-            await until(lambda: len(actors.open) >= min(100, count))
+            await until(lambda: len(actors.groups.open) >= min(100, count))
 
         for number in range(4):
             async with client(a, node_id=f"b{number}") as b:
@@ -166,6 +166,11 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):
                 await b.ref("a", ACTOR).ask(request, timeout=BOUND)
+            a.register_actor(Member)
+            member = await b.spawn_on("a", Member)  # the other ops have limits of their own
+            ended = await until_it_waits(member.terminated())
+            await member.send("stop")
+            assert (await within(ended)).reason == "stopped"
 
 
 async def test_an_actor_of_another_node_is_added_there() -> None:
@@ -174,3 +179,38 @@ async def test_an_actor_of_another_node_is_added_there() -> None:
         await b.spawn(Probe[str], name="probe")
         with pytest.raises(ValueError, match="probe on node b> does not live in this system"):
             a.group("members").join(await a.lookup("probe", timeout=BOUND))
+
+
+async def test_groups_without_members_are_freed_on_both_nodes(virtual_time: None) -> None:
+    """[ACTOR-55], GROUP-1: their tasks and their asks end, and a later use finds the members again."""
+    async with pair() as (a, b):
+        tasks = len(asyncio.all_tasks())
+        for number in range(50):
+            ref = await a.spawn(Probe[str])
+            a.group(f"room/{number}").join(ref)
+            await within(b.group(f"room/{number}").wait())
+            await a.stop(ref)
+        a.group("members")
+        await asyncio.sleep(125)
+        assert len(asyncio.all_tasks()) <= tasks
+        for each in (a, b):
+            assert not each._parts.node.registry.groups.found
+            assert not each._parts.remote.asks.waiting
+        await b.spawn(Member)
+        await within(a.group("members").wait())
+
+
+@pytest.mark.parametrize("reason", ["the object", "a member", "uses"])
+async def test_a_group_that_is_needed_is_kept(reason: str, virtual_time: None) -> None:
+    """[ACTOR-55]: so it knows a new member without a wait."""
+    async with pair() as (a, b):
+        kept = [a.group("members")][: reason == "the object"]
+        before = [await b.spawn(Member)] if reason == "a member" else []
+        for _ in range(10):
+            await asyncio.sleep(55)
+            if reason == "uses":
+                a.group("members")
+        new = await b.spawn(Member)
+        await asyncio.sleep(1)
+        assert set(a.group("members").refs) == {*before, new}
+        assert all(group is a.group("members") for group in kept)
