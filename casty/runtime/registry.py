@@ -84,11 +84,11 @@ class Registry(Host["Cell"]):
         self.bind()
         if self.nested >= NESTED_MAX:
             await asyncio.sleep(0)
-        cell = self._admit(actor, args, name, supervision, kwargs, parent)
+        cell = self.admit(actor, args, name, supervision, kwargs, parent)
         await cell.start()
         return cell.ref
 
-    def _admit(
+    def admit(
         self,
         actor: Callable[..., Actor[Any]],
         args: tuple[Any, ...],
@@ -97,7 +97,10 @@ class Registry(Host["Cell"]):
         kwargs: dict[str, Any],
         parent: Cell | None,
     ) -> Cell:
-        """Checks, constructs and registers an actor. Without an `await`, so that no name is used twice."""
+        """Checks, constructs and registers an actor. Without an `await`, so that no name is used twice.
+
+        The caller must start it at once.
+        """
         if self.is_closed and not _is_in_restart(parent):
             raise SystemStoppedError("the actor system has been shut down and spawns no more actors")
         if parent is not None and not (parent.is_open or parent.is_restarting):

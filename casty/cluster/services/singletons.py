@@ -22,6 +22,7 @@ from casty.cluster.services.leases import Lease, LeaseClient
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorNotFoundError,
+    ActorStartError,
     ActorStoppedError,
     CastyError,
     LeaseLostError,
@@ -31,12 +32,15 @@ from casty.errors import (
 )
 from casty.raft.types import NodeId
 from casty.runtime.cell import Cell
-from casty.runtime.local_ref import LocalRef
 
 logger = logging.getLogger(__name__)
 
-CANCELS: Final = 4
-"""How often an actor is cancelled that does not stop, until its lease ends."""
+CANCELS: Final = 32
+"""How often an actor is cancelled that does not stop: each time after a quarter of the rest of its lease.
+
+One is needed for each generation of its descendants, because a parent's `on_stop` begins after theirs."""
+
+CANCEL_SECONDS_MIN: Final = 0.001
 
 LATE_SECONDS: Final = 0.1
 """After the end of the lease, until the log says that the actor still runs."""
@@ -135,23 +139,32 @@ class Singletons:
     async def _serve(
         self, name: str, make: Callable[[], Actor[Any]], lease: Lease, supervision: Supervision | None
     ) -> None:
-        """Runs the actor until it ends or the lease is lost."""
-        here = self._node.known_as
+        """Runs the actor until it ends or the lease is lost, which may also happen while it starts."""
         try:
-            ref = await self._node.registry.spawn(make, (), name, supervision, {}, None)
+            cell = self._node.registry.admit(make, (), name, supervision, {}, None)
         except SystemStoppedError:
             raise
         except (CastyError, TypeError, ValueError) as error:
-            logger.error("singleton %s did not start on node %s: %s", name, here, text_of(error))
+            self._log_failed_start(name, error)
             return
-        logger.info("node %s runs singleton %s (token %d)", here, name, lease.token)
-        assert isinstance(ref, LocalRef), "the actor was spawned here"
-        cell = ref.cell
+        self._node.create_task(self._start(cell, lease), eager=True)
         try:
             await cell.wait_stopped()
         except asyncio.CancelledError:
             await self._stop(cell, lease)
             raise
+
+    async def _start(self, cell: Cell, lease: Lease) -> None:
+        name = cell.ref.address
+        try:
+            await cell.start()
+        except ActorStartError as error:
+            self._log_failed_start(name, error)
+        else:
+            logger.info("node %s runs singleton %s (token %d)", self._node.known_as, name, lease.token)
+
+    def _log_failed_start(self, name: str, error: Exception) -> None:
+        logger.error("singleton %s did not start on node %s: %s", name, self._node.known_as, text_of(error))
 
     async def _stop(self, cell: Cell, lease: Lease) -> None:
         """Stops the actor before the lease ends. If it has ended, because this process was stopped, at once.
@@ -159,13 +172,15 @@ class Singletons:
         Returns only when the actor has stopped, because the lease is given back then.
         """
         cell.kill()
-        stopped, pause = asyncio.ensure_future(cell.wait_stopped()), lease.seconds_left / CANCELS
+        stopped = asyncio.ensure_future(cell.wait_stopped())
         for _ in range(CANCELS):
-            await asyncio.wait([stopped], timeout=pause)
-            for relative in cell.subtree() if not stopped.done() else ():
+            await asyncio.wait([stopped], timeout=max(lease.seconds_left / 4, CANCEL_SECONDS_MIN))
+            if stopped.done():
+                return
+            for relative in cell.subtree():
                 if relative.task is not None:
                     relative.task.cancel()  # it cleans up in `receive` or in `on_stop`
-        await asyncio.wait([stopped], timeout=LATE_SECONDS)
+        await asyncio.wait([stopped], timeout=lease.seconds_left + LATE_SECONDS)
         if not stopped.done():
             text = (
                 "singleton %s cannot be stopped on node %s, and its lease has ended: another node may run one"

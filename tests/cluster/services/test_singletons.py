@@ -19,7 +19,7 @@ from casty import (
     StorageError,
     SystemStoppedError,
 )
-from casty.testing import Probe
+from casty.testing import Cluster, Probe
 from tests.cluster.harness import BOUND, client, cluster, meshed, node, others, until, within
 from tests.support import logged
 
@@ -225,3 +225,49 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
             await until(lambda: seen == ["cancelled", True])
         await until(lambda: len(leases) == 2)
         assert leases[1].token > leases[0].token
+
+
+@pytest.mark.parametrize("depth", [1, 8])
+@pytest.mark.parametrize("phase", ["start", "failed start", "restart", "work"])
+async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtual_time: None) -> None:
+    """[ACTOR-53]: whatever the actor does when the lease is lost."""
+    held: list[bool] = []
+
+    class Flusher(Probe[str]):
+        stop_timeout = None
+
+        def __init__(self, lease: Lease, depth: int = depth) -> None:
+            super().__init__()
+            self.lease, self.depth = lease, depth
+
+        async def on_start(self) -> None:
+            if self.depth:
+                await self.context.spawn(Flusher, self.lease, self.depth - 1)
+
+        async def on_stop(self) -> None:
+            for _ in range(6000):
+                held.append(self.lease.is_held)
+                await asyncio.sleep(0.01)
+
+    class Root(Flusher):
+        supervision = Restart()
+
+        async def on_start(self) -> None:
+            await super().on_start()
+            if phase == "start":
+                await asyncio.sleep(60)
+            elif phase == "failed start":
+                raise OSError
+            elif phase == "restart":
+                await self.context.self_ref.send("fail")
+
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            raise ValueError(msg)
+
+    nodes = Cluster()
+    await nodes.start(3)
+    await nodes.run_on("n1", lambda system: system.singleton("job", Root))
+    await asyncio.sleep(1)
+    nodes.partition({"n1"}, {"n2", "n3"})
+    await asyncio.sleep(20)
+    assert set(held) == {True}
