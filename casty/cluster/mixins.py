@@ -494,7 +494,7 @@ class LogReplicationMixin(ClusterSystem):
         duration: float = 10.0,
         supervision: Supervision | None = None,
     ) -> ActorRef[T]:
-        """Runs one actor for the whole cluster. Call this on every node that may run it.
+        """Runs one actor for the whole cluster. Call this on every node that may run it, also before the start.
 
         One of these nodes gets a lease, calls `make(lease)` and spawns the actor under this name. When the
         actor has ended or its node is shut down, the next node does so at once. After a crash or when the node
@@ -506,7 +506,8 @@ class LogReplicationMixin(ClusterSystem):
         `lookup`.
 
         Raises NameTakenError for a second call on this node or if another actor here has the name, TypeError or
-        ValueError for an invalid argument, and StorageError, SystemStoppedError and RuntimeError as `lease`.
+        ValueError for an invalid argument, StorageError and SystemStoppedError as `lease`, and RuntimeError
+        with `member=False`.
         """
         strategy = checked_strategy(supervision) if supervision is not None else None
         checked_callable("make", make)

@@ -108,6 +108,7 @@ class Parts:
         if options.member:
             await self._spawn(ACTOR, Operations, self.raft_host, self.remote, self.leader_calls)
             await self._spawn(LOG_ACTOR, LogService, self.raft_host)
+        self.singletons.start()
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(node.loop, options.heartbeat_interval, str(node.known_as))
             self._watchdog.start()

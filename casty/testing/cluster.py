@@ -49,9 +49,9 @@ class Cluster:
         """Starts the nodes, and returns when the cluster has formed.
 
         The result is the test's own node, which is connected to all others, but no member. `setup` is called
-        with each new system before it starts, also after a restart: call `replicate` and `spawn` there.
-        `options` are those of `DistributedActorSystem`, for the members. The test's node gets `cluster` and
-        `context`, too, because all nodes must share these.
+        with each new system before it starts, also after a restart: call `replicate`, `spawn` and `singleton`
+        there. `options` are those of `DistributedActorSystem`, for the members. The test's node gets `cluster`
+        and `context`, too, because all nodes must share these.
 
         Raises what `setup` or the start of a node raises, and RuntimeError outside of virtual time or if the
         cluster was started before.

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final
@@ -94,6 +94,14 @@ class Singletons:
         self._remote = remote
         self._leases = leases
         self._names: set[str] = set()
+        self._early: list[Callable[[], Coroutine[Any, Any, None]]] | None = []
+        """What runs the singletons that were added before the start; None after it."""
+
+    def start(self) -> None:
+        """Begins to wait for the leases of the singletons that were added before."""
+        early, self._early = self._early or [], None
+        for run in early:
+            self._node.create_task(run())
 
     async def add(
         self,
@@ -104,13 +112,19 @@ class Singletons:
     ) -> ActorRef[Any]:
         """Lets this node run the actor when it gets the lease. Raises NameTakenError for a second call, or if
         another actor has the name."""
-        await self._leases.require_log("singleton()")
+        if self._early is None or not self._node.options.member:
+            await self._leases.require_log("singleton()")
+        self._node.require_not_over("singleton()")
         if name in self._names:
             raise NameTakenError(f"singleton({name!r}, ...) was called on this node before")
         if self._node.registry.find(name) is not None:  # it would get messages for the singleton
             raise NameTakenError(f"singleton({name!r}, ...) needs the name of an actor that lives on this node")
         self._names.add(name)
-        self._node.create_task(self._run(name, make, duration, supervision))
+        run = partial(self._run, name, make, duration, supervision)
+        if self._early is None:
+            self._node.create_task(run())
+        else:
+            self._early.append(run)
         return SingletonRef(self, name)
 
     # ------------------------------------------------------------------------------------------ the actor
@@ -224,6 +238,8 @@ class Singletons:
     async def ask(self, name: str, message: Any, timeout: float | None) -> Any:
         """Waits for the actor if none runs. Raises ActorNotFoundError if there is none in time, and the errors
         of `ActorRef.ask`."""
+        if not self._node.is_started:
+            await self._node.require_running("ask() of a singleton")
         loop = self._node.loop
         deadline = None if timeout is None else loop.time() + timeout
         while True:

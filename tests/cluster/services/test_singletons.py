@@ -13,6 +13,7 @@ from casty import (
     ActorStoppedError,
     Context,
     DeadLetter,
+    DistributedActorSystem,
     Lease,
     NameTakenError,
     Restart,
@@ -271,3 +272,21 @@ async def test_no_descendant_works_after_the_lease(phase: str, depth: int, virtu
     nodes.partition({"n1"}, {"n2", "n3"})
     await asyncio.sleep(20)
     assert set(held) == {True}
+
+
+async def test_a_singleton_can_be_declared_before_the_start(virtual_time: None) -> None:
+    """[ACTOR-53]: so the `setup` of a test can do it, also for a node that is restarted."""
+
+    async def setup(system: DistributedActorSystem) -> None:
+        ref = await system.singleton("scheduler", Scheduler)
+        with pytest.raises(RuntimeError, match="needs a started node"):
+            await ref.ask("who")
+
+    nodes, tokens = Cluster(), list[int]()
+    system = await nodes.start(3, setup)
+    for _ in range(4):
+        await asyncio.sleep(1)
+        where, token = await (await system.lookup("scheduler")).ask("who")
+        tokens.append(token)
+        await nodes.restart(where)
+    assert tokens == sorted(set(tokens))
