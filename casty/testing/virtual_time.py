@@ -1,4 +1,4 @@
-"""`run`: runs a test's coroutine in virtual time."""
+"""`run` runs a test's coroutine in virtual time. `Runner` runs several in one event loop, for fixtures."""
 
 from __future__ import annotations
 
@@ -35,45 +35,65 @@ def run[T](main: Callable[[], Coroutine[Any, Any, T]], *, seed: int = 0, timeout
     `timeout` seconds of virtual time. The error names the tasks and where they wait. Without `timeout`, the
     limit is a million events: about two hours of a cluster. Raises RuntimeError in a running event loop.
     """
-    if asyncio._get_running_loop() is not None:
-        msg = "run() cannot be called from a running event loop; await the coroutine instead"
-        raise RuntimeError(msg)
-    clock = Clock()
-    host = Host(clock, Network(clock, seed, Quality()), ADDRESS, seed, SYNC_SECONDS)
-    state = random.getstate()
-    random.seed(seed)
-    coroutine = main()
-    process = host.start(lambda process: coroutine)
+    runner = Runner(seed)
     try:
+        task = runner.start(main(), "main")
+        runner.wait(task, timeout)
+        runner.finish()
+        return task.result()
+    finally:
+        runner.close()
+
+
+class Runner:
+    """An event loop in virtual time that runs only during `wait`. Its tasks share their context variables."""
+
+    def __init__(self, seed: int = 0) -> None:
+        if asyncio._get_running_loop() is not None:
+            msg = "run() cannot be called from a running event loop; await the coroutine instead"
+            raise RuntimeError(msg)
+        self._clock = clock = Clock()
+        self._host = Host(clock, Network(clock, seed, Quality()), ADDRESS, seed, SYNC_SECONDS)
+        self._process = self._host.start(lambda process: asyncio.sleep(0))
+        self._context = self._process.context.copy()
+        self.loop = self._process.loop
+        self._random_state = random.getstate()
+        random.seed(seed)
+
+    def start[T](self, work: Coroutine[Any, Any, T], name: str) -> asyncio.Task[T]:
+        return self.loop.create_task(work, name=name, context=self._context)
+
+    def wait(self, future: asyncio.Future[Any], timeout: float | None = None) -> None:
+        """Runs until the future is done. Raises AssertionError as `run` does."""
+        clock, events_max = self._clock, self._clock.happened + EVENTS_MAX
         clock.run(
-            SECONDS_MAX if timeout is None else timeout,
-            lambda: _is_done(process) or (timeout is None and clock.happened > EVENTS_MAX),
+            clock.now + (SECONDS_MAX if timeout is None else timeout),
+            lambda: future.done() or (timeout is None and clock.happened > events_max),
         )
-        if not _is_done(process):
+        if not future.done():
             why = f"the test has not ended after {clock.now:.0f} s of virtual time"
             if clock.is_idle:
                 why = "deadlock: all tasks wait, and no timer runs (a blocking call needs asyncio.to_thread)"
-            raise AssertionError(f"{why}. These tasks wait:\n{_waiting(process)}")
-        _cancel_the_rest(process)
-        assert process.main is not None
-        result: T = process.main.result()
-        return result
-    finally:
-        host.leave()
-        random.setstate(state)
+            raise AssertionError(f"{why}. These tasks wait:\n{_waiting(self._process)}")
 
+    def finish(self) -> None:
+        """Cancels the tasks that are left, and then closes the async generators, as `asyncio.run` does."""
+        tasks = self.loop.tasks()
+        for task in tasks:
+            task.cancel()
+        self._outlast(tasks)
+        self._outlast([self.start(self.loop.shutdown_asyncgens(), "the end of async generators")])
 
-def _is_done(process: Process) -> bool:
-    return process.main is not None and process.main.done()
+    def _outlast(self, tasks: list[asyncio.Task[Any]]) -> None:
+        if not self._clock.run(self._clock.now + CANCEL_SECONDS, lambda: all(task.done() for task in tasks)):
+            raise AssertionError(
+                f"tasks continue {CANCEL_SECONDS:g} s after the test:\n{_waiting(self._process)}"
+            )
 
-
-def _cancel_the_rest(process: Process) -> None:
-    tasks = process.loop.tasks()
-    for task in tasks:
-        task.cancel()
-    clock = process.host.clock
-    if tasks and not clock.run(clock.now + CANCEL_SECONDS, lambda: all(task.done() for task in tasks)):
-        raise AssertionError(f"tasks continue {CANCEL_SECONDS:g} s after the test:\n{_waiting(process)}")
+    def close(self) -> None:
+        """Ends everything at once."""
+        self._host.leave()
+        random.setstate(self._random_state)
 
 
 def _waiting(process: Process) -> str:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import random
+import sys
 import threading
 import time
+from collections.abc import AsyncGenerator
 
 import pytest
 
@@ -71,7 +73,7 @@ def test_a_test_that_never_ends_is_reported(monkeypatch: pytest.MonkeyPatch) -> 
     with pytest.raises(AssertionError, match="not ended after 100 s of virtual time"):
         run(main, timeout=100)
     monkeypatch.setattr("casty.testing.virtual_time.EVENTS_MAX", 50)
-    with pytest.raises(AssertionError, match="not ended after 50 s of virtual time"):
+    with pytest.raises(AssertionError, match="not ended after 49 s of virtual time"):
         run(main)
 
 
@@ -211,3 +213,29 @@ def test_a_probe_watches() -> None:
                 await probe.expect_terminated(silent)
 
     run(main)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_async_generators_are_closed_as_by_asyncio(is_kept: bool) -> None:
+    """One that is dropped at once, and one that is kept at the end."""
+    events, kept = list[str](), list[object]()
+
+    async def rows() -> AsyncGenerator[int]:
+        try:
+            yield 1
+        finally:
+            await asyncio.sleep(1)
+            events.append("closed")
+
+    async def main() -> None:
+        generators = [rows()]
+        await anext(generators[0])
+        kept.extend(generators if is_kept else [])
+        generators.clear()
+        await asyncio.sleep(2)
+        events.append("end")
+
+    hooks = sys.get_asyncgen_hooks()
+    run(main)
+    assert events == (["end", "closed"] if is_kept else ["closed", "end"])
+    assert sys.get_asyncgen_hooks() == hooks

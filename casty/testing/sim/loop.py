@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import heapq
+import sys
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor
@@ -67,6 +68,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._is_turning = False
         self._closed = False
         self._thread = get_ident()
+        base: Any = self
+        self._generator_hooks = base._asyncgen_firstiter_hook, base._asyncgen_finalizer_hook
+        """Those of `run_forever`: they close an async generator that is no longer used."""
 
     # ----------------------------------------------------------------------------------------- its iterations
 
@@ -92,11 +96,14 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         if self.clock.now >= self.free_at:
             self._is_turning = True
             asyncio._set_running_loop(self)
+            hooks = sys.get_asyncgen_hooks()
+            sys.set_asyncgen_hooks(*self._generator_hooks)
             try:
                 self._run_what_is_ready()
                 while self._ready and self.clock.jump(self.free_at):
                     self._run_what_is_ready()
             finally:
+                sys.set_asyncgen_hooks(*hooks)
                 asyncio._set_running_loop(None)
                 self._is_turning = False
         self._arm()
