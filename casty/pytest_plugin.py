@@ -5,33 +5,79 @@ pytest imports this module in every project, so it imports nothing of Casty unti
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
+from collections.abc import Callable, Generator
+from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
     from casty.testing import Cluster
+    from casty.testing.virtual_time import Runner
+
+_RUNNER: pytest.StashKey[Callable[[], Runner]] = pytest.StashKey()
+"""Gives the event loop of a test and of its fixtures. The first call creates it."""
 
 
 @pytest.fixture
-def virtual_time(request: pytest.FixtureRequest) -> None:
-    """Runs the `async def` test with `casty.testing.run`: waiting takes no time."""
-    item = request.node
+def virtual_time(request: pytest.FixtureRequest) -> Generator[None]:
+    """Runs the `async def` test and its async fixtures as `casty.testing.run` does: waiting takes no time."""
+    from casty.testing.virtual_time import Runner
+
+    item, at_end = request.node, contextlib.ExitStack()
     test = item.obj
-    if not inspect.iscoroutinefunction(test):
-        return  # it calls `run` itself
+
+    @functools.cache
+    def runner() -> Runner:
+        made = Runner()
+        at_end.callback(made.close)
+        at_end.callback(made.finish)
+        return made
 
     @functools.wraps(test)
     def run_test(**arguments: Any) -> None:
-        from casty.testing import run
+        runner().run(test(**arguments), "main")
 
-        run(lambda: test(**arguments))
+    item.stash[_RUNNER] = runner
+    if inspect.iscoroutinefunction(test):  # any other test calls `run` itself
+        item.obj = run_test
+        # Other plugins for async tests have a method of their own, which expects a coroutine.
+        item.runtest = functools.partial(pytest.Function.runtest, item)
+    with at_end:
+        yield
+    item.obj = test  # for a plugin that runs the test again
+    del item.stash[_RUNNER]
 
-    item.obj = run_test
-    # Other plugins for async tests have a method of their own, which expects a coroutine.
-    item.runtest = functools.partial(pytest.Function.runtest, item)
+
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)
+def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object]:
+    """Runs an async fixture of a test in virtual time in the test's event loop. Other plugins do not see it."""
+    function = fixturedef.func
+    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    if not is_async or request.scope != "function" or "virtual_time" not in request.fixturenames:
+        yield
+        return
+
+    def run_fixture(**arguments: Any) -> Generator[object]:
+        request.getfixturevalue("virtual_time")  # so it ends after this fixture
+        runner, bound = request.node.stash[_RUNNER](), function
+        if isinstance(function, MethodType) and isinstance(request.instance, type(function.__self__)):
+            bound = MethodType(function.__func__, request.instance)
+        name = f"fixture {request.fixturename}"
+        if inspect.iscoroutinefunction(function):
+            yield runner.run(bound(**arguments), name)
+        else:
+            with runner.entered(contextlib.asynccontextmanager(bound)(**arguments), name) as value:
+                yield value
+
+    fixturedef.func = run_fixture
+    try:
+        yield
+    finally:
+        fixturedef.func = function
 
 
 @pytest.fixture

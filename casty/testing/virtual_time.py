@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from typing import Any
 
+from casty.base.futures import resolve
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process, awaited
@@ -75,6 +77,38 @@ class Runner:
             if clock.is_idle:
                 why = "deadlock: all tasks wait, and no timer runs (a blocking call needs asyncio.to_thread)"
             raise AssertionError(f"{why}. These tasks wait:\n{_waiting(self._process)}")
+
+    def run[T](self, work: Coroutine[Any, Any, T], name: str) -> T:
+        """Runs the coroutine to its end. Other tasks stay."""
+        task = self.start(work, name)
+        try:
+            self.wait(task)
+        finally:
+            task.cancel()
+        return task.result()
+
+    @contextmanager
+    def entered[T](self, manager: AbstractAsyncContextManager[T], name: str) -> Generator[T]:
+        """Enters and leaves `manager` in one task, as task groups, timeouts and nodes need it."""
+        value: asyncio.Future[T] = self.loop.create_future()
+        may_leave: asyncio.Future[None] = self.loop.create_future()
+
+        async def hold() -> None:
+            async with manager as result:
+                value.set_result(result)
+                await may_leave
+
+        task = self.start(hold(), name)
+        task.add_done_callback(lambda _: value.cancel())
+        self.wait(value)
+        if value.cancelled():
+            task.result()
+        try:
+            yield value.result()
+        finally:
+            resolve(may_leave, None)
+            self.wait(task)
+            task.result()
 
     def finish(self) -> None:
         """Cancels the tasks that are left, and then closes the async generators, as `asyncio.run` does."""

@@ -35,6 +35,41 @@ def test_a_cluster_in_run(cluster):
         await cluster.start(1)
         return await cluster.leader()
     assert run(main) == "n1"
+
+events = []
+
+@pytest.fixture
+async def system(cluster):
+    return await cluster.start(1)
+
+@pytest.fixture
+async def tasks():
+    async with asyncio.TaskGroup() as group:
+        yield group
+    events.append(asyncio.get_running_loop().time() > 3600)
+
+class TestFixtures:
+    @pytest.fixture(autouse=True)
+    async def prepare(self):
+        self.loop = asyncio.get_running_loop()
+
+    async def test_they_share_the_loop_of_the_test(self, tasks, system, cluster):
+        assert self.loop is asyncio.get_running_loop()
+        assert await cluster.leader() == "n1"
+        await cluster.kill("n1")
+        await system.shutdown()
+        tasks.create_task(asyncio.sleep(3600))
+
+def test_they_have_ended():
+    assert events == [True]
+
+@pytest.fixture
+async def broken(virtual_time):
+    raise ValueError("the fixture's own message")
+    yield
+
+async def test_a_broken_fixture(broken):
+    pass
 """
 
 OTHER_PLUGIN = """
@@ -64,5 +99,6 @@ def test_async_tests_run_in_virtual_time(tmp_path: Path) -> None:
         text=True,
         check=False,
     )
-    assert "1 failed, 5 passed" in done.stdout, done.stdout
+    assert "1 failed, 7 passed, 1 error" in done.stdout, done.stdout
     assert "the test's own message" in done.stdout
+    assert "ValueError: the fixture's own message" in done.stdout
