@@ -8,17 +8,19 @@ import logging
 import os
 import shlex
 import time
+from collections.abc import Iterable, Sequence
 
 from casty.base import platform
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
-from casty.cli.admin.status import show_status
+from casty.cli.admin.report import Report, Status, several_clusters
+from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.services.leader import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.errors import ActorNotFoundError, CastyError, CommitUncertainError
+from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
 from casty_console import complain
 
 FIND_ATTEMPTS = 5
@@ -59,29 +61,51 @@ def _options(arguments: argparse.Namespace) -> str:
     )
 
 
-async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
-    """Joins the cluster as a node that only asks others, for as long as the command takes."""
-    node_id = arguments.node_id or f"operator-{platform.current().random.getrandbits(32):08x}"
-    async with DistributedActorSystem(
+def _client(arguments: argparse.Namespace, settings: Settings, seeds: Sequence[str]) -> DistributedActorSystem:
+    """A node that only asks others."""
+    return DistributedActorSystem(
         "127.0.0.1",
         0,
-        settings.seeds,
-        node_id=node_id,
+        seeds,
+        node_id=arguments.node_id or f"operator-{platform.current().random.getrandbits(32):08x}",
         advertise=NOWHERE,
         cluster=settings.cluster,
         member=False,
         tls=settings.tls,
-    ) as system:
+    )
+
+
+async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
+    """Joins the cluster for as long as the command takes."""
+    async with _client(arguments, settings, settings.seeds) as system:
         why_not = await _find(system, len(settings.seeds))
         if why_not is not None:
             complain(
                 f"casty {arguments.command}: no node of cluster {settings.cluster!r} can be asked: {why_not}"
             )
             return EXIT_UNREACHABLE
-        end = time.monotonic() + ANSWER_SECONDS
-        while parts_of(system).mesh.address_book.is_reaching_seeds and time.monotonic() < end:
+        parts, end = parts_of(system), time.monotonic() + ANSWER_SECONDS
+        while parts.mesh.address_book.is_reaching_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
-        return await COMMANDS[arguments.command](system, arguments)
+        seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.peers.affiliation.at_seeds.items()}
+        if len(seeds) < 2:
+            return await COMMANDS[arguments.command](system, arguments)
+    return await _report_clusters(arguments, settings, seeds.values())
+
+
+async def _report_clusters(arguments: argparse.Namespace, settings: Settings, seeds: Iterable[str]) -> int:
+    """Says that the seeds lead to several clusters. One client belongs to one of them (spec CLIENT-1)."""
+    nodes: dict[str, Status | None] = {}
+    for seed in seeds:
+        async with _client(arguments, settings, [seed]) as system:
+            await _find(system, 1)
+            for node_id, status in (await look(system)).nodes.items():
+                nodes[f"{node_id} (via {seed})" if node_id in nodes else node_id] = status
+    report = Report(nodes)
+    if arguments.command != "status":
+        raise ChangeRefusedError(f"nothing was done. {several_clusters(report) or 'Check the seeds.'}")
+    print(rendered(report, arguments))
+    return report.exit_status
 
 
 async def _find(system: DistributedActorSystem, seeds: int) -> str | None:

@@ -113,15 +113,19 @@ def shown(report: Report, options: str) -> str:
     return "\n".join([*table(report, is_coloured=is_coloured()), "", *conclusions(report, options)])
 
 
+def rendered(report: Report, arguments: argparse.Namespace) -> str:
+    """The report as `casty status` prints it."""
+    if arguments.json:
+        return json.dumps(report.summary(), default=bytes.hex)
+    return shown(report, arguments.options)
+
+
 async def show_status(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Prints the state of the cluster, once or until it is interrupted. Returns the exit status."""
     while True:
         report = await look(system)
-        if arguments.json:
-            print(json.dumps(report.summary(), default=bytes.hex), flush=True)
-        else:
-            text = shown(report, arguments.options)
-            print(_page(text) if arguments.watch else text, flush=True)
+        text = rendered(report, arguments)
+        print(_page(text) if arguments.watch and not arguments.json else text, flush=True)
         if not arguments.watch:
             return report.exit_status
         await asyncio.sleep(WATCH_SECONDS)
