@@ -39,7 +39,7 @@ from casty.errors import (
     StorageError,
 )
 from casty.raft.events import Committed, Restored, Stored
-from casty.raft.types import Entry, EntryKind, Index, Snapshot
+from casty.raft.types import Entry, EntryKind, Index, Millis, Snapshot
 from casty.replication.lease_table import LEASES, PendingLeases
 from casty.replication.machines import (
     ApplyCallback,
@@ -151,6 +151,8 @@ class Applier:
         skips: Skips | None = None,
         random: Random | None = None,
     ) -> None:
+        self.last_time = Millis(0), 0.0
+        """The time of the log after the last entry that was applied here, and that of the event loop then."""
         self.last_applied = Index(0)
         self.machines = StateMachines()
         self.calls = CallbackCalls()
@@ -396,7 +398,8 @@ class Applier:
             schedule.bytes += (size := len(entry.data))
             self._waiting_bytes -= size
             self._in_a_row += 1
-            if self._in_a_row >= YIELD_EVERY or time() >= self._yield_at:
+            self.last_time = self.machines.time, (now := time())
+            if self._in_a_row >= YIELD_EVERY or now >= self._yield_at:
                 await self._let_others_run()
                 if self._ended is not None:
                     return

@@ -24,7 +24,7 @@ from casty.raft.events import Outcome, Role, TransferRequested
 from casty.raft.types import Index, Millis, ServerId
 from casty.replication.compatibility import Compatibility
 from casty.replication.divergence import Agreement, Difference, majority_against
-from casty.replication.log_time import LogClock, majority_time
+from casty.replication.log_time import AHEAD_RATE, LogClock, majority_time
 from casty.wire.messages import Peers
 
 logger = logging.getLogger(__name__)
@@ -139,9 +139,13 @@ class Health(MeshObserver):
     def now(self) -> Millis:
         """The time for a command that this node appends."""
         uptime = self._platform.uptime()
-        least = self._clock.advance(self._applier.machines.time / 1000, uptime)
-        agreed = self._agreed_time(uptime)
+        least, agreed = self._least_time(uptime), self._agreed_time(uptime)
         return Millis(int(1000 * (least or self._platform.time() if agreed is None else max(least, agreed))))
+
+    def _least_time(self, uptime: float) -> float:
+        time, applied_at = self._applier.last_time
+        continued = time and time / 1000 + AHEAD_RATE * (self._node.loop.time() - applied_at)
+        return self._clock.advance(max(self._applier.machines.time / 1000, continued), uptime)
 
     def _agreed_time(self, uptime: float) -> float | None:
         voters, me, reports = self._voters, self._node.server, self._reports
@@ -156,10 +160,7 @@ class Health(MeshObserver):
     def clock_errors(self) -> tuple[float, float]:
         """The seconds by which this node's clock, and the time of the log, are ahead of the voters' clocks."""
         uptime = self._platform.uptime()
-        least, agreed = (
-            self._clock.advance(self._applier.machines.time / 1000, uptime),
-            self._agreed_time(uptime),
-        )
+        least, agreed = self._least_time(uptime), self._agreed_time(uptime)
         return (0.0, 0.0) if agreed is None else (self._platform.time() - agreed, max(0.0, least - agreed))
 
     def _warn(self) -> None:
