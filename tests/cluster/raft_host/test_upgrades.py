@@ -333,3 +333,15 @@ async def test_nodes_of_a_later_version_can_join_this_one(monkeypatch: pytest.Mo
     )
     async with cluster() as nodes:
         assert await within((await leader_of(nodes)).append_command(1))
+
+
+@pytest.mark.parametrize("later", [Pay1, Pay2])
+async def test_a_field_with_its_default_does_not_prevent_a_rollback(tmp_path: Path, later: type) -> None:
+    """COMMIT-8: although all members had the field when the command was appended."""
+    async with node(size=1, node_id="n1", persistence_dir=tmp_path) as new:
+        with_ledger(new, NEW)
+        await executed(new, [Pay2(5)])
+    async with node(size=1, node_id="n1", persistence_dir=tmp_path) as old:
+        ledger = with_ledger(old, {"shop.Pay": later})
+        await old.wait_ready(BOUND)
+    assert ledger.seen == [[later(5)]]

@@ -1,0 +1,125 @@
+"""Clients, sessions and tokens when another cluster takes the place of theirs."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import DistributedActorSystem, NotExecutedError
+from casty.cli.main import main
+from casty.cluster.node.address import Address
+from casty.cluster.raft_host.affiliation import Affiliation
+from casty.raft.types import ClusterId, NodeId, StoreId
+from casty.wire.messages import Hello
+from tests.cluster.harness import BOUND, client, free_port, node, until
+from tests.cluster.notes import Notes
+
+A, B = ClusterId(b"a" * 16), ClusterId(b"b" * 16)
+SEED = Address("seed", 1)
+
+
+def member(notes: Notes, port: int, directory: Path | None) -> DistributedActorSystem:
+    system = node(size=1, node_id="n1", port=port, persistence_dir=directory)
+    system.replicate("notes", notes)
+    return system
+
+
+async def note(system: DistributedActorSystem, line: str) -> None:
+    assert await system.execute(line, to="notes", timeout=BOUND) == line
+
+
+async def token(system: DistributedActorSystem) -> int:
+    async with system.lease("x") as lease:
+        return lease.token
+
+
+async def recover(directory: Path) -> None:
+    assert await asyncio.to_thread(main, ["recover", str(directory), "--new-cluster", "--yes"]) == 0
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_sessions_and_tokens_of_a_new_cluster_are_new(
+    tmp_path: Path, has_snapshot: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """RESTORE-1, RESTORE-2, CLIENT-2: also if one old state begins two clusters, one after the other."""
+    port, old = free_port(), tmp_path / "old"
+    async with member(Notes(), port, old) as n1:
+        await note(n1, "first")
+        assert not has_snapshot or await n1.create_snapshot()
+        await note(n1, "second")
+    for name in ("new", "newer"):
+        shutil.copytree(old, tmp_path / name)
+    async with client(f"127.0.0.1:{port}") as worker:
+        async with member(Notes(), port, old) as n1:
+            await note(worker, "lost")
+            tokens = [await token(n1)]
+        await recover(tmp_path / "new")
+        async with member(notes := Notes(), port, tmp_path / "new") as n1, client(n1) as other:
+            for system, line in ((other, "b1"), (other, "b2"), (worker, "a")):
+                await note(system, line)
+            tokens.append(await token(n1))
+    assert notes.lines == ["first", "second", "b1", "b2", "a"]
+    assert "follows the cluster" in caplog.text
+    await recover(tmp_path / "newer")
+    async with member(Notes(), port, tmp_path / "newer") as n1:
+        assert tokens[0] < tokens[1] < await token(n1)
+
+
+async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """CLIENT-1: it waits for its own one."""
+    port = free_port()
+    async with client(f"127.0.0.1:{port}") as worker:
+        async with member(Notes(), port, tmp_path / "own"):
+            await note(worker, "first")
+        async with member(stranger := Notes(), port, tmp_path / "other"):
+            await until(lambda: "CLIENT-1" in caplog.text)
+            with pytest.raises(NotExecutedError):
+                await worker.execute("refused", to="notes", timeout=1)
+        async with member(own := Notes(), port, tmp_path / "own"):
+            await note(worker, "second")
+    assert (own.lines, stranger.lines) == (["first", "second"], [])
+
+
+async def test_a_client_follows_a_cluster_without_disks_with_a_new_session() -> None:
+    """CLIENT-2: there, its old session number is that of another client."""
+    port = free_port()
+    async with client(f"127.0.0.1:{port}") as worker:
+        async with member(Notes(), port, None):
+            await note(worker, "a1")
+        async with member(notes := Notes(), port, None) as n1:
+            for system, line in ((n1, "b1"), (n1, "b2"), (worker, "a2")):
+                await note(system, line)
+    assert notes.lines == ["b1", "b2", "a2"]
+
+
+def hello(cluster_id: ClusterId, **fields: Any) -> Hello:
+    return Hello(NodeId("n1"), "casty", StoreId(bytes(16)), bytes(16), "actor", "n1:1", 3, cluster_id, **fields)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "seed", "has_leader", "follows"),
+    [
+        (hello(A), hello(B), SEED, False, False),
+        (hello(A), hello(B, ancestors=bytes(16) + A), SEED, False, True),
+        (hello(A), hello(B, ancestors=A), None, False, False),
+        (hello(A), hello(B, ancestors=A), SEED, True, False),
+        (hello(A, ancestors=B), hello(B), SEED, False, False),
+        (hello(A, volatile=True), hello(B, volatile=True), SEED, False, True),
+        (hello(A), hello(B, volatile=True), SEED, False, False),
+        (hello(A, volatile=True), hello(B), SEED, False, False),
+    ],
+)
+def test_a_client_follows_only_a_successor_at_its_seeds(
+    first: Hello, second: Hello, seed: Address | None, has_leader: bool, follows: bool
+) -> None:
+    """CLIENT-2: and it never goes back."""
+    affiliation = Affiliation()
+    assert affiliation.meet(first, SEED, is_dialled=True, has_leader=False)
+    assert affiliation.meet(second, seed, is_dialled=True, has_leader=has_leader) == follows
+    assert affiliation.meet(first, SEED, is_dialled=True, has_leader=False) != follows
