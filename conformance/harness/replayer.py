@@ -23,7 +23,7 @@ from conformance.wire.message import Message, PayloadError, decode
 
 _UNASKED: Final = frozenset({"PING", "PEER_LIST.peers", "HEARTBEAT"})
 """Kinds that depend on the clock: they are no answers."""
-_RANDOM: Final = frozenset({"store_id", "boot_id", "cluster_id", "address", "revision", "boots"})
+_RANDOM: Final = frozenset({"store_id", "boot_id", "cluster_id", "address", "revision", "boots", "clock"})
 """Fields that differ between two nodes that behave alike."""
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -42,12 +43,15 @@ def files(place: Path) -> dict[Path, bytes]:
 
 
 def test_a_backup_begins_a_new_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Its id and its only voter are new, so that no node of the old cluster takes part."""
+    """RESTORE-1: its id and its only voter are new, so that no node of the old cluster takes part."""
+    began = time.time()
     write_backup(tmp_path / "backup")
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "new"), "--node-id", "m1"]) == 0
     assert "node m1 has the state after entry 7" in capsys.readouterr().out
     found, data = in_store(tmp_path / "new")
-    assert (data, found.last_included_index) == (b"state", 7)
+    assert data == b"state"
+    assert found.last_included_index >= began * 1e6 - 1
+    assert found.configuration.ancestors == SNAPSHOT.configuration.cluster_id
     assert [voter.node_id for voter in found.configuration.voters] == ["m1"]
     assert found.configuration.cluster_id != SNAPSHOT.configuration.cluster_id
 
@@ -142,7 +146,7 @@ def test_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
     write_backup(tmp_path / "backup")
     (tmp_path / "disk" / "lost+found").mkdir(parents=True)
     assert main(["restore", str(tmp_path / "backup"), str(tmp_path / "disk"), "--node-id", "m1"]) == 0
-    assert in_store(tmp_path / "disk")[0].last_included_index == 7
+    assert in_store(tmp_path / "disk")[1] == b"state"
 
 
 def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> None:

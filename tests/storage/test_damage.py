@@ -188,7 +188,7 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
         ([(RecordType.CHANGES, pack([]))], 0, "record of type CHANGES; expected SEGMENT"),
         ([(RecordType.SEGMENT, b"\x07")], 0, "not the header of a segment: "),
         ([(RecordType.SEGMENT, b"\x92\xc0\xc0")], 0, "not the header of a segment: format is None"),
-        ([(RecordType.SEGMENT, b"\x92\x03\xc0")], 0, "not enough values to unpack"),
+        ([(RecordType.SEGMENT, b"\x92\x04\xc0")], 0, "not enough values to unpack"),
         ([(RecordType.SEGMENT, b"\x99")], 0, ""),
         ([(RecordType.SEGMENT, pack(HEADER))] * 2, 64, "record of type SEGMENT; expected CHANGES"),
         (
