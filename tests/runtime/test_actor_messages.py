@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.actor import Actor, Context
-from casty.errors import AskTimeoutError, SerializationError
+from casty.errors import AskTimeoutError, ResultLostError, SerializationError
 from casty.system import ActorSystem
 from tests.support import logged
 from tests.support.actors import Recorder
@@ -120,7 +120,7 @@ async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_
     """[ACTOR-7]"""
     async with Copying(copy_messages=True) as system:
         renewer = await system.spawn(Keeper)
-        with pytest.raises(SerializationError, match="'not a list' is not a list"):
+        with pytest.raises(ResultLostError, match="'not a list' is not a list"):
             await renewer.ask([0])
         assert await renewer.ask([5]) == [0]
     (line,) = logged(caplog)

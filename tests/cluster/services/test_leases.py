@@ -190,7 +190,7 @@ async def test_the_holder_counts_from_before_it_asked(monkeypatch: pytest.Monkey
 
         monkeypatch.setattr(alone._parts.leases, "now", lambda: began + late)
         monkeypatch.setattr(log, "execute", partial(slow, log.execute))
-        monkeypatch.setattr(log, "renew", partial(slow, log.renew))
+        monkeypatch.setattr(alone._parts.leases, "renew", partial(slow, log.renew))
         async with alone.lease(NAME, duration=600) as lease:
             assert lease.seconds_left == pytest.approx(500)
             late += 100.0
