@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from typing import Final
+from zlib import crc32
 
 from casty.errors import NotExecutedError, SerializationError
 from casty.raft.types import Configuration, NodeId, ServerId
@@ -62,6 +63,10 @@ class Compatibility:
         if self._encoded is None:
             self._encoded = self.here.encode()
         return self._encoded
+
+    def checksum(self) -> int:
+        """The CRC-32 of `readable`."""
+        return crc32(self.readable)
 
     def renew(self, now: float) -> None:
         """Notes that the state machines or types of this node have changed. `now` is in seconds."""
@@ -129,6 +134,12 @@ class Compatibility:
         """Whether that server has told this state machine; with None, any state machine of the user."""
         schema = self._schemas.get(server)
         return schema is not None and (schema.has_state if machine is None else machine in schema.machines)
+
+    def may_have(self, machine: str) -> list[NodeId]:
+        """The members that have this state machine, or that have told nothing. This node is among those."""
+        servers = sorted(self._configuration.servers) if self._configuration is not None else ()
+        schemas = {server.node_id: self._schemas.get(server) for server in servers}
+        return [node_id for node_id, schema in schemas.items() if schema is None or machine in schema.machines]
 
     def check_types(self, command: bytes) -> None:
         """Raises SerializationError if some member could not read the command (spec REQUEST-6)."""

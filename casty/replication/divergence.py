@@ -89,8 +89,11 @@ class ResultChecks:
         checksum = crc32(response.data) if response.status is Status.OK else 0
         self._results.append((index, kind, checksum))
 
-    def check_due(self, leader: str, now: float) -> bytes | None:
-        """The check that the leader appends now (spec REQUEST-7); None if none is due. `now` is in seconds."""
+    def check_due(self, leader: str, now: float, schema: int = 0) -> bytes | None:
+        """The check that the leader appends now (spec REQUEST-7); None if none is due.
+
+        `now` is in seconds. `schema` is the checksum of the members' schema.
+        """
         if not self._results:
             self._since = now
             return None
@@ -98,14 +101,17 @@ class ResultChecks:
             return None
         self._since = now
         checksums = struct.pack(f"!{len(self._results)}I", *[checksum for _, _, checksum in self._results])
-        return pack([leader, self._results[-1][0], checksums])
+        return pack([leader, self._results[-1][0], checksums, schema])
 
-    def compare(self, check: bytes) -> Difference | None:
+    def compare(self, check: bytes, schema: int = 0, *, is_old: bool = False) -> Difference | None:
         """Compares the results here with those in a check, and forgets them. Raises ValueError for an invalid
         check.
+
+        A check of another `schema` shows nothing. One that `is_old` may be that of another version of the
+        program, so it is no part of `agreement`.
         """
         match unpack(check):
-            case [str(leader), int(last), bytes(data)]:
+            case [str(leader), int(last), bytes(data), int(theirs)]:
                 pass
             case other:
                 msg = f"{other!r:.200} does not hold the checksums of results"
@@ -114,13 +120,14 @@ class ResultChecks:
         while self._results and self._results[0][0] <= last:
             results.append(self._results.popleft())
         checksums = struct.unpack(f"!{len(data) // _BYTES}I", data[: len(data) // _BYTES * _BYTES])
-        count = min(len(results), len(checksums))  # both end with the same command
+        count = min(len(results), len(checksums)) if theirs == schema else 0  # both end with the same command
         pairs = zip(results[len(results) - count :], checksums[len(checksums) - count :], strict=True)
         for (index, kind, here), there in pairs:
             if here != there:
-                self._agree(results[-count][0], index, here)
+                if not is_old:
+                    self._agree(results[-count][0], index, here)
                 return Difference(index, kind, leader)
-        if count:
+        if count and not is_old:
             self._agree(results[-count][0], results[-1][0])
         return None
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
@@ -30,6 +31,9 @@ from casty.replication.snapshot_data import (
 )
 from casty.runtime.message_types import argument_types
 from casty.wire.packing import pack
+
+RETIRED: Final = "$retired:"
+"""In a snapshot, this and the name of a machine stand for its dropped state (spec REQUEST-5)."""
 
 type ApplyCallback = Callable[[Any], object] | Callable[[Any, LogPosition], object]
 """Gets each committed command, in log order, and its position if it has a second parameter. May be async."""
@@ -154,6 +158,10 @@ class StateMachines:
         """Called when a snapshot has replaced the state."""
         self.on_command: Callable[[Index, ClientRequest], None] | None = None
         """For `casty.testing`: called with each request that a state machine gets."""
+        self.schema: Callable[[], int] = lambda: 0
+        """The checksum of this node's schema."""
+        self.old_until: float = math.inf
+        """The entries up to this one were committed before this node started."""
         self.is_active = False
         """Whether one of the user's state machines applies commands."""
         self._functions = {
@@ -167,6 +175,8 @@ class StateMachines:
         self._used: set[str] = set()
         """The machines that have ever got a command. Snapshots leave the others out (spec REQUEST-5)."""
         self._retired: set[str] = set()
+        self.dropped: set[str] = set()
+        """The retired machines that have ever got a command."""
         self._callbacks: tuple[object, object, object] = (None, None, None)
         """What the two setters were given: apply, create and restore."""
 
@@ -260,12 +270,13 @@ class StateMachines:
             self.sessions.open(index, self.time, Limits.read(request.command))
             return Response(Status.OK, pack(index))
         if request.machine == RESULTS:
-            difference = self.results.compare(request.command)
+            difference = self.results.compare(request.command, self.schema(), is_old=index <= self.old_until)
             if difference is not None:
                 self.on_difference(difference)
             return Response(Status.OK, pack(None))
         response = self.sessions.earlier_response(request, self.time) if request.session else None
         if response is None and request.machine in self._retired:
+            self.dropped.add(request.machine)
             return self.leave_out(request, f"state machine {request.machine!r} is retired")
         if response is None and self.on_command is not None:
             self.on_command(index, request)
@@ -293,6 +304,8 @@ class StateMachines:
 
     def restores(self, name: str) -> bool:
         """Whether this node can restore the state of that machine."""
+        if name.startswith(RETIRED):
+            return not self.applies(name.removeprefix(RETIRED))
         return name in self._retired or self._named(name).restore is not None
 
     @property
@@ -312,7 +325,7 @@ class StateMachines:
 
     async def snapshot(self) -> SnapshotData:
         """The whole state, to be written in another thread."""
-        states: dict[str, State] = {}
+        states: dict[str, State] = {RETIRED + name: b"" for name in self.dropped}
         for name, functions in sorted(self._functions.items()):
             if functions.apply is not None and functions.create is not None and self._has_state(name):
                 made = functions.create()
@@ -320,7 +333,9 @@ class StateMachines:
                 made = _of_now(made)
                 if made or name != LEASES:  # nodes without leases can then read the snapshot
                     states[name] = made
-        return SnapshotData(self.time, self.sessions.dump() if self.sessions else None, states)
+        return SnapshotData(
+            self.time, self.sessions.dump() if self.sessions else None, dict(sorted(states.items()))
+        )
 
     def _has_state(self, name: str) -> bool:
         """Whether a snapshot needs the state of this machine. One that never got a command would keep versions
@@ -336,8 +351,9 @@ class StateMachines:
         self.sessions = Sessions.load(sessions) if sessions is not None else Sessions()
         self.results = ResultChecks()
         self._used = contents.states.keys() - self._retired
+        self.dropped = {name.removeprefix(RETIRED) for name in contents.states} & self._retired
         for name, (offset, size) in ({LEASES: (0, 0)} | contents.states).items():
-            if name in self._retired:
+            if name in self._retired or name.startswith(RETIRED):
                 continue
             functions = self._named(name)
             if functions.restore_chunks is not None:
@@ -360,20 +376,16 @@ def _is_of_computer(error: BaseException, depth: int = 8) -> bool:
     command."""
     if not depth:
         return False
-    if isinstance(error, _OF_COMPUTER) or not _OF_DATABASE.isdisjoint(
-        cls.__name__ for cls in type(error).__mro__
-    ):
+    names = [cls.__name__ for cls in type(error).__mro__]
+    if isinstance(error, _OF_COMPUTER) or not _OF_DATABASE.isdisjoint(names) or names[0] == "DatabaseError":
         return True
+    cause = error.__cause__ if error.__suppress_context__ else error.__context__
     group = (
         cast("BaseExceptionGroup[BaseException]", error).exceptions
         if isinstance(error, BaseExceptionGroup)
         else ()
     )
-    return any(
-        _is_of_computer(safe_exception(each), depth - 1)
-        for each in (error.__cause__, *group)
-        if each is not None
-    )
+    return any(_is_of_computer(safe_exception(each), depth - 1) for each in (cause, *group) if each is not None)
 
 
 def _of_now(state: object) -> State:

@@ -31,8 +31,8 @@ class Members(dict[str, Notes]):
     """A `setup` that gives each node a new machine with the name `notes`."""
 
     def __init__(self, kind: type[Notes] = Notes) -> None:
-        self._kind = kind
+        self.kind = kind
 
     def __call__(self, system: DistributedActorSystem) -> None:
-        self[str(system.node_id)] = notes = self._kind()
+        self[str(system.node_id)] = notes = self.kind()
         system.replicate("notes", notes)

@@ -86,6 +86,19 @@ async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
     assert (own.lines, stranger.lines) == (["first", "second"], [])
 
 
+async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.LogCaptureFixture) -> None:
+    """CLIENT-1: it remembers the address of an earlier client."""
+    own_port, port, stranger = free_port(), free_port(), Notes()
+    async with member(stranger, 0, None) as other:
+        async with client(other, port=port) as earlier:
+            await note(earlier, "test")
+        async with client(f"127.0.0.1:{own_port}", port=port) as worker:
+            await until(lambda: "waits for that of its own seeds" in caplog.text)
+            async with member(own := Notes(), own_port, None):
+                await note(worker, "payment")
+    assert (own.lines, stranger.lines) == (["payment"], ["test"])
+
+
 async def test_a_client_follows_a_cluster_without_disks_with_a_new_session() -> None:
     """CLIENT-2: there, its old session number is that of another client."""
     port = free_port()

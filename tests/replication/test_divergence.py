@@ -68,3 +68,8 @@ def test_many_results_take_little_memory() -> None:
 def test_an_invalid_check_is_refused() -> None:
     with pytest.raises(ValueError, match="checksums"):
         ResultChecks().compare(b"\x01")
+
+
+def test_a_check_of_other_types_shows_nothing() -> None:
+    """REQUEST-7: a result has other bytes when its class has got a field."""
+    assert member([1], wrong=1).compare(check_of(member([1])), schema=7) is None

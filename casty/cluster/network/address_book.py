@@ -7,7 +7,7 @@ attempts with growing pauses, and never gives up seeds and members (spec PEER-2)
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -149,6 +149,11 @@ class AddressBook:
             attempts = self._attempts.get(Dial(address, lane))
             if attempts is not None and now - attempts.hastened_at >= STABLE_AFTER:
                 attempts.due, attempts.hastened_at = min(attempts.due, now), now
+
+    @property
+    def seeds(self) -> Collection[Address]:
+        """The seeds, without this node's own addresses."""
+        return self._seeds.keys()
 
     def forget_peers(self) -> None:
         """Forgets all nodes but the seeds, because this node follows another cluster."""

@@ -42,6 +42,7 @@ from casty.raft.events import Committed, Restored, Stored
 from casty.raft.types import Entry, EntryKind, Index, Millis, Snapshot
 from casty.replication.lease_table import LEASES, PendingLeases
 from casty.replication.machines import (
+    RETIRED,
     ApplyCallback,
     CreateSnapshot,
     RestoreSnapshot,
@@ -151,6 +152,8 @@ class Applier:
         skips: Skips | None = None,
         random: Random | None = None,
     ) -> None:
+        self.on_late_renewal: Callable[[object], None] = lambda proposal: None
+        """Called with each renewal that is committed, but must wait until it is applied."""
         self.last_time = Millis(0), 0.0
         """The time of the log after the last entry that was applied here, and that of the event loop then."""
         self.last_applied = Index(0)
@@ -192,6 +195,8 @@ class Applier:
         if not self._work or self._is_ready_for(self._work[0]):
             return None
         name = self._awaited or ""
+        if name.startswith(RETIRED):
+            return f"a snapshot needs retire({name.removeprefix(RETIRED)!r}), because that state is dropped"
         if isinstance(self._work[0], Restored):
             return f"a snapshot needs {f'replicate({name!r}, ...)' if name else 'set_snapshot_callbacks()'}"
         if name.startswith("$"):
@@ -256,6 +261,8 @@ class Applier:
             lease = self.renewals.get(proposal)
             if lease is not None and pending.will_hold(self.machines.leases, *lease, self.last_applied):
                 settle(proposal, Applied(Index(index), NOTHING, index))
+            elif lease is not None:
+                self.on_late_renewal(proposal)
             pending.note(index, entry.data, self.last_applied)
 
     def retire(self, name: str) -> None:

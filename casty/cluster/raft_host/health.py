@@ -19,6 +19,7 @@ from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import TICK_SECONDS, Node
 from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.log_store import LogStore
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.raft.events import Outcome, Role, TransferRequested
 from casty.raft.types import Index, Millis, ServerId
@@ -28,6 +29,9 @@ from casty.replication.log_time import AHEAD_RATE, LogClock, majority_time
 from casty.wire.messages import Peers
 
 logger = logging.getLogger(__name__)
+
+RENEWAL_SECONDS: Final = 0.5
+"""How long a committed renewal may wait for the state machines of the leader."""
 
 SKEW_SECONDS: Final = 2.0
 WARN_TICKS: Final = 3
@@ -47,7 +51,13 @@ class Health(MeshObserver):
     """The clocks and results of the connected members, and the condition of this one."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier, compatibility: Compatibility
+        self,
+        node: Node,
+        mesh: Mesh,
+        loop: RaftLoop,
+        log_store: LogStore,
+        applier: Applier,
+        compatibility: Compatibility,
     ) -> None:
         self.difference = ""
         """The first result here that differed from the leader's; empty if there was none."""
@@ -55,7 +65,11 @@ class Health(MeshObserver):
         """Why the state of this member is wrong; empty if no majority has shown that."""
         self.stuck_seconds = 0.0
         """For about so long, committed entries have waited and none was applied."""
+        self.ticks = 0
+        """How many ticks Raft has run."""
         self._applied_at_tick: Index | None = None
+        self._is_own_snapshot_next = False
+        self._log_store = log_store
         self._node = node
         self._mesh = mesh
         self._loop = loop
@@ -70,6 +84,9 @@ class Health(MeshObserver):
         self._transfer: asyncio.Future[Outcome] | None = None
         applier.machines.on_difference = self._note_difference
         applier.machines.on_restored = self._forget_difference
+        applier.machines.schema = compatibility.checksum
+        applier.snapshotter.refusal = self._snapshot_refusal
+        applier.on_late_renewal = self._note_late_renewal
         mesh.observers.append(self)
         node.on_tick(self._tick)
 
@@ -82,15 +99,31 @@ class Health(MeshObserver):
         return self.outvoted or (self._applier.machines.is_active and self._applier.lack) or ""
 
     def _tick(self) -> None:
-        if self._loop.raft is None:
+        raft, machines = self._loop.raft, self._applier.machines
+        if raft is None:
             return
+        self.ticks += 1
+        if raft.leader is not None and raft.commit_index > raft.snapshot_index:
+            machines.old_until = min(machines.old_until, raft.commit_index)
         self._compare_results()
-        self._watch_applier(self._loop.raft.commit_index)
+        self._watch_applier(raft.commit_index)
         self._warn()
         for connection in self._mesh.routes.to_all("raft"):
             self._tell(connection)
-        if self.impairment:
+        if self.impairment or self._applier.lack:  # a member that only keeps the log grants no leases
             self.hand_over()
+
+    def _note_late_renewal(self, proposal: object) -> None:
+        """A leader whose state is far behind would let the leases of others end (spec LEASE-4)."""
+        renewals = self._applier.renewals
+        self._node.loop.call_later(RENEWAL_SECONDS, lambda: self.hand_over() if proposal in renewals else None)
+
+    def _snapshot_refusal(self) -> str:
+        """Why this member must save no snapshot; empty if it may."""
+        for name in sorted(self._applier.machines.dropped):
+            if others := set(self._compatibility.may_have(name)) - {self._node.identity.node_id}:
+                return f"it would drop state machine {name!r}, which {', '.join(sorted(others))} may still have"
+        return self.outvoted
 
     def _watch_applier(self, commit_index: Index) -> None:
         """Counts `stuck_seconds`. A large snapshot takes long to restore, so that does not count."""
@@ -115,11 +148,10 @@ class Health(MeshObserver):
             self._reports[server] = None if hello.clock is None else Report(self._offset(hello.clock))
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        if message.clock is not None and connection.server in self._reports:
+        server = connection.server
+        if message.clock is not None and server is not None and server in self._reports:
             agreement = Agreement.decode(message.results or b"")
-            self._reports[connection.server] = Report(
-                self._offset(message.clock), agreement, bool(message.impaired)
-            )
+            self._reports[server] = Report(self._offset(message.clock), agreement, bool(message.impaired))
 
     def connection_ended(self, connection: Connection) -> None:
         server, others = connection.server, self._mesh.routes.of(connection.node_id)
@@ -186,8 +218,20 @@ class Health(MeshObserver):
             logger.error("%s, so the states differ", self.difference)
 
     def _forget_difference(self) -> None:
-        self.difference = self.outvoted = ""
-        self._applier.snapshotter.refusal = ""
+        if not self._is_own_snapshot_next:
+            self.difference = self.outvoted = ""
+        self._is_own_snapshot_next = False
+
+    def recall(self) -> None:
+        """Takes over the verdict of an earlier start, because the wrong state may be in the snapshot."""
+        if verdict := self._log_store.verdict:
+            self._is_own_snapshot_next = True
+            self._note_outvoted(verdict)
+
+    def _note_outvoted(self, verdict: str) -> None:
+        self.outvoted = verdict
+        advice = "Find the cause, and start it again with an empty directory"
+        logger.error("%s. So it serves no reads, and does not lead. %s", verdict, advice)
 
     def _compare_results(self) -> None:
         """Finds out whether a majority agrees on another result than this member. That stays known when those
@@ -198,11 +242,10 @@ class Health(MeshObserver):
         reports = (self._reports.get(voter) for voter in self._voters)
         others = [report.agreement for report in reports if report is not None and report.agreement is not None]
         if (entry := majority_against(mine, others, len(self._voters))) is not None:
-            me = self._node.known_as
-            self.outvoted = f"a majority agrees on another result of entry {entry} than {me}"
-            self._applier.snapshotter.refusal = self.outvoted
-            advice = "Find the cause, and start it again with an empty directory"
-            logger.error("%s. So %s serves no reads, and does not lead. %s", self.outvoted, me, advice)
+            self._note_outvoted(
+                f"a majority agrees on another result of entry {entry} than {self._node.known_as}"
+            )
+            self._node.create_task(self._log_store.keep_verdict(self._applier.last_applied, self.outvoted))
 
     def hand_over(self, machine: str | None = None) -> None:
         """If this node leads, lets a voter lead that is not impaired, and has this state machine."""

@@ -106,7 +106,7 @@ class RaftHost:
         )
         self.compatibility = Compatibility(types, applier.machines)
         self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
-        self.health = Health(node, mesh, loop, applier, self.compatibility)
+        self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
         self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter, self.health)
@@ -152,6 +152,7 @@ class RaftHost:
         except ValueError as error:  # a configuration in its log
             raise UnusableStoreError(f"{options.directory}: {error}") from error
         self.log_store.start(self._snapshot_loader.report)
+        self.health.recall()
 
     def start(self) -> None:
         """Starts the mesh, the state machines and the core."""

@@ -288,6 +288,19 @@ class LogStore:
         """What the scrubber has found in the log; empty if nothing."""
         return self.store.damage if isinstance(self.store, FileStore) else ""
 
+    @property
+    def verdict(self) -> str:
+        """See `FileStore.verdict`."""
+        return self.store.verdict if isinstance(self.store, FileStore) else ""
+
+    async def keep_verdict(self, index: Index, verdict: str) -> None:
+        """See `FileStore.keep_verdict`. A failure ends Raft, like that of any write."""
+        if isinstance(self.store, FileStore):
+            try:
+                await run_in_thread(self.store.keep_verdict, index, verdict)
+            except StorageError as error:
+                self._node.failure.happen(error)
+
     def require_open(self) -> Store:
         """The store. Raises StorageError if it is closed."""
         if self.store is None:

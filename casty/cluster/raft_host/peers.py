@@ -200,19 +200,23 @@ class RaftPeers(MeshObserver):
 
         A member without a log refuses no cluster, because any may add it. But it sends commands only to one.
         """
-        before = self.home
-        if self.cluster_id is None and hello.member and hello.cluster_id is not None:
-            dial = connection.dial
-            seed = dial.address if dial is not None and dial.address in self._node.options.seeds else None
-            self.affiliation.meet(
-                hello, seed, is_dialled=dial is not None, has_leader=self.leader_id is not None
-            )
+        before, dial, seeds = self.home, connection.dial, self._mesh.address_book.seeds
+        theirs, is_client = (
+            hello.cluster_id if hello.member else hello.client_of,
+            not self._node.identity.member,
+        )
+        is_stranger = dial is None and not connection.is_open and hello.address not in map(str, seeds)
+        if is_client and before is None and theirs is not None and seeds and is_stranger:
+            text = f"node {hello.node_id} has a cluster, and its peer waits for that of its own seeds"
+            raise ProtocolError("CLUSTER_MISMATCH", "CLIENT-1", text)
+        if self.cluster_id is None and hello.member and theirs is not None:
+            seed = dial.address if dial is not None and dial.address in seeds else None
+            # A member also dials back the strangers that a client refuses.
+            is_dialled = (dial if is_client else seed) is not None
+            self.affiliation.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
             if self.home != before:
                 self._change_home(before, connection)
-        theirs = hello.cluster_id if hello.member else hello.client_of
-        if not self._node.identity.member and (
-            error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")
-        ):
+        if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")):
             raise error
 
     def _change_home(self, before: ClusterId | None, via: Connection) -> None:

@@ -30,6 +30,9 @@ from casty.replication.sessions import Limits
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
 
+START_TICKS = 2
+"""So long after its start, a program may be about to give its node the first state machine."""
+
 COMMAND_OVERHEAD = 1024
 """Bytes that an AppendEntries request with one entry needs besides the command, its header included."""
 
@@ -134,7 +137,8 @@ class Proposals:
         if machine != SESSIONS and not machines.applies(machine):
             what = f"state machine {machine!r}" if machine else "apply callback; see to="
             text = f"the leader, {self._node.known_as}, has no {what}"
-            if machines.is_active:
+            is_nowhere = set(compatibility.may_have(machine)) <= {self._node.identity.node_id}
+            if machines.is_active or (is_nowhere and self._health.ticks >= START_TICKS):
                 raise UnknownMachineError(text)
             self._health.hand_over(machine)
             raise NotExecutedError(text)  # its program may not have come so far yet
@@ -160,7 +164,9 @@ class Proposals:
         if not self._compatibility.is_uniform:
             results.clear()  # results of different versions may differ
         elif self.leads and not self._health.impairment:
-            check = results.check_due(self._node.identity.node_id, self._node.loop.time())
+            check = results.check_due(
+                self._node.identity.node_id, self._node.loop.time(), self._compatibility.checksum()
+            )
             if check is not None:
                 self._node.create_task(self._append_check(ClientRequest(check, machine=RESULTS)))
 

@@ -80,7 +80,7 @@ class Snapshotter:
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
         wake: Callable[[], None],
     ) -> None:
-        self.refusal = ""
+        self.refusal: Callable[[], str] = lambda: ""
         """Why the state must not be saved; empty if it may."""
         self.failure = ""
         """Why the last snapshot failed; empty if it did not."""
@@ -120,8 +120,8 @@ class Snapshotter:
             raise self._ended
         if not self._is_possible:
             raise RuntimeError(NO_CALLBACKS)
-        if self.refusal:
-            msg = f"this node saves no snapshot: {self.refusal}"
+        if refusal := self.refusal():
+            msg = f"this node saves no snapshot: {refusal}"
             raise RuntimeError(msg)
         self._calls.refuse_itself("create_snapshot()")
         return self._request()
@@ -133,8 +133,8 @@ class Snapshotter:
 
     def request_if_possible(self) -> None:
         """Requests a snapshot that has no caller. Its failure is logged."""
-        is_idle = self._ended is None and self._wanted is None and not self.is_saving and not self.refusal
-        if is_idle and self._is_possible:
+        is_idle = self._ended is None and self._wanted is None and not self.is_saving
+        if is_idle and self._is_possible and not self.refusal():
             self._request().add_done_callback(self._log_failure)
 
     def _request(self) -> asyncio.Future[bool]:

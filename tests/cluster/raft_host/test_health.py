@@ -97,6 +97,11 @@ class OnDisk(DiskStateMachine[str, None]):
     def restore_chunks(self, chunks: Iterator[bytes]) -> None: ...
 
 
+def during(error: Exception, context: Exception) -> Exception:
+    error.__context__ = context
+    return error
+
+
 def caused(error: Exception, cause: Exception) -> Exception:
     error.__cause__ = cause
     return error
@@ -109,6 +114,8 @@ def caused(error: Exception, cause: Exception) -> Exception:
         (CommandRefusedError(), False, False),
         (caused(CommandRefusedError(), OSError()), False, False),
         (OSError(), True, True),
+        (during(ValueError(), OSError()), True, True),
+        (sqlite3.DatabaseError(), True, True),
         (MemoryError(), True, True),
         (sqlite3.OperationalError(), True, True),
         (sqlite3.IntegrityError(), False, True),
@@ -177,6 +184,40 @@ async def test_a_member_that_differs_from_a_majority_keeps_its_state_to_itself(
         await cluster.run_on(name, lambda member: member.read_barrier())
 
 
+@pytest.mark.parametrize("is_in_snapshot", [False, True])
+async def test_a_restart_helps_only_if_the_wrong_state_is_in_no_snapshot(
+    cluster: Cluster, is_in_snapshot: bool
+) -> None:
+    """STORE-21."""
+    system = await cluster.start(3, members := Members(Counting))
+    members["n3"].lines.append("only here")
+    await tick(system, 2)
+    if is_in_snapshot:
+        await cluster.run_on("n3", lambda member: member.create_snapshot())
+    await tick(system, 35)
+    assert cluster.systems["n3"]._parts.raft_host.health.outvoted
+    for _ in range(2):
+        await cluster.restart("n3")
+        assert bool(cluster.systems["n3"]._parts.raft_host.health.outvoted) == is_in_snapshot
+
+
+class Renamed(Counting):
+    def apply(self, command: Any, at: LogPosition) -> int:
+        return -super().apply(command, at)
+
+
+async def test_checks_of_an_earlier_version_outvote_nobody(cluster: Cluster) -> None:
+    """PEER-21: a member that starts applies the old commands with the new version."""
+    system = await cluster.start(3, members := Members(Counting))
+    await tick(system, 35)
+    members.kind = Renamed
+    for name in list(members):
+        await cluster.restart(name)
+        await asyncio.sleep(3)
+        for each in members:
+            await cluster.run_on(each, lambda member: member.read_barrier())
+
+
 class Versions(Members):
     """The nodes in `new` have a second machine, and those in `retired` have had it."""
 
@@ -220,6 +261,23 @@ async def test_a_state_machine_is_removed_in_two_versions(cluster: Cluster) -> N
     members.retired.clear()
     await snapshot_and_restart(cluster)
     assert [notes.lines for notes in members.values()] == [["kept"]] * 3
+
+
+async def test_a_state_is_dropped_only_when_all_members_retire_it(cluster: Cluster) -> None:
+    """REQUEST-5: after that, an older version stops at the snapshot. It would begin with an empty state."""
+    system = await cluster.start(3, members := Versions("n1", "n2", "n3"))
+    await system.execute("kept", to="new")
+    members.new, members.retired = {"n2", "n3"}, {"n1"}
+    await cluster.restart("n1")
+    with pytest.raises(RuntimeError, match="would drop state machine 'new', which n2, n3 may still have"):
+        await cluster.run_on("n1", lambda member: member.create_snapshot())
+    members.new, members.retired = set(), set(members)
+    for name in ("n2", "n3"):
+        await cluster.restart(name)
+    assert await cluster.run_on("n1", lambda member: member.create_snapshot())
+    members.new, members.retired = {"n1"}, set()
+    with pytest.raises(TimeoutError, match=r"needs retire\('new'\)"):
+        await cluster.restart("n1")
 
 
 async def test_a_member_that_cannot_apply_only_replicates(cluster: Cluster) -> None:

@@ -12,6 +12,14 @@ from casty.testing import Cluster
 from tests.cluster.notes import Members, Notes
 
 
+async def test_a_cluster_with_only_leases_refuses_commands_at_once(cluster: Cluster) -> None:
+    """SESSION-7: but not just after its start, when its program may still add state machines."""
+    system = await cluster.start(3)
+    await asyncio.sleep(3)
+    with pytest.raises(NotExecutedError, match=r"^the leader, n., has no state machine 'nowhere'"):
+        await system.execute(1, to="nowhere")
+
+
 async def test_a_command_that_no_member_can_take_is_refused_at_once(cluster: Cluster) -> None:
     """SESSION-7: the next command of its node does not wait for its timeout."""
     system = await cluster.start(3, Members())
@@ -50,6 +58,24 @@ async def hold(member: DistributedActorSystem, seconds: float = 0.2) -> int:
     async with member.lease("x", timeout=300) as lease:
         await asyncio.sleep(seconds)
         return lease.token
+
+
+@pytest.mark.parametrize("has_machine", [False, True])
+async def test_a_lease_outlasts_a_leader_whose_state_is_behind(cluster: Cluster, has_machine: bool) -> None:
+    """LEASE-4: it applies its log again, or only keeps it."""
+
+    def setup(member: DistributedActorSystem) -> None:
+        if has_machine or member.node_id != "n3":
+            member.replicate("notes", Slow())
+
+    system = await cluster.start(3, setup)
+    await system.execute(40, to="notes", timeout=90)
+    holding = asyncio.create_task(cluster.run_on("n2", lambda member: hold(member, 60)))
+    await asyncio.sleep(3)
+    restarting = asyncio.create_task(cluster.restart("n3"))
+    await asyncio.sleep(3)
+    await system.transfer_leadership("n3")
+    await asyncio.gather(holding, restarting)
 
 
 def cut(cluster: Cluster, sender: str, receiver: str) -> None:
