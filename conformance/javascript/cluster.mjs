@@ -64,9 +64,9 @@ export class Cluster {
     if (core.role !== 'leader') return this.#answer('busy', `${core.me.node} does not lead`);
     if (new Set(named).size < named.length) return this.#answer('refused', 'a node is named twice');
     const { voters, learners } = core.configuration;
-    const present = (id) => [core.me, ...this.connected(), ...voters, ...learners].find(({ node }) => node === id);
+    const present = (id) => [core.me, ...this.connected()].find(({ node }) => node === id);
     const absent = [...add, ...learn].find((id) => !present(id));
-    if (absent) return this.#answer('refused', `${absent} is not connected`);
+    if (absent) return this.#answer('busy', `${absent} is not connected`);
     const list = (servers, ids) => {
       const all = [...servers.filter(({ node }) => !named.includes(node)), ...ids.map(present)];
       return all.map(({ node, store }) => ({ node, store })).sort((a, b) => (a.node < b.node ? -1 : 1));
