@@ -65,7 +65,7 @@ class DistributedActorSystem(
     - `join_only=True` makes a member that waits until `change_members` adds it to a cluster. Give it to nodes
       that come later. Otherwise new nodes that reach each other, but no member, could form another cluster. On
       a node that has joined, it has no effect.
-    - `max_frame_size` must be the same on all nodes, because a node closes a connection that brings more.
+    - `max_frame_size` should be the same on all nodes: a node closes a connection that brings more.
     - `tls` demands certificates from both sides.
     - `trusted_modules` lists the packages whose dataclasses may arrive in messages. None means those of the
       types that this node registered, spawned actors with, or sent.

@@ -81,6 +81,8 @@ class Hello(NamedTuple):
     """The cluster of a node that is no member (CLIENT-1)."""
     clock: int | None = None
     """The member's clock, in milliseconds since 1970 (PEER-21)."""
+    frame_max: int | None = None
+    """The member's limit for frames in bytes, if it is lower than the usual one."""
 
 
 class Peer(NamedTuple):
@@ -322,7 +324,7 @@ class MessageCodec:
         version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
             :11
         ]
-        ancestors, volatile, client_of, clock = fields[11:]
+        ancestors, volatile, client_of, clock, frame_max = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
         return Hello(
@@ -342,6 +344,7 @@ class MessageCodec:
             bool(volatile),
             client_of,
             clock,
+            frame_max,
         )
 
     def _value(self, data: bytes) -> object:
@@ -437,6 +440,7 @@ def _hello_payload(hello: Hello) -> bytes:
             volatile=hello.volatile or None,
             client_of=hello.client_of,
             clock=hello.clock,
+            frame_max=hello.frame_max,
         )
     )
 

@@ -37,6 +37,7 @@ from casty.raft.events import (
 from casty.raft.messages import Refusal
 from casty.raft.types import ClusterId, Configuration, NodeId, PeerRevision, ServerId, StoreId, Write
 from casty.replication.compatibility import Compatibility
+from casty.wire import _protocol as p
 from casty.wire.messages import ErrorFrame, Hello, Peers
 
 logger = logging.getLogger(__name__)
@@ -191,9 +192,19 @@ class RaftPeers(MeshObserver):
         if not hello.member:
             return hello._replace(client_of=self.home)
         ancestors = self.configuration.ancestors if self.configuration is not None else b""
+        options = self._node.options
         return hello._replace(
-            ancestors=ancestors, volatile=self._node.options.directory is None, clock=wall_clock()
+            ancestors=ancestors,
+            volatile=options.directory is None,
+            clock=wall_clock(),
+            frame_max=options.max_frame_size if options.max_frame_size < p.FRAME_BYTES_MAX else None,
         )
+
+    @property
+    def leader_frame_max(self) -> int | None:
+        """The leader's limit for frames, if it has told one."""
+        connection = self._mesh.routes.to(self.leader_id, "actor") if self.leader_id is not None else None
+        return connection.hello.frame_max if connection is not None and connection.hello is not None else None
 
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
         """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1).

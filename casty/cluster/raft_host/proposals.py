@@ -175,10 +175,12 @@ class Proposals:
             self._refuse_load(None)
             await self._append(check.at(self._health.now()), None)
 
-    def check_size(self, command: bytes) -> None:
-        """Raises MessageTooLargeError for a command that would not fit a frame."""
-        if len(command) > self._bytes_max:
-            text = f"the command has {len(command):,} bytes; the limit is {self._bytes_max:,}"
+    def check_size(self, command: bytes, frame_max: int | None = None) -> None:
+        """Raises MessageTooLargeError for a command that would not fit a frame: of that size, or of this
+        node."""
+        limit = self._bytes_max if frame_max is None else frame_max - COMMAND_OVERHEAD
+        if len(command) > limit:
+            text = f"the command has {len(command):,} bytes; the limit is {limit:,}"
             raise MessageTooLargeError(text)
 
     def check(self, machine: str, data: bytes) -> None:

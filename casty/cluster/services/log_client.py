@@ -24,8 +24,10 @@ from typing import Any, Final, NoReturn
 
 from casty.base.futures import fail, resolve
 from casty.cluster.node.node import TICK_SECONDS, Node
+from casty.cluster.node.options import FRAME_BYTES_MIN
 from casty.cluster.raft_host.applier import NOTHING, Applied
 from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.raft_host.proposals import COMMAND_OVERHEAD
 from casty.cluster.services.leader import PAUSE_SECONDS, Leader
 from casty.cluster.services.log_service import ACTOR, applied_of, index_of, message_of
 from casty.errors import (
@@ -419,6 +421,8 @@ class LogClient:
             if self._host.proposals.leads:
                 applied = await self._host.proposals.execute(request, deadline, seconds)
             else:
+                if len(request.command) > FRAME_BYTES_MIN - COMMAND_OVERHEAD:
+                    self._host.proposals.check_size(request.command, self._host.peers.leader_frame_max)
                 applied = await self._forward(message_of(request, seconds), deadline)
         except OverloadedError as error:
             attempts.may_have_effect, attempts.reason = before, str(error)

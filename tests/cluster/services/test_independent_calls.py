@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, LeaseLostError, LogPosition, NotExecutedError
+from casty import DistributedActorSystem, LeaseLostError, LogPosition, MessageTooLargeError, NotExecutedError
 from casty.testing import Cluster
 from tests.cluster.notes import Members, Notes
 
@@ -30,6 +30,14 @@ async def test_a_command_that_no_member_can_take_is_refused_at_once(cluster: Clu
     with pytest.raises(NotExecutedError, match="no state machine 'nowhere'"):
         await wrong
     assert asyncio.get_running_loop().time() - began < 1
+
+
+async def test_a_command_that_is_too_large_for_the_leader_is_not_sent(cluster: Cluster) -> None:
+    """SESSION-7: each attempt would close the connection of all other commands."""
+    system = await cluster.start(3, Members(), max_frame_size=1 << 20)
+    with pytest.raises(MessageTooLargeError, match="the limit is 1,047,552"):
+        await system.execute(bytes(1 << 20), to="notes")
+    assert len(await system.execute(bytes(1_000_000), to="notes")) == 1_000_000
 
 
 class Slow(Notes):
