@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
@@ -13,14 +13,17 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ActorUnavailableError,
     AskTimeoutError,
+    CastyError,
     CommitUncertainError,
     NotExecutedError,
     OverloadedError,
 )
-from casty.replication.requests import ClientRequest, read_header
+from casty.replication.snapshot_data import read_contents
 from casty.testing.cluster import Cluster, Setup
+from casty.testing.recorder import Recorder
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import FAULTS, Faults
+from casty.testing.snapshots import are_equal
 from casty.testing.virtual_time import run
 
 CALLERS = 3
@@ -34,10 +37,12 @@ FINISH_SECONDS = 600.0
 _MISSED = (ActorUnavailableError, AskTimeoutError, CommitUncertainError, NotExecutedError, OverloadedError)
 """What a call may raise because of a fault."""
 
+type Operation = Callable[[DistributedActorSystem, Random], Awaitable[object]]
+
 
 def run_with_faults(
     setup: Setup,
-    operation: Callable[[DistributedActorSystem, Random], Awaitable[object]],
+    operation: Operation,
     check: Callable[[DistributedActorSystem], Awaitable[object]] | None = None,
     *,
     seeds: Iterable[int] = range(100),
@@ -58,8 +63,11 @@ def run_with_faults(
     paused and cut off, leaders change, and disks are slow or fail. `operation` need not catch the errors of
     calls that such a fault prevents.
 
-    Then the faults end. All members must have the same state, no command may be lost whose result a caller got,
-    and `check` must not raise.
+    Each command whose result a caller got must take effect once, and in the order of the calls. A command whose
+    error says that it has no effect must have none. No read barrier and no query may miss a command.
+
+    Then the faults end. All members must have the same state, and `check` must not raise. The states are
+    compared by their snapshots, in which the order of items does not count.
 
     The error names the seed and shows what happened. `seeds=[17]` runs only seed 17 again.
     """
@@ -79,80 +87,89 @@ class _Trial:
     """One seed."""
 
     setup: Setup
-    operation: Callable[[DistributedActorSystem, Random], Awaitable[object]]
+    operation: Operation
     check: Callable[[DistributedActorSystem], Awaitable[object]] | None
     seed: int
     size: int
     seconds: float
     cluster: Cluster = field(default_factory=Cluster)
-    applied: dict[int, tuple[str, bytes]] = field(default_factory=dict[int, tuple[str, bytes]])
-    """The commands that members have applied, by index, each with the name of its state machine."""
-    acknowledged: Counter[tuple[str, bytes]] = field(default_factory=Counter[tuple[str, bytes]])
-    """The commands for which a caller got a result."""
+    recorder: Recorder = field(default_factory=Recorder)
 
     async def run(self) -> None:
         random = Random(f"{self.seed} trial")
         options = {"snapshot_every": random.choice((None, 20, 100)), "kept_entries": random.choice((0, 20))}
         system = await self.cluster.start(self.size, self._prepare, **options)
-        parts_of(system).log_client.on_done = self._note_acknowledged
+        self.recorder.attach(system, is_member=False)
         computers = self.cluster.computers
         kinds = random.sample(FAULTS, random.randint(2, len(FAULTS)))
         faults = Faults(computers, self.seed, kinds, random.choice((0.5, 2.0)), random.choice((0.5, 2.0)))
         with TraceHandler(computers, logging.WARNING):
             faults.start()
-            await asyncio.gather(*(self._call(system, number) for number in range(CALLERS)))
+            callers = [self._repeat(f"caller {number}", self._call, system) for number in range(CALLERS)]
+            await asyncio.gather(*callers, self._repeat("reader", self._read, system))
             faults.stop()
-            await self._compare()
+            self._require_no_violation()
+            await self._compare_states()
             if self.check is not None:
                 await self.check(system)
+            self._require_no_violation()
 
-    async def _call(self, system: DistributedActorSystem, number: int) -> None:
-        random = Random(f"{self.seed} caller {number}")
+    def _prepare(self, system: DistributedActorSystem) -> object:
+        self.recorder.attach(system, is_member=True)
+        return self.setup(system)
+
+    async def _repeat(self, name: str, step: Operation, system: DistributedActorSystem) -> None:
+        """Stops at the first violation, so that the trace ends with its cause."""
+        random = Random(f"{self.seed} {name}")
         loop = asyncio.get_running_loop()
         until = loop.time() + self.seconds
-        while loop.time() < until:
-            try:
-                await self.operation(system, random)
-            except _MISSED as error:
-                self.cluster.computers.note(f"a caller got {error!r}")
+        while loop.time() < until and self.recorder.history.violation is None:
+            await step(system, random)
             await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
+
+    async def _call(self, system: DistributedActorSystem, random: Random) -> None:
+        try:
+            await self.operation(system, random)
+        except _MISSED as error:
+            self.cluster.computers.note(f"a caller got {error!r}")
+
+    async def _read(self, system: DistributedActorSystem, random: Random) -> None:
+        """Passes a read barrier on some member, because `operation` cannot."""
+        if names := sorted(self.cluster.systems):
+            with contextlib.suppress(CastyError):
+                await self.cluster.run_on(random.choice(names), lambda member: member.read_barrier(timeout=1.0))
 
     # -------------------------------------------------------------------------------------------- the promises
 
-    def _prepare(self, system: DistributedActorSystem) -> object:
-        parts_of(system).raft_host.applier.machines.on_command = self._note_applied
-        return self.setup(system)
+    def _require_no_violation(self) -> None:
+        if (violation := self.recorder.history.violation) is not None:
+            raise AssertionError(f"this guarantee is broken: {violation}")
 
-    def _note_applied(self, index: int, request: ClientRequest) -> None:
-        self.applied[index] = request.machine, request.command
-
-    def _note_acknowledged(self, request: ClientRequest) -> None:
-        self.acknowledged[request.machine, request.command] += 1
-
-    async def _compare(self) -> None:
-        """Checks the promises, now that nothing is wrong."""
+    async def _compare_states(self) -> None:
+        """Checks that all members have the same state, now that nothing is wrong."""
         await self.cluster.wait_ready()
         while True:
-            states = [await self.cluster.run_on(name, _state) for name in self.cluster.computers.names]
-            if len({index for index, _ in states}) == 1:
+            found = [await self.cluster.run_on(name, _states) for name in self.cluster.computers.names]
+            if len({index for index, _ in found}) == 1:
                 break
             await asyncio.sleep(PAUSE_SECONDS)
-        index, expected = states[0]
-        for number, (_, state) in enumerate(states[1:], 2):
-            if state != expected:
-                text = _difference(expected, state)
-                raise AssertionError(f"n1 and n{number} have other snapshots after the same commands: {text}")
-        lost = self.acknowledged - Counter(each for at, each in self.applied.items() if at <= index)
-        if lost:
-            raise AssertionError(f"commands are lost, though callers got their results: {list(lost)[:3]}")
+        (_, expected), *others = found
+        for number, (_, states) in enumerate(others, 2):
+            for name in sorted(expected.keys() & states.keys()):
+                if not are_equal(expected[name], states[name]):
+                    text = f"state machine {name!r} has {_difference(expected[name], states[name])}"
+                    raise AssertionError(
+                        f"n1 and n{number} have other snapshots after the same commands: {text}"
+                    )
 
 
-async def _state(system: DistributedActorSystem) -> tuple[int, bytes]:
-    """The index of a member's last command, and the snapshots of its state machines."""
+async def _states(system: DistributedActorSystem) -> tuple[int, dict[str, bytes]]:
+    """The index of a member's last command, and the snapshots of the user's state machines."""
     await system.read_barrier()
     index = system.last_applied
     data = (await parts_of(system).raft_host.applier.machines.snapshot()).whole()
-    return index, data[read_header(data)[1] :]
+    places = read_contents(lambda at, size: data[at : at + size], len(data)).states
+    return index, {name: data[at : at + size] for name, (at, size) in places.items() if name[:1] != "$"}
 
 
 def _difference(one: bytes, other: bytes) -> str:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import itertools
 import re
+from dataclasses import dataclass
 from random import Random
 
 import pytest
 
-from casty import DistributedActorSystem, LogPosition
+from casty import Context, DistributedActorSystem, LogPosition, NotExecutedError, Query, ReplicatedActor
 from casty.cluster.raft_host.applier import Applied
 from casty.raft.types import Index
 from casty.replication.sessions import Response, Status
@@ -52,8 +53,63 @@ def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
         return Applied(Index(1), Response(Status.OK, pack(1)))
 
     monkeypatch.setattr("casty.cluster.services.log_client.LogClient._forward", lie)
-    with pytest.raises(AssertionError, match="commands are lost, though callers got their results"):
+    with pytest.raises(AssertionError, match="an acknowledged command is not lost"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
+
+
+@pytest.mark.slow
+def test_a_command_that_takes_effect_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The members forget what they have executed, so a command that is sent again is applied again."""
+    monkeypatch.setattr("casty.replication.sessions.Session.earlier_response", lambda *call: None)
+    with pytest.raises(AssertionError, match="a command takes effect once"):
+        run_with_faults(prepare, add, seeds=range(30))
+
+
+@pytest.mark.slow
+def test_a_false_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def hurry(system: DistributedActorSystem, random: Random) -> None:
+        await system.execute(1, to="total", timeout=0.005)
+
+    monkeypatch.setattr("casty.cluster.services.log_client.CommitUncertainError", NotExecutedError)
+    with pytest.raises(AssertionError, match="a refused command has no effect"):
+        run_with_faults(prepare, hurry, seeds=range(5), seconds=2)
+
+
+@pytest.mark.slow
+def test_a_stale_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def any_index(*call: object) -> Index:
+        return Index(1)
+
+    monkeypatch.setattr("casty.cluster.services.log_client.LogClient._read_index", any_index)
+    with pytest.raises(AssertionError, match="a read is not stale"):
+        run_with_faults(prepare, add, seeds=range(5))
+
+
+@dataclass(frozen=True)
+class Sum(Query[int]):
+    pass
+
+
+class Account(ReplicatedActor[int | Sum]):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: int | Sum, ctx: Context[int | Sum]) -> None:
+        if isinstance(msg, int):
+            self.total += msg
+        ctx.reply(self.total)
+
+
+@pytest.mark.slow
+@seeds(3)
+def test_replicated_actors_with_several_keys_survive(seed: int) -> None:
+    """Their order in a snapshot depends on when a member took its earlier snapshots."""
+
+    async def use(system: DistributedActorSystem, random: Random) -> None:
+        account = await system.lookup(f"account/{random.choice('abc')}")
+        await account.ask(random.choice((1, Sum())))
+
+    run_with_faults(lambda system: system.replicate("account", Account), use, seeds=[seed])
 
 
 def test_a_failed_check_names_its_seed() -> None:

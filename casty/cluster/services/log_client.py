@@ -189,8 +189,8 @@ class LogClient:
         results: ValueCodec,
     ) -> None:
         """`commands` encodes what this node executes, `results` decodes what the state machines return."""
-        self.on_done: Callable[[ClientRequest], None] | None = None
-        """For `casty.testing`: called with each request whose caller gets a response."""
+        self.on_request: Callable[[ClientRequest], None] | None = None
+        """For `casty.testing`: called in the caller's task with each request that may be sent."""
         self._node = node
         self._leader = leader
         self._host = host
@@ -291,6 +291,8 @@ class LogClient:
                     request = session.begin(command, machine, now)
                 if session is None or request is None:
                     session, request = await self._wait_for_number(ticket, command, machine, deadline)
+                if self.on_request is not None:
+                    self.on_request(request)
                 is_executed = False
                 try:
                     if self._paused:
@@ -308,7 +310,7 @@ class LogClient:
                     if self._queue:
                         self._number_waiting()
                 if applied.response.status is not Status.EXPIRED:
-                    return self._checked(session, request, applied.response)
+                    return self._checked(session, applied.response)
                 if attempts.may_have_effect:
                     text = "the command may have taken effect; its session has ended, so its result is unknown"
                     raise CommitUncertainError(text)
@@ -318,10 +320,8 @@ class LogClient:
         except (TimeoutError, SystemStoppedError, StorageError) as error:
             raise self._outcome(error, attempts, seconds) from None
 
-    def _checked(self, session: _Session, request: ClientRequest, response: Response) -> Response:
+    def _checked(self, session: _Session, response: Response) -> Response:
         """The response to a command that has taken effect. Raises ResultLostError if it has no result."""
-        if self.on_done is not None:
-            self.on_done(request)
         status, data = response
         session.large_bytes += len(data)
         if status is Status.OUTDATED:  # a later request was executed, which waits for this one

@@ -1,0 +1,70 @@
+"""`are_equal`: whether two snapshots can be those of equal states. Pure.
+
+Equal states need not have equal bytes: a dict or a set has another order on a member that has restored it. The
+format is the user's, so this tries the usual ones. In doubt it says "equal": correct code must not fail.
+"""
+
+from __future__ import annotations
+
+import gzip
+import json
+import pickle
+import zlib
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from typing import Any, Final, cast
+
+from casty.wire.packing import unpack
+
+
+def are_equal(one: bytes, other: bytes) -> bool:
+    """Whether they differ at most in the order of items."""
+    try:
+        return one == other or _unordered(one) == _unordered(other)
+    except (RecursionError, TypeError):  # an object contains itself, or has no parts to compare
+        return True
+
+
+def _unpickled(data: bytes) -> object:
+    if data[:1] != b"\x80":  # almost any text begins like a pickle of the oldest protocol
+        raise ValueError("not a pickle")
+    return pickle.loads(data)  # the test's own state machine has made it
+
+
+_FORMATS: Final[tuple[Callable[[bytes], object], ...]] = (
+    json.loads,
+    gzip.decompress,
+    zlib.decompress,
+    unpack,
+    _unpickled,
+)
+
+
+def _unordered(value: Any) -> Hashable:
+    """A form of the value that does not depend on the order of its items."""
+    if value is None or isinstance(value, str | int | float | type):
+        return repr(value)
+    if isinstance(value, bytes):
+        for decode in _FORMATS:
+            try:
+                decoded = decode(value)
+            except Exception:  # it has another format
+                continue
+            return _unordered(decoded)
+        return bytes(sorted(value))
+    if isinstance(value, tuple):
+        return tuple(map(_unordered, cast("Iterable[object]", value)))
+    if isinstance(value, Mapping | list | set | frozenset):
+        return frozenset(Counter(map(_unordered, _items(value))).items())
+    parts = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)  # what a pickle has of an object
+    return _unordered((*parts[1:3], *(list(items or ()) for items in parts[3:5])))
+
+
+def _items(container: Any) -> list[object]:
+    """Those of a list of maps are taken together, because replicated actors are saved in batches."""
+    if isinstance(container, Mapping):
+        return list(cast("Mapping[object, object]", container).items())
+    items: list[Any] = list(container)
+    if items and all(type(item) is dict and set(map(type, item.values())) == {bytes} for item in items):
+        return [pair for item in items for pair in item.items()]
+    return items

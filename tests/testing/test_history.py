@@ -1,0 +1,41 @@
+"""`History`: the checks that no seed of `run_with_faults` shows."""
+
+from __future__ import annotations
+
+from casty import CommitUncertainError, NotExecutedError
+from casty.testing.history import History
+
+
+def test_a_command_that_overtakes_is_found() -> None:
+    history = History()
+    first, second, other = history.begin("n1", "a"), history.begin("n1", "b"), history.begin("n2", "c")
+    history.apply(other, 5, "n1")
+    history.apply(second, 6, "n1")
+    assert history.violation is None
+    history.apply(first, 7, "n1")
+    assert (
+        history.violation == "the commands of a node keep their order: call 0 (a) is applied after call 1 (b)"
+    )
+
+
+def test_an_effect_after_the_refusal_is_found() -> None:
+    history = History()
+    uncertain, refused = history.begin("n1", "a"), history.begin("n1", "b")
+    history.end(uncertain, CommitUncertainError())
+    history.end(refused, NotExecutedError())
+    history.apply(uncertain, 5, "n1")
+    assert history.violation is None
+    history.apply(refused, 6, "n1")
+    assert str(history.violation).startswith("a refused command has no effect")
+
+
+def test_a_restore_takes_effects_back_but_a_late_answer_stays_true() -> None:
+    history = History()
+    saved, lost, new = (history.begin("n1", text) for text in "abc")
+    history.apply(saved, 5, "n1")
+    history.apply(lost, 6, "n1")
+    history.go_back(5)
+    history.end(lost, None)
+    history.read(history.last_index, 5, "n1")
+    history.apply(new, 6, "n1")
+    assert history.violation is None

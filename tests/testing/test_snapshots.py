@@ -1,0 +1,41 @@
+"""`are_equal`: snapshots of equal states may have their items in another order."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import pickle
+from collections.abc import Callable
+from types import SimpleNamespace
+
+import pytest
+
+from casty.testing.snapshots import are_equal
+from casty.wire.packing import pack
+
+FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
+    "json": lambda state: json.dumps(state).encode(),
+    "pairs in json": lambda state: json.dumps([{"key": key, "value": state[key]} for key in state]).encode(),
+    "msgpack": pack,
+    "pickle": pickle.dumps,
+    "an object in a pickle": lambda state: pickle.dumps(SimpleNamespace(state=state)),
+    "compressed": lambda state: gzip.compress(json.dumps(state).encode()),
+    "batches of actors": lambda state: pack([{key: pack(state[key])} for key in state]),
+}
+
+
+@pytest.mark.parametrize("encode", FORMATS.values(), ids=FORMATS)
+def test_only_the_order_does_not_count(encode: Callable[[dict[str, int]], bytes]) -> None:
+    assert are_equal(encode({"a": 1, "b": 2}), encode({"b": 2, "a": 1}))
+    assert not are_equal(encode({"a": 1, "b": 2}), encode({"a": 2, "b": 1}))
+
+
+def test_an_unknown_format_must_have_the_same_bytes_in_some_order() -> None:
+    assert are_equal(b"a=1\nb=2\n", b"b=2\na=1\n")
+    assert not are_equal(b"a=1\nb=2\n", b"a=1\nb=3\n")
+
+
+def test_a_state_that_contains_itself_counts_as_equal() -> None:
+    one: list[object] = [1, 2]
+    one.append(one)
+    assert are_equal(pickle.dumps(one), pickle.dumps(one[::-1]))
