@@ -405,7 +405,7 @@ class LogReplicationMixin(ClusterSystem):
     ) -> list[Any]:
         """Executes commands together and in this order, within one `timeout`. Returns their results in order.
 
-        This is much faster than `execute`, but no transaction: commands of other nodes may come between them.
+        This is much faster than `execute`, but no transaction: commands of other calls may come between them.
         If some fail, the others are still executed, and the first error is raised. An error that means "no
         effect" says that none has one; if some may have, it becomes CommitUncertainError.
         """

@@ -250,7 +250,8 @@ class LogClient:
         deadline = loop.time() + seconds
         try:
             for command in commands:
-                calls.append(loop.create_task(self.execute(command, machine, seconds)))
+                # Eager, so that a call that is made after this one does not overtake it.
+                calls.append(asyncio.Task(self.execute(command, machine, seconds), loop=loop, eager_start=True))
                 if len(calls) % START_BATCH_SIZE == 0:
                     await asyncio.sleep(0)
                     seconds = round(max(0.0, deadline - loop.time()), 2)

@@ -169,6 +169,15 @@ async def test_the_leader_dies_and_the_next_one_executes_the_command() -> None:
         )
 
 
+async def test_a_later_call_does_not_overtake_a_batch() -> None:
+    """SESSION-2: the commands of one node take effect in the order of the calls."""
+    async with cluster() as nodes:
+        with_totals(nodes)
+        leader = await leader_of(nodes)
+        calls = leader.execute_many([Add(1), Add(10)], to="total"), leader.execute(Add(100), to="total")
+        assert list(await within(asyncio.gather(*calls))) == [[1, 11], 111]
+
+
 async def test_many_commands_do_not_block_the_event_loop() -> None:
     """[ACTOR-4]: a leader that begins thousands of commands in one loop iteration may lose its leadership."""
     iteration, begun = 0, Counter[int]()
