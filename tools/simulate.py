@@ -2,12 +2,14 @@
 """Simulates clusters with all kinds of faults in virtual time. Each seed is one cluster.
 
 `core` simulates only the core of Raft. `nodes` simulates whole nodes with connections, threads and disks, and
-is many times slower. Both have the same options, except `--guided`.
+is many times slower. `apps` runs an application on whole nodes while an operator restores, deploys and so on,
+and checks the guarantees by what the clients saw.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py nodes 230                   replay one seed and print all events
     tools/simulate.py nodes 0..1000000 --minutes 10 --keep-going
     tools/simulate.py core 0..1000000 --guided    prefer variations of seeds that reached new situations
+    tools/simulate.py apps --without clock,leases leave out some events, kinds of work or faults
     tools/simulate.py core --mutants              check that the simulator finds the mutants
 
 Exit status: 0 if every seed kept every rule; 1 if one did not. The output then has the command that replays it.
@@ -16,6 +18,7 @@ Exit status: 0 if every seed kept every rule; 1 if one did not. The output then 
 from __future__ import annotations
 
 import argparse
+import shlex
 import sys
 import time
 import traceback
@@ -25,7 +28,7 @@ from functools import partial
 from itertools import islice
 from multiprocessing import Pool
 from pathlib import Path
-from typing import override
+from typing import NamedTuple, override
 
 # At the end, so that `PYTHONPATH` can select another library, as the mutants do.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
@@ -40,6 +43,19 @@ VARIATIONS = 4
 """How often to vary a seed that reached a new situation."""
 
 
+class Simulator(NamedTuple):
+    """What runs the seeds."""
+
+    name: str
+    without: tuple[str, ...]
+    """What `apps` leaves out."""
+
+    def command(self, seed: int) -> str:
+        """The command line that replays a seed."""
+        without = f" --without {shlex.quote(','.join(self.without))}" if self.without else ""
+        return f"tools/simulate.py {self.name} {seed}{without}"
+
+
 @program
 def main() -> int:
     """Runs the command line. Returns 1 if a seed broke a rule."""
@@ -47,7 +63,7 @@ def main() -> int:
     if options.mutants:
         from tests.mutants.simulator import TOOLS, run_mutants
 
-        [table] = (table for table, simulator in TOOLS.items() if simulator == options.simulator)
+        [table] = (table for table, name in TOOLS.items() if name == options.simulator.name)
         return run_mutants(options.jobs, options.only, table)
     if options.until_failure:
         return _run_until_failure(options.simulator, options.seeds)
@@ -61,19 +77,32 @@ def _parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("simulator", choices=("core", "nodes"))
+    add("simulator", choices=("core", "nodes", "apps"))
     add("seeds", type=_seeds, nargs="?", default=range(100), help="one seed, or A..B without B (0..100)")
     add("--jobs", type=_jobs, default=2, help="number of processes (2)")
     add("--minutes", type=_minutes, help="start no more seeds after this time")
     add("--keep-going", action="store_true", help="do not stop at the first failure")
     add("--until-failure", action="store_true", help="print only the first failure, in one line")
     add("--guided", action="store_true", help="core: vary seeds that reach new situations")
+    add("--without", type=_parts, default=(), metavar="A,B", help="apps: leave out these parts of each seed")
     add("--mutants", action="store_true", help="check that the simulator finds the mutants")
     add("--only", metavar="PATTERN", help="with --mutants: only those whose name matches")
     options = parser.parse_intermixed_args()
     if options.guided and options.simulator != "core":
         parser.error("--guided: only the simulator of the core records situations")
+    if options.without and options.simulator != "apps":
+        parser.error("--without: only the simulator of applications has parts to leave out")
+    options.simulator = Simulator(options.simulator, options.without)
     return options
+
+
+def _parts(text: str) -> tuple[str, ...]:
+    from tests.simulation.apps.plan import PARTS
+
+    names = tuple(text.split(","))
+    if unknown := [name for name in names if name not in PARTS]:
+        raise argparse.ArgumentTypeError(f"expected some of {', '.join(PARTS)}; got {unknown[0]!r:.80}")
+    return names
 
 
 def _seeds(text: str) -> range:
@@ -96,12 +125,14 @@ def _minutes(text: str) -> float:
     return minutes
 
 
-def _run(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
-    if simulator == "core":
+def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
+    if simulator.name == "core":
         return run_seed(seed, traced=traced)
-    from tests.simulation.nodes import run as nodes  # it imports the whole library, and `core` must start fast
+    # These import the whole library, and `core` must start fast.
+    from tests.simulation.apps import run as apps
+    from tests.simulation.nodes import run as nodes
 
-    found = nodes.run_seed(seed)
+    found = nodes.run_seed(seed) if simulator.name == "nodes" else apps.run_seed(seed, simulator.without)
     return Outcome(
         seed,
         verdict="no failure" if found.failure is None else found.failure[:200],
@@ -114,7 +145,7 @@ def _run(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
     )
 
 
-def _try(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
+def _try(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
     """An exception of the simulator fails this seed only, so that a long run can go on."""
     try:
         return _run(simulator, seed, traced=traced)
@@ -123,7 +154,7 @@ def _try(simulator: str, seed: int, *, traced: bool = False) -> Outcome:
         return Outcome(seed, verdict, traceback.format_exc(), 0, Counter(), False, frozenset())
 
 
-def _replay(simulator: str, seed: int) -> int:
+def _replay(simulator: Simulator, seed: int) -> int:
     outcome = _run(simulator, seed, traced=True)
     _print_events(simulator, outcome.trace)
     _print_counts(outcome.counts)
@@ -131,7 +162,7 @@ def _replay(simulator: str, seed: int) -> int:
     return 0 if outcome.failure is None else 1
 
 
-def _run_until_failure(simulator: str, seeds: range) -> int:
+def _run_until_failure(simulator: Simulator, seeds: range) -> int:
     for seed in seeds:
         if (outcome := _run(simulator, seed)).failure is not None:
             print(seed, outcome.verdict)
@@ -157,7 +188,7 @@ def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]
     """Yields the outcomes in the order of the seeds, for any number of jobs."""
     until = time.monotonic() + 60 * (options.minutes or float("inf"))
     # A process that simulates nodes ends after 50 seeds, to release its memory.
-    batch, seeds_per_process = (20, None) if options.simulator == "core" else (10, 50)
+    batch, seeds_per_process = (20, None) if options.simulator.name == "core" else (10, 50)
     with Pool(options.jobs, maxtasksperchild=seeds_per_process) as pool:
         while time.monotonic() < until and (taken := seeds.take(batch * options.jobs)):
             yield from pool.imap(partial(_try, options.simulator), taken)
@@ -202,13 +233,13 @@ class Guided(Plain):
                 self._promising.append(base + VARIATION * self._varied)
 
 
-def _explain(simulator: str, failed: Outcome) -> None:
+def _explain(simulator: Simulator, failed: Outcome) -> None:
     """Runs a failed seed again to print its last events. The first run does not record them."""
     print(f"seed {failed.seed}: {_result(failed)}")
     _print_events(
         simulator, [line[:200] for line in _try(simulator, failed.seed, traced=True).trace[-LAST_LINES:]]
     )
-    print(f"replay it with: tools/simulate.py {simulator} {failed.seed}\n", flush=True)
+    print(f"replay it with: {simulator.command(failed.seed)}\n", flush=True)
 
 
 def _result(outcome: Outcome) -> str:
@@ -217,8 +248,8 @@ def _result(outcome: Outcome) -> str:
     return f"{outcome.verdict}: {outcome.failure}"
 
 
-def _print_events(simulator: str, lines: list[str]) -> None:
-    if simulator == "core":
+def _print_events(simulator: Simulator, lines: list[str]) -> None:
+    if simulator.name == "core":
         print("   time  node role          term  event")
     print("\n".join(lines))
 

@@ -47,6 +47,8 @@ class Host:
         self.boots = 0
         self.clock_rate = 1.0
         """How fast its own clock runs."""
+        self.wall_clock_offset = 0.0
+        """How far its wall clock is ahead of the simulation's time, in seconds. It may jump both ways."""
 
     def start(self, main: Callable[[Process], Coroutine[Any, Any, object]]) -> Process:
         """Starts a process whose main task is `main`."""
@@ -95,7 +97,7 @@ class Process(Platform):
         self._pauses: list[tuple[float, float]] = []
 
     def time(self) -> float:
-        return self.host.clock.now
+        return self.host.clock.now + self.host.wall_clock_offset
 
     def uptime(self) -> float:
         return self.host.clock.now * self.host.clock_rate

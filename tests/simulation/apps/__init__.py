@@ -1,0 +1,11 @@
+"""Simulates an application on whole nodes while an operator works, and checks what its clients saw.
+
+`plan` draws what one seed does. `world` has the computers and the truth. `application` is the replicated state
+and the actors, `node` the program of each computer, and `work` its users. `events` is what the operator does
+or suffers, and `health` checks the cluster after each event. `run` does all of this for one seed.
+
+`casty.testing.history` checks the commands and reads, as it does for `run_with_faults`. Three losses are no
+violations: a restore loses what came after its backup; a cluster without disks loses everything when all
+members end, and its tokens begin again; and a client that never met its cluster may meet another one first.
+The host of a restore has a right clock.
+"""

@@ -1,0 +1,134 @@
+"""What must be true of a cluster when nothing is wrong with it any more."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from typing import Any, cast
+
+from casty.cli.admin.status import look
+from casty.cluster.system import parts_of
+from casty.testing.sim.process import Host
+from tests.simulation.apps.node import Node
+from tests.simulation.apps.work import GROUP
+from tests.simulation.apps.world import PATIENCE_SECONDS, World
+
+NOTICE_SECONDS = 8.0
+"""After the last fault, until all nodes have replaced the connections that it broke (spec PEER-9)."""
+
+SLACK = 4
+"""So many more tasks, or rows of a table, are no leak. For example, the singleton may have moved here."""
+
+
+def require_service(world: World, hosts: list[Host] | None = None) -> None:
+    """Ends the faults. Then each node must execute a command, and each member must read."""
+    world.end_faults()
+    for host in hosts or world.clients + world.members:
+        world.insist("a healed cluster serves", host, Node.probe)
+
+
+def require_singleton(world: World, hosts: list[Host]) -> None:
+    """The singleton comes to work on one of these computers."""
+    began = world.clock.now
+
+    def works() -> bool:
+        work = world.singleton_work
+        return work is not None and work[0].host in hosts and work[1] > began
+
+    if "singleton" in world.plan.work:
+        world.until("a member runs the singleton", works, [world.name_of(host) for host in hosts])
+
+
+def become_healthy(world: World) -> None:
+    """Waits until failures have no excuse any more."""
+    if world.healthy_since == math.inf:
+        world.wait(NOTICE_SECONDS)
+        require_service(world)
+        world.healthy_since = world.clock.now
+        world.note("--- the cluster is healthy")
+
+
+def log_time(world: World) -> float:
+    """The time that a new command gets."""
+    world.insist("a healthy cluster serves", world.clients[0], Node.probe)
+    return world.positions[world.history.last_index][0].time
+
+
+def require_time_passes(world: World) -> None:
+    before = log_time(world)
+    world.wait(2.0)
+    if (passed := log_time(world) - before) < 0.9 * 2.0 - 0.01:
+        world.fail("the time of the log goes on", f"it has advanced by {passed:.3f} s in 2 s or more")
+
+
+def require_status(world: World, down: list[Host]) -> None:
+    """`casty status` names the members that are down, and says whether the cluster works."""
+    names = sorted(map(world.name_of, down))
+    expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
+    report = world.operate(look)
+    if report is None or report.exit_status != expected:
+        found = report and (report.exit_status, report.summary())
+        world.fail("the status is true", f"expected {expected} while {names} are down; got {found}")
+    leader = world.leader and world.name_of(world.leader)
+    if expected < 2 and (sorted(report.troubles), report.leader) != (names, leader):
+        world.fail("the status is true", f"{leader} leads and {names} are down; got {report.summary()}")
+
+
+# ------------------------------------------------------------------------------------------------------ the end
+
+
+def require_calls_end(world: World) -> None:
+    world.is_working = False
+    nodes = world.running(world.hosts)
+    if not world.wait(PATIENCE_SECONDS, lambda: not any(node.users for node in nodes)):
+        left = [f"{task.get_name()} on {node.name}" for node in nodes for task in node.users]
+        world.fail("calls end", f"in a healthy cluster, these still wait: {left}")
+
+
+def require_equal_states(world: World) -> None:
+    """Each member has each command that took effect, once."""
+    expected = [call.number for call in world.history.applied.values()]
+    for node in world.running(world.members):
+        world.insist("a healthy cluster serves", node.host, lambda node: node.read(5.0))
+        found = [number for machine in node.machines.values() for number in machine.numbers]
+        if sorted(found) != sorted(expected):
+            wrong = sorted(set(found) ^ set(expected))
+            world.fail("members have equal states", f"{node.name} has {len(found)} commands; wrong: {wrong}")
+
+
+def require_true_groups(world: World) -> None:
+    for node in world.running(world.hosts) if "groups" in world.plan.work else ():
+        names: list[str] = []
+
+        async def list_members(node: Node, names: list[str] = names) -> None:
+            refs = await node.started.group(GROUP).wait(len(world.workers), timeout=1.0)
+            names += sorted(str(ref.name) for ref in refs)
+
+        world.insist("a group has all its members", node.host, list_members)
+        if names != world.workers:
+            world.fail("a group has only its members", f"{node.name} has {names}; expected {world.workers}")
+
+
+def sizes(world: World) -> Counter[str]:
+    """The most tasks that a node has, and the most rows in each table of the parts that serve calls."""
+    most: Counter[str] = Counter()
+    for node in world.running(world.hosts):
+        parts = parts_of(node.started)
+        host = parts.raft_host
+        found = Counter({"tasks": len(node.process.loop.tasks())})
+        for part in (parts.log_client, parts.leader, parts.leases, parts.remote, host.applier, host.proposals):
+            for name, table in vars(part).items():
+                if isinstance(table, dict | list | set | deque) or type(table).__name__ == "OpenRequests":
+                    found[f"{type(part).__name__}.{name}"] = len(cast("Any", table))
+        most |= found
+    return most
+
+
+def require_no_leaks(world: World, before: Counter[str]) -> None:
+    """Tasks and tables return to their size. A group costs a task and an ask for each other node."""
+    allowed = SLACK + 3 * len(world.hosts) * ("groups" in world.plan.work)
+    deadline = world.clock.now + PATIENCE_SECONDS
+    while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
+        if world.clock.now > deadline:
+            world.fail("tasks and tables return to their size", f"{grown}; at the start: {dict(+before)}")
+        world.wait(1.0)

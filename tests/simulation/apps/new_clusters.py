@@ -1,0 +1,143 @@
+"""The events in which clients meet another cluster: one that succeeds theirs, or one that does not."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from casty import ChangeRefusedError, DistributedActorSystem
+from casty.cli.admin.backup import _log_after, _snapshot_of, _sources
+from casty.cli.admin.status import look_at_one_cluster
+from casty.cluster.services.admin import ACTOR
+from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
+from casty.replication.new_cluster import begin_new_cluster
+from casty.storage.files import FileStore
+from casty.testing.sim.process import Host
+from tests.simulation.apps.health import NOTICE_SECONDS, require_service
+from tests.simulation.apps.work import burst
+from tests.simulation.apps.world import World
+
+DIRECTORY = Path("/data")
+
+type Remains = tuple[Term, Snapshot | None, bytes, list[Entry]]
+"""What a new cluster begins with: a term, a snapshot with its data, and the log after it."""
+
+
+def restore(world: World) -> None:
+    """Takes a backup, loses all members a little later, and restores it. Sometimes it does so twice."""
+    needed = world.history.last_index
+    if (backup := world.operate(_back_up)) is None:
+        require_service(world)
+        world.wait(NOTICE_SECONDS)
+        backup = world.operate(_back_up)
+    if backup is None:
+        world.fail("a healed cluster can be backed up", world.trace[-1])
+    snapshot, data = backup
+    world.history.read(needed, snapshot.last_included_index, "the backup")
+    world.restart(world.clients[0])  # so that it has a session that the backup lacks
+    for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
+        world.wait(world.rng.uniform(0, 3))
+        _lose_all_members(world)
+        world.go_back(snapshot.last_included_index)
+        _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, []))
+        for client in world.clients if is_sibling else ():
+            world.wait(1.0)
+            world.restart(client)  # the new cluster does not descend from the one that it knows
+        require_service(world)
+
+
+async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
+    """As `casty backup`, for a snapshot that has one part."""
+    if not (sources := _sources(await look_at_one_cluster(system))):
+        raise ChangeRefusedError("no member can give a backup")
+    request = {"op": "snapshot", "backup": None, "offset": 0}
+    part = await system.ref(sources[0], ACTOR).ask(request, timeout=10.0)
+    if part["reason"] or len(part["data"]) < part["size"]:
+        raise ChangeRefusedError(part["reason"])
+    return _snapshot_of(part), part["data"]
+
+
+def recover(world: World) -> None:
+    """Loses all disks but one, and makes a new cluster of that one."""
+    world.wait(world.rng.uniform(0, 3))
+    _lose_all_members(world)
+    host = world.rng.choice(world.members)
+    remains = _, snapshot, _, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
+    base = base_after(snapshot).index
+    terms = {index: at.term for index, (at, _) in world.positions.items()}
+    kept = [index for index, entry in enumerate(log, base + 1) if terms.get(index) == entry.term]
+    world.go_back(max(kept, default=base))  # the rest of this log was not committed, and may take effect now
+    _begin_again(world, host, remains)
+
+
+def _read_directory() -> Remains:
+    """As `casty recover`."""
+    store = FileStore.open(DIRECTORY, None)
+    try:
+        found = store.load()
+        snapshot = found.snapshot
+        data = store.read_chunk(snapshot, 0, snapshot.size) if snapshot is not None else b""
+        log = [entry for part in _log_after(store, base_after(snapshot).index) for entry in part]
+        return found.hard_state.term, snapshot, data, log
+    finally:
+        store.close()
+
+
+def _lose_all_members(world: World) -> None:
+    """While the clients have open calls. One of them may sleep until the next cluster has sessions."""
+    for client in world.running(world.clients):
+        client.start_user(burst, "burst")
+    world.wait(world.rng.uniform(0, 6 * world.plan.latency[1]))
+    world.take_down(world.members)
+    world.end_faults()
+    for client in world.running(world.clients[:1]):
+        client.process.pause(world.rng.choice((0.0, 4.0)))
+
+
+def _begin_again(world: World, first: Host, remains: Remains) -> None:
+    """Starts one member with these remains, and adds the others with empty disks."""
+    term, snapshot, data, log = remains
+    for host in world.members:
+        host.disk.replace()
+    name, parts = NodeId(world.name_of(first)), [log] if log else []
+    world.run_offline(
+        first, lambda: asyncio.to_thread(begin_new_cluster, DIRECTORY, name, term, snapshot, [data], parts)
+    )
+    world.joiners = [host for host in world.members if host is not first]
+    world.bring_up()
+    names = [world.name_of(host) for host in world.joiners]
+    if names:
+        world.insist("a new cluster grows", first, lambda node: node.started.change_members(names, timeout=5.0))
+
+
+def restart_all(world: World) -> None:
+    """A cluster without disks ends, and a new one forms at its addresses."""
+    world.wait(world.rng.uniform(0, 3))
+    _lose_all_members(world)
+    world.go_back(0)
+    world.holders.clear()
+    world.bring_up()
+
+
+def stranger(world: World) -> None:
+    """A test cluster with the same name gets the address of a member for a while."""
+    spare = world.stranger = world.spare
+    world.start(spare)
+    world.insist("a cluster forms", spare, lambda node: node.started.wait_ready(5.0))
+    world.kill(spare, power=False)
+    world.stranger = None
+
+    host = world.rng.choice(world.members)
+    served = [node.host for node in world.running(world.clients) if node.is_served]
+    world.take_down(client for client in world.clients if client not in served)
+    world.kept_down += served  # a client that starts now could meet the test cluster first
+    world.take_down(world.rng.choice(([host], world.members)))
+    world.kept_down.remove(host)
+    own, host.disk, world.stranger = host.disk, spare.disk, host
+    world.start(host)
+    world.wait(world.rng.uniform(3, 10))
+    world.take_down([host])
+    host.disk, world.stranger = own, None
+    own.repair()
+    spare.disk.replace()
+    world.bring_up()

@@ -1,0 +1,90 @@
+"""What one seed means: the cluster, the work of its users, and the events that it lives through."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from random import Random
+from typing import NamedTuple
+
+from casty.testing.sim.faults import FAULTS
+
+USERS = ("commands", "reads", "leases", "lease races", "singleton", "groups")
+"""Each is a function in `work`."""
+CALLS = ("batches", "cancels", "large results", "unreadable results", "refusals")
+"""What the user of commands does besides single calls with small results."""
+
+HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong machine")
+"""Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
+ANY_CLUSTER = (*HARMLESS, "fall behind", "idle")
+WITH_DISKS = (
+    "restore",
+    "recover",
+    "stranger",
+    "deploy",
+    "local error",
+    "poison",
+    "diverge",
+    "failover",
+    "remove",
+    "outage",
+)
+WITHOUT_DISKS = ("restart all",)
+
+KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
+"""The faults that end no process. Others could take the data of a cluster without disks."""
+
+PARTS = (*USERS, *CALLS, *ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *FAULTS)
+"""What `--without` can leave out."""
+
+
+class Round(NamedTuple):
+    event: str
+    faults: tuple[str, ...]
+    """The kinds of faults that strike meanwhile."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    seed: int
+    size: int
+    clients: int
+    """Nodes with `member=False`."""
+    has_disks: bool
+    has_disk_machine: bool
+    """Whether the ledger is a `DiskStateMachine`."""
+    snapshot_every: int | None
+    kept_entries: int
+    latency: tuple[float, float]
+    pause_seconds: float
+    """The mean time between two calls of one user."""
+    work: tuple[str, ...]
+    rounds: tuple[Round, ...]
+
+
+def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
+    """The plan of a seed. Leaving parts out changes nothing else in it."""
+    rng = Random(f"apps {seed}")
+
+    def some(names: Sequence[str], chance: float) -> tuple[str, ...]:
+        return tuple(name for name in names if rng.random() < chance and name not in without)
+
+    has_disks = rng.random() < 0.85
+    events = (*ANY_CLUSTER, *(2 * WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
+    rounds = [
+        Round(event, some(FAULTS if has_disks else KEEP_MEMORY, rng.choice((0.0, 0.3))))
+        for event in rng.choices(events, k=rng.randint(2, 4))
+    ]
+    return Plan(
+        seed,
+        size=rng.choice((1, 3, 3, 3, 3, 3, 3, 5)),
+        clients=rng.choice((1, 2)),
+        has_disks=has_disks,
+        has_disk_machine=rng.random() < 0.3,
+        snapshot_every=rng.choice((None, 20, 100)),
+        kept_entries=rng.choice((0, 0, 20)),
+        latency=rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02))),
+        pause_seconds=rng.choice((0.5, 1.0, 2.0)),
+        work=some(USERS[:1], 0.9) + some(USERS[1:] + CALLS, 0.5),
+        rounds=tuple(each for each in rounds if each.event not in without),
+    )

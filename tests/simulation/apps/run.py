@@ -1,0 +1,75 @@
+"""One seed, from its plan to its verdict."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection
+
+from casty.testing.sim.computers import TraceHandler
+from casty.testing.sim.faults import Faults
+from tests.simulation.apps import health
+from tests.simulation.apps.application import LEASE_SECONDS
+from tests.simulation.apps.events import EVENTS
+from tests.simulation.apps.plan import HARMLESS, Round, draw_plan
+from tests.simulation.apps.world import Broken, World
+from tests.simulation.nodes.run import Outcome
+
+
+def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
+    """Runs one seed. A broken guarantee is returned in the outcome, not raised."""
+    world = World(draw_plan(seed, without))
+    world.note(str(world.plan))
+    with TraceHandler(world):
+        try:
+            with contextlib.suppress(Broken):
+                _live(world)
+            violation = world.history.violation  # before the end, which cuts calls short
+        finally:
+            world.end()
+    world.counts["commands committed"] = len(world.history.applied)
+    return Outcome(seed, violation, world.clock.now, world.counts, world.trace)
+
+
+def _live(world: World) -> None:
+    for host in world.hosts:
+        world.start(host)
+    health.require_service(world)
+    world.wait(1.0)
+    sizes = health.sizes(world)
+    world.healthy_since, world.is_working = world.clock.now, True
+    for node in world.running(world.hosts):
+        node.start_users()
+    world.wait(1.0)
+    for number, each in enumerate(world.plan.rounds):
+        _live_through(world, each, number)
+    health.become_healthy(world)
+    health.require_singleton(world, world.members)
+    health.require_time_passes(world)
+    health.require_calls_end(world)
+    health.require_equal_states(world)
+    health.require_true_groups(world)
+    health.require_status(world, down=[])
+    health.require_no_leaks(world, sizes)
+
+
+def _live_through(world: World, round_: Round, number: int) -> None:
+    """One event with its faults, until the cluster serves again."""
+    event, kinds = round_
+    if event in HARMLESS and not kinds:
+        health.become_healthy(world)
+        world.wait(LEASE_SECONDS)  # a lease that is lost from now on has no excuse
+    else:
+        world.healthy_since = math.inf
+    if kinds:
+        every, length = world.rng.choice((0.5, 2.0)), world.rng.choice((0.5, 2.0))
+        world.faults = Faults(world, f"{world.plan.seed} {number}", kinds, every, length)
+        world.faults.counts = world.counts
+        world.faults.start()
+        world.wait(world.rng.uniform(0, 3))
+    world.note(f"=== {event}")
+    world.counts[f"event: {event}"] += 1
+    EVENTS[event](world)
+    health.require_service(world)
+    world.slow_until = min(world.slow_until, world.clock.now)
+    world.forgets_until = min(world.forgets_until, world.clock.now)

@@ -1,0 +1,145 @@
+"""The users of a node. Each makes one kind of calls, at random moments, until the world stops working."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Hashable
+from itertools import count
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from casty import ActorRef, CastyError, LeaseLostError
+from tests.simulation.apps.application import LEASE_SECONDS, REFUSED, UNREADABLE, Scheduler, Worker
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.node import Node
+
+LARGE_BYTES = 70_000
+RACE_SECONDS = 2.0
+GROUP = "workers"
+
+
+async def _goes_on(node: Node, rng: Random) -> bool:
+    """Pauses between two calls. Returns whether there is a next one."""
+    await asyncio.sleep(rng.uniform(0.001, 2 * node.world.plan.pause_seconds))
+    return node.world.is_working
+
+
+async def commands(node: Node, rng: Random) -> None:
+    """Begins calls without waiting for the earlier ones."""
+    work = node.world.plan.work
+    while await _goes_on(node, rng):
+        feature = rng.choice(("", "", *sorted(node.features & node.world.used_features)))
+        sizes = [result_size(node, rng)]
+        if "batches" in work and not feature and rng.random() < 0.2:
+            sizes += [0] * rng.randint(1, 5)
+        elif "unreadable results" in work and rng.random() < 0.1:
+            sizes = [UNREADABLE]
+        elif "refusals" in work and rng.random() < 0.1:
+            sizes = [REFUSED]
+        to, timeout = "audit" if feature == "machine" else "ledger", rng.choice((0.05, 0.5, 5.0, 10.0))
+        call = node.do(node.execute("commands", sizes, timeout=timeout, feature=feature, to=to))
+        if "cancels" in work and rng.random() < 0.2:
+            node.process.loop.call_later(rng.choice((0.0, 0.001, 0.01, 0.3)), call.cancel)
+
+
+def result_size(node: Node, rng: Random) -> int:
+    return LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
+
+
+async def burst(node: Node, rng: Random) -> None:
+    """Makes calls faster than they are answered, so that an event meets some of them on their way."""
+    caller: Hashable = object()
+    for _ in range(12):
+        node.do(node.execute(caller, [result_size(node, rng)], timeout=10.0))
+        await asyncio.sleep(node.world.plan.latency[1] / 2)
+
+
+async def reads(node: Node, rng: Random) -> None:
+    while node.is_member and await _goes_on(node, rng):
+        node.do(node.read(rng.choice((0.05, 5.0))))
+
+
+# ------------------------------------------------------------------------------------------------------- leases
+
+
+async def leases(node: Node, rng: Random) -> None:
+    """All members want one lease, again and again."""
+    while node.is_member and await _goes_on(node, rng):
+        await _hold(node, "job", rng.uniform(0, 2 * LEASE_SECONDS), rng.choice((0.01, 1.0, 5.0)))
+
+
+async def lease_races(node: Node, rng: Random) -> None:
+    """All members want a new lease at the same moment. No later use of it wakes a waiter that was forgotten."""
+    clock = node.world.clock
+    while node.is_member and node.world.is_working:
+        race = int(clock.now / RACE_SECONDS) + 1
+        await asyncio.sleep(race * RACE_SECONDS - clock.now + rng.uniform(0.001, 0.01))
+        await _hold(node, f"race-{race}", 0.1, None)
+
+
+async def _hold(node: Node, name: str, seconds: float, timeout: float | None) -> None:
+    try:
+        async with node.started.lease(name, duration=LEASE_SECONDS, timeout=timeout) as lease:
+            node.world.note_holder(node, lease)
+            await asyncio.sleep(seconds)
+    except LeaseLostError as error:
+        node.world.counts["leases lost"] += 1
+        node.require_unhealthy("keeps its leases", str(error), LEASE_SECONDS)
+    except (CastyError, TimeoutError) as error:
+        node.world.counts[f"lease: {type(error).__name__}"] += 1
+
+
+async def singleton(node: Node, rng: Random) -> None:
+    if node.is_member:
+        await node.started.singleton(
+            "scheduler", lambda lease: Scheduler(node, lease, rng.choice((0.0, 20.0))), duration=LEASE_SECONDS
+        )
+
+
+# ------------------------------------------------------------------------------------------- groups and watches
+
+
+async def groups(node: Node, rng: Random) -> None:
+    """Replaces this node's member of the group, and asks and watches those of all nodes."""
+    system, group = node.started, node.started.group(GROUP, Worker)
+    for number in count():
+        name = f"worker-{node.name}-{node.host.boots}-{number}"
+        group.join(worker := await system.spawn(Worker, name=name, node=node, label=name))
+        for _ in range(3):
+            if not await _goes_on(node, rng):
+                return
+            node.do(_ask_and_watch(node, group.next()))
+        await system.stop(worker)
+
+
+async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
+    world, began = node.world, node.world.clock.now
+    with contextlib.suppress(CastyError):  # it may just have stopped
+        if (answer := await ref.ask("name")) != ref.name:
+            world.violate("an ask gets its own reply", f"{node.name} has asked {ref}, and got {answer!r}")
+    watch = asyncio.ensure_future(ref.terminated())
+    try:
+        while not watch.done() and (world.is_working or ref.name not in world.workers):
+            await asyncio.wait([watch], timeout=1.0)
+    finally:
+        watch.cancel()
+    if not watch.done():
+        return
+    reason = watch.result().reason
+    world.counts[f"watch: {reason}"] += 1
+    if reason == "unreachable":
+        node.require_unhealthy("keeps its watches", f"{ref} is unreachable", world.clock.now - began)
+    elif ref.name in world.workers:
+        world.violate("a watch tells the truth", f"{node.name} was told {reason!r} of {ref}, which runs")
+
+
+USERS = {
+    "commands": commands,
+    "reads": reads,
+    "leases": leases,
+    "lease races": lease_races,
+    "singleton": singleton,
+    "groups": groups,
+}

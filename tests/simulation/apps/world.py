@@ -1,0 +1,255 @@
+"""`World`: the computers of one run, how the operator has set them up, and the truth that no node knows.
+
+Its methods that wait run outside of all event loops. They let virtual time pass, and raise `Broken` as soon as
+a guarantee is broken. So an event is plain sequential code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, defaultdict
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from random import Random
+from typing import Any, NoReturn
+
+from casty import CastyError, DistributedActorSystem, Lease, LogPosition, StorageError, UnusableStoreError
+from casty.testing.history import History
+from casty.testing.sim.clock import Clock
+from casty.testing.sim.computers import Computers
+from casty.testing.sim.faults import RESTART_SECONDS, Faults
+from casty.testing.sim.network import Network, Quality
+from casty.testing.sim.process import Host, Process
+from tests.simulation.apps.node import PORT, Node
+from tests.simulation.apps.plan import Plan
+
+EPOCH = 1.8e9
+"""What a right wall clock shows at the start."""
+SYNC_SECONDS = (0.0005, 0.005)
+PATIENCE_SECONDS = 40.0
+"""How long anything may take without faults: to notice dead connections, dial again, and elect a leader."""
+
+
+class Broken(Exception):
+    """Ends a run. The history has the violation."""
+
+
+class World(Computers[Node]):
+    def __init__(self, plan: Plan) -> None:
+        network = Network(Clock(), plan.seed, Quality(latency=plan.latency))
+        self.plan = plan
+        self.members = [self._new_host(network, f"10.0.0.{number + 1}") for number in range(plan.size)]
+        self.clients = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
+        self.spare = self._new_host(network, "10.0.2.1")
+        """For the commands of the operator. No fault strikes it."""
+        super().__init__(network, self.members + self.clients)
+        self.restarts_after = lambda: RESTART_SECONDS
+        self.seeds = [f"{host.address}:{PORT}" for host in self.members]
+        self.rng = Random(f"{plan.seed} operator")
+        self.faults: Faults | None = None
+        self.counts: Counter[str] = Counter()
+
+        # The setup. A node reads it when it starts.
+        self.features: dict[Host, frozenset[str]] = defaultdict(frozenset)
+        self.joiners: list[Host] = []
+        self.skips: list[str] = []
+        self.stranger: Host | None = None
+        self.kept_down: list[Host] = []
+
+        # What the application does.
+        self.is_working = False
+        self.used_features: set[str] = set()
+        self.apply_seconds = self.snapshot_seconds = 0.0
+
+        # The excuses for a call that fails.
+        self.healthy_since = math.inf
+        self.slow_until = 0.0
+        """Until then, the state machines may be too slow for a timeout."""
+        self.forgets_until = 0.0
+        """Until then, sessions may end."""
+        self.may_lack_types = False
+
+        # The truth.
+        self.history = History()
+        self.positions: dict[int, tuple[LogPosition, int]] = {}
+        """By log index: where each command was applied, and how many commands its ledger had then."""
+        self.holders: dict[str, tuple[Node, Lease]] = {}
+        """The latest holder of each lease."""
+        self.singleton_work: tuple[Node, float] | None = None
+        """Where and when the singleton has last worked."""
+        self.failures: list[str] = []
+        """The errors that have ended nodes."""
+
+    def _new_host(self, network: Network, address: str) -> Host:
+        host = Host(network.clock, network, address, self.plan.seed, SYNC_SECONDS)
+        host.wall_clock_offset = EPOCH
+        return host
+
+    # ------------------------------------------------------------------------------------------------- programs
+
+    def name_of(self, host: Host) -> str:
+        _, _, kind, number = host.address.split(".")
+        return "test" if host is self.stranger else f"{'nco'[int(kind)]}{number}"
+
+    def new_program(self, process: Process) -> Node:
+        process.loop.set_exception_handler(
+            lambda loop, error: self.violate("no error reaches the loop", f"{process.host.address}: {error}")
+        )
+        return Node(self, process)
+
+    def inspect_end(self, program: Node, error: BaseException | None) -> None:
+        if error is None:
+            return
+        self.failures.append(str(error))
+        has_excuse = program.may_fail or program.host.disk.has_failed or self.may_lack_types
+        if not isinstance(error, StorageError) or isinstance(error, UnusableStoreError) or not has_excuse:
+            self.violate("a node ends only for a reason", f"{program.name}: {error!r}")
+
+    def start(self, host: Host) -> None:
+        if host not in self.kept_down and host in (*self.hosts, self.stranger):
+            super().start(host)
+
+    def take_down(self, hosts: Iterable[Host]) -> None:
+        """Kills the programs there. They do not start again before `bring_up`."""
+        for host in hosts:
+            self.kept_down.append(host)
+            if host.process is not None:
+                self.kill(host, power=self.rng.random() < 0.5)
+
+    def bring_up(self) -> None:
+        hosts, self.kept_down = self.kept_down, []
+        for host in hosts:
+            self.start(host)
+
+    def restart(self, host: Host) -> None:
+        """Shuts the node down in order, if it runs. It starts again by itself."""
+        if (node := self.programs.get(host)) is not None:
+            node.leave()
+            self.until("a shutdown ends", lambda: node.process.is_over, node.name)
+
+    def running(self, hosts: Iterable[Host]) -> list[Node]:
+        """The nodes there that have started."""
+        nodes = (self.programs.get(host) for host in hosts)
+        return [node for node in nodes if node is not None and node.system is not None]
+
+    def end_faults(self) -> None:
+        if self.faults is not None:
+            self.faults.stop()
+            self.faults = None
+
+    # ----------------------------------------------------------------------------------------------------- time
+
+    def violate(self, guarantee: str, evidence: str) -> None:
+        self.history.violate(guarantee, evidence)
+
+    def fail(self, guarantee: str, evidence: str) -> NoReturn:
+        self.violate(guarantee, evidence)
+        raise Broken
+
+    def wait(self, seconds: float, condition: Callable[[], object] = lambda: False) -> bool:
+        """Lets time pass, at most until the condition holds. Returns whether it does."""
+        history = self.history
+        is_early = self.clock.run(self.clock.now + seconds, lambda: bool(history.violation or condition()))
+        if history.violation:
+            raise Broken
+        return is_early
+
+    def until(self, guarantee: str, condition: Callable[[], object], evidence: object) -> None:
+        """Waits for what must happen."""
+        if not self.wait(PATIENCE_SECONDS, condition):
+            self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {evidence}")
+
+    def attempt(self, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> str | None:
+        """Runs a job on a node. Returns why it has failed, or None."""
+        for node in self.running([host]):
+            task = node.do(job(node))
+            self.until("calls end", lambda: task.done() or node.process.is_over, task.get_name())  # noqa: B023
+            if task.done() and not task.cancelled():
+                return repr(error) if (error := task.exception()) else None
+        return "the node does not run"
+
+    def insist(self, guarantee: str, host: Host, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+        """Repeats a job on a node until it succeeds, as it must."""
+        deadline = self.clock.now + PATIENCE_SECONDS
+        while (failure := self.attempt(host, job)) is not None:
+            if self.clock.now > deadline:
+                self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s on {self.name_of(host)}: {failure}")
+            self.wait(0.25)
+
+    def run_offline[T](self, host: Host, job: Callable[[], Awaitable[T]]) -> T:
+        """Runs a program of the operator on a computer without a node. Raises what the job raises."""
+
+        async def main(process: Process) -> T:
+            return await job()
+
+        process = host.start(main)
+        try:
+            self.until("a command of casty ends", lambda: process.main and process.main.done(), job)
+            assert process.main is not None
+            result: T = process.main.result()
+            return result
+        finally:
+            host.leave()
+
+    def operate[T](self, command: Callable[[DistributedActorSystem], Awaitable[T]]) -> T | None:
+        """Runs a command as `casty` does, on a node of its own. Returns None if it fails."""
+
+        async def job() -> T:
+            name = f"operator-{self.spare.boots}"
+            async with DistributedActorSystem(
+                self.spare.address, 0, self.seeds, node_id=name, advertise="127.0.0.1:1", member=False
+            ) as system:
+                await asyncio.sleep(0.3)  # until the seeds are connected
+                return await command(system)
+
+        try:
+            return self.run_offline(self.spare, job)
+        except CastyError as error:
+            self.note(f"the command of the operator has failed: {error!r}")
+            return None
+
+    # ----------------------------------------------------------------------------- what the application reports
+
+    def note_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
+        """A ledger has applied a command, and now has `count` of them."""
+        call = self.history.calls[number]
+        if node.is_stranger:
+            self.violate("a client keeps to its cluster", f"another cluster has applied {call}")
+            return
+        before = self.positions.get(self.history.last_index)
+        if at.index not in self.positions and before is not None and at.time < before[0].time:
+            self.violate("the time of the log never decreases", f"{at} follows {before[0]}")
+        self.history.apply(call, at.index, node.name)
+        if (first := self.positions.setdefault(at.index, (at, count))) != (at, count):
+            self.violate("members have equal states", f"{node.name} has {at, count}, and another one {first}")
+
+    def go_back(self, index: int) -> None:
+        """All members have ended. A new cluster begins with the commands up to this index."""
+        self.history.go_back(index)
+        self.positions = {at: position for at, position in self.positions.items() if at <= index}
+        self.forgets_until = math.inf
+
+    def note_holder(self, node: Node, lease: Lease) -> None:
+        """A node has got a lease."""
+        self.counts["leases granted"] += 1
+        if lease.name in self.holders:
+            other, before = self.holders[lease.name]
+            evidence = f"{node.name} has got {lease}; {other.name} had {before}"
+            if before.is_held and not other.process.is_over:
+                self.violate("a lease has one holder", evidence)
+            if lease.token <= before.token:
+                self.violate("tokens rise", evidence)
+        self.holders[lease.name] = node, lease
+
+    def note_work(self, node: Node, lease: Lease) -> None:
+        """A child of the singleton works. After a pause it may do so before it notices its successor."""
+        other, latest = self.holders.get(lease.name, (node, lease))
+        if latest is lease:
+            self.singleton_work = node, self.clock.now
+        elif not node.process.paused_since(self.clock.now - 1.0):
+            self.violate("one singleton runs", f"a child works on {node.name}, and {other.name} has {latest}")
+
+    @property
+    def workers(self) -> list[str]:
+        """The names of the actors in the group that run."""
+        return sorted(name for node in self.programs.values() for name in node.workers)
