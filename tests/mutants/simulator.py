@@ -1,6 +1,7 @@
 """Checks that a simulator kills the mutants of a table.
 
-`tools/simulate.py core --mutants` does so for the core, and `nodes --mutants` for what is around it.
+`tools/simulate.py core --mutants` does so for the core, `nodes --mutants` for what is around it, and
+`apps --mutants` for the guarantees above Raft.
 """
 
 from __future__ import annotations
@@ -16,9 +17,9 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.mutants.edits import LIBRARY
-from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.table import APPS, NODES, SIMULATOR, Mutant, load, note_seeds
 
-TOOLS = {SIMULATOR: "core", NODES: "nodes"}
+TOOLS = {SIMULATOR: "core", NODES: "nodes", APPS: "apps"}
 """What runs the seeds that kill the mutants of each table."""
 
 SEEDS_MAX = 800

@@ -1,5 +1,5 @@
-"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml` and `nodes.toml` for
-the simulators of the core and of whole nodes."""
+"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml`, `nodes.toml` and
+`apps.toml` for the simulators of the core, of whole nodes and of applications."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.mutants.edits import LIBRARY, Edit, Library
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 NODES: Final = Path(__file__).with_name("nodes.toml")
+APPS: Final = Path(__file__).with_name("apps.toml")
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
 

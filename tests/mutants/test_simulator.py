@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutants.simulator import SEEDS_MAX, try_mutant
-from tests.mutants.table import NODES, SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.simulator import SEEDS_MAX, TOOLS, try_mutant
+from tests.mutants.table import SIMULATOR, Mutant, load, note_seeds
 from tests.support import SEEDS_FACTOR
 
 QUICK = (
@@ -34,7 +34,7 @@ def test_the_mutant_is_killed(mutant: Mutant) -> None:
 def test_no_bug_of_the_tables_needs_too_many_seeds() -> None:
     """`--mutants` notes how many seeds each needs."""
     needed = {
-        mutant.name: mutant.seeds for mutant in (*load(SIMULATOR), *load(NODES)) if mutant.seeds is not None
+        mutant.name: mutant.seeds for table in TOOLS for mutant in load(table) if mutant.seeds is not None
     }
     assert needed
     assert {name: seeds for name, seeds in needed.items() if seeds > SEEDS_MAX} == {}

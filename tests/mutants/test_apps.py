@@ -1,0 +1,22 @@
+"""The simulation of applications kills mutants: a few here, all with `tools/simulate.py apps --mutants`."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.mutants.simulator import TOOLS, try_mutant
+from tests.mutants.table import APPS, Mutant, load
+
+QUICK = (
+    "a client follows any cluster at its seeds",
+    "a restored cluster uses old indexes again",
+    "a result that cannot be decoded denies its effect",
+)
+MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("mutant", [MUTANTS[name] for name in QUICK], ids=QUICK)
+def test_the_mutant_is_killed(mutant: Mutant) -> None:
+    assert try_mutant(mutant, range(30), TOOLS[APPS]).seed is not None
