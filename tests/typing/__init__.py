@@ -1,2 +1,2 @@
-"""Programs for type checkers, which nobody runs; `tests/project/test_typing.py` says what checkers make of
+"""Programs for type checkers, which never run; `tests/project/test_typing.py` says what checkers make of
 them."""

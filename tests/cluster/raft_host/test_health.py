@@ -206,7 +206,7 @@ class Renamed(Counting):
         return -super().apply(command, at)
 
 
-async def test_checks_of_an_earlier_version_outvote_nobody(cluster: Cluster) -> None:
+async def test_checks_of_an_earlier_version_outvote_no_member(cluster: Cluster) -> None:
     """PEER-21: a member that starts applies the old commands with the new version."""
     system = await cluster.start(3, members := Members(Counting))
     await tick(system, 35)

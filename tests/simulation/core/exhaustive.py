@@ -168,7 +168,7 @@ class Search:
     def _at(self, state: SearchState, machine: int) -> SingleServer:
         return self.table.single[state.servers[machine]]
 
-    # ------------------------------------------------------------------------------------- what came of it
+    # ----------------------------------------------------------------------------------------- the results
 
     def _with(self, state: SearchState, machine: int, number: int, sent: frozenset[int]) -> SearchState:
         servers = (*state.servers[:machine], number, *state.servers[machine + 1 :])

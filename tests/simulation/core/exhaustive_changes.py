@@ -165,7 +165,7 @@ class Search:
     def _at(self, state: SearchState, machine: int) -> SingleServer:
         return self._table.single[state.servers[machine]]
 
-    # ------------------------------------------------------------------------------------- what came of it
+    # ----------------------------------------------------------------------------------------- the results
 
     def _check(self, state: SearchState, history: tuple[str, ...]) -> None:
         problem = self._problem(state)
