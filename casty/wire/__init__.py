@@ -8,6 +8,9 @@ tables of the specification, generated from `spec/protocol.toml`.
 from typing import Final
 
 from casty.wire import _protocol
+from casty.wire.stored import has_migrate
+
+__all__ = ["VERSION", "has_migrate"]
 
 VERSION: Final = _protocol.PROTOCOL_VERSION
 """The version of the protocol. Every hello contains it."""

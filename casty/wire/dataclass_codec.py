@@ -26,6 +26,7 @@ OPTIONAL: Final = "?"
 """Follows the name of a field that has its default, in a command (COMMIT-8)."""
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
+_MUTABLE: Final = frozenset({list, dict, set})
 _UNSET: Final = object()
 _SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool})
 """Default factories with the same result on every node and at any time."""
@@ -35,15 +36,15 @@ class DataclassCodec:
     """The codec of one dataclass. Fields are sent with their names."""
 
     __slots__ = (
-        "_all",
         "_at_init",
         "_defaults",
-        "_keys",
         "_made",
-        "_required",
         "_values",
         "cls",
+        "keys",
         "name",
+        "names",
+        "required",
         "round_trips",
     )
 
@@ -53,30 +54,27 @@ class DataclassCodec:
         self.cls: Callable[..., object] = cls
         self.name = name
         """The name of the class on the wire."""
-        self._keys = tuple(field.name for field in fields)
-        self._values = _getter(self._keys)
-        self._all = frozenset(self._keys)
+        self.keys = tuple(field.name for field in fields)
+        """The names of the fields, in order."""
+        self._values = _getter(self.keys)
+        self.names = frozenset(self.keys)
         self._at_init = frozenset(field.name for field in fields if field.init)
-        self._required = tuple(field.name for field in fields if field.init and _has_no_default(field))
+        self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
         self._made = tuple(field.name for field in fields if field.init and _is_made_anew(field))
         _reject_unbuildable(cls, self._at_init)
-        self.round_trips = self._at_init == self._all and _round_trips(cls, self._all)
+        self.round_trips = self._at_init == self.names and _round_trips(cls, self.names)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
-
-    def has(self, field: str) -> bool:
-        """Whether the class has this field."""
-        return field in self._all
 
     def fields_of(self, value: object) -> dict[str, object]:
         """The fields by name. Leaves out a field that is not set, if the constructor does not need it."""
         try:
-            return dict(zip(self._keys, self._values(value)))  # noqa: B905 (equal lengths; a check costs time)
+            return dict(zip(self.keys, self._values(value)))  # noqa: B905 (equal lengths; a check costs time)
         except AttributeError:
-            missing = [key for key in self._keys if not hasattr(value, key)]
+            missing = [key for key in self.keys if not hasattr(value, key)]
             if asked := [key for key in missing if key in self._at_init]:
                 raise SerializationError(f"{self.name} has no value for its field {asked[0]!r}") from None
-            return {key: getattr(value, key) for key in self._keys if key not in missing}
+            return {key: getattr(value, key) for key in self.keys if key not in missing}
 
     def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
         """An instance with these fields. Unknown fields are ignored; missing ones get their defaults.
@@ -89,6 +87,7 @@ class DataclassCodec:
         """
         try:
             if exact and not self.round_trips:
+                self._check(fields, exact=True)
                 return self._build_again(fields)
             if fields.keys() == self._at_init:
                 return self.cls(**fields)
@@ -96,6 +95,25 @@ class DataclassCodec:
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
+            raise _unmade(self.name, error) from error
+
+    def restore(self, fields: dict[str, Any]) -> object:
+        """An instance with exactly these values, whatever the constructor does. Missing fields get any default.
+
+        The caller has checked the names. Raises `SerializationError` if the instance cannot be created.
+        """
+        try:
+            if self.round_trips:
+                return self.cls(**fields)
+            copies = {key: field.copy() for key, field in fields.items() if type(field) in _MUTABLE}
+            value = self._build_again(fields)
+            for key, copy in copies.items():
+                if copy != fields[key]:  # `__post_init__` has changed it in place
+                    object.__setattr__(value, key, copy)
+            return value
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:
             raise _unmade(self.name, error) from error
 
     def _build_from_others(self, fields: dict[Any, Any], *, exact: bool) -> object:
@@ -107,15 +125,14 @@ class DataclassCodec:
             raise SerializationError(f"{self.name} has a field whose name is not a str")
         if exact:
             self._reject_other_fields(fields)
-        if missing := [key for key in self._required if key not in fields]:
+        if missing := [key for key in self.required if key not in fields]:
             text = f"{self.name} lacks its field {missing[0]!r}, which has no default"
-            shapes = f"; the command has {listed(fields)}, and this node {listed(self._keys)}" if exact else ""
+            shapes = f"; the command has {listed(fields)}, and this node {listed(self.keys)}" if exact else ""
             raise SerializationError(text + shapes)
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
         """The instance exactly as it was appended. If the constructor now rejects these fields, the instance is
         created without it, because a command that was applied once must be applied again after a restart."""
-        self._check(fields, exact=True)
         try:
             value = self._construct(fields)
         except KeyboardInterrupt:
@@ -138,7 +155,7 @@ class DataclassCodec:
 
     def _construct(self, fields: dict[str, Any]) -> object:
         value = self.cls(**{key: field for key, field in fields.items() if key in self._at_init})
-        for key in self._all - self._at_init:
+        for key in self.names - self._at_init:
             if key in fields:
                 object.__setattr__(value, key, fields[key])  # works for frozen classes, too
         return value
@@ -146,12 +163,12 @@ class DataclassCodec:
     def _reject_other_fields(self, fields: dict[str, Any]) -> None:
         """Rejects fields that would make the states of members differ for ever: a field that some members do
         not know, or a default that is different on each member. Constant defaults are allowed."""
-        unknown = [key for key in fields if key not in self._all]
+        unknown = [key for key in fields if key not in self.names]
         made = [key for key in self._made if key not in fields]
         if unknown or made:
             why = f"does not know {listed(unknown)}" if unknown else f"makes a new default for {listed(made)}"
             raise SerializationError(
-                f"{self.name} has the fields {listed(fields)} in the command, and {listed(self._keys)} "
+                f"{self.name} has the fields {listed(fields)} in the command, and {listed(self.keys)} "
                 f"on this node, which {why}"
             )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any
 
 from casty.base.text import shown
@@ -22,10 +23,14 @@ from casty.wire.packing import (
     unpack_small,
 )
 from casty.wire.schema import is_node_id
+from casty.wire.stored import build_stored, has_migrate
 
 
 class ValueReader:
-    """Decodes values. `find` returns the codec of a class by its name on the wire."""
+    """Decodes values. `find` returns the codec of a class by its name on the wire.
+
+    `exact` and `has_marks` are for commands, and `stored` is for replicated actors; see `ValueCodec`.
+    """
 
     def __init__(
         self,
@@ -34,11 +39,13 @@ class ValueReader:
         *,
         exact: bool,
         has_marks: bool = False,
+        stored: bool = False,
     ) -> None:
         self._find = find
         self._make_ref = make_ref
         self._exact = exact
         self._has_marks = has_marks
+        self._stored = stored
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -95,20 +102,33 @@ class ValueReader:
             fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
             raise UnknownTypeError(f"{error}{fields}") from None
         if isinstance(codec, DataclassCodec):
-            return codec.build(
-                self._unmarked(codec, body[1]) if self._has_marks else body[1], exact=self._exact
-            )
+            if self._stored:
+                return self._decode_stored(codec, body[1])
+            if self._has_marks:
+                self._unmark(codec, body[1])
+            return codec.build(body[1], exact=self._exact)
         raise BodyError(f"{codec.name} is an enum")
 
-    def _unmarked(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[Any, Any]:
-        """The fields, without the optional ones that the class does not have (COMMIT-8)."""
+    def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
+        """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
+        unknown: dict[str, bytes] = {}
         for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
             data = fields.pop(key)
             if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
                 raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
-            if codec.has(key[:-1]):
+            if key[:-1] in codec.names:
                 fields[key[:-1]] = self.decode(data)
-        return fields
+            else:
+                unknown[key[:-1]] = data
+        return unknown
+
+    def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        unknown = self._unmark(codec, fields)
+        if unknown and has_migrate(codec.cls):
+            for key, data in unknown.items():
+                with suppress(SerializationError):  # its type may have been removed with the field
+                    fields[key] = self.decode(data)
+        return build_stored(codec, fields, unknown)
 
     def _decode_enum(self, body: object) -> object:
         name, value = array_of(body, str, object)

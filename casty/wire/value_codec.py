@@ -56,6 +56,10 @@ class ValueCodec:
     defaults that differ each time, and named time zones are errors. `buffers` allows bytearray and memoryview,
     which arrive as bytes. `marks_defaults` is for commands, too: a field that has its default is optional, so
     that a version without this field can read the command (COMMIT-8).
+
+    `stored` is for the states and messages of replicated actors, instead of the other three options. It marks
+    defaults and refuses buffers. Decoding never changes a value and never drops one that had no mark; see
+    `build_stored`.
     """
 
     def __init__(
@@ -67,21 +71,24 @@ class ValueCodec:
         replicated: bool = False,
         buffers: bool = True,
         marks_defaults: bool = False,
+        stored: bool = False,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
         self._replicated = replicated
-        self._marks_defaults = marks_defaults
+        self._marks_defaults = marks_defaults or stored
         self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
-        if not buffers:
+        if stored or not buffers:
             del self._encoders[bytearray]
         if replicated:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
         self.decode = ValueReader(
-            registry.codec_named, make_ref, exact=replicated, has_marks=marks_defaults
+            registry.codec_named, make_ref, exact=replicated, has_marks=marks_defaults, stored=stored
         ).decode
         """Returns the value of msgpack bytes; see `ValueReader.decode`."""
-        self._trial = ValueReader(registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults)
+        self._trial = ValueReader(
+            registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
+        )
         self._level: _Level | None = _Level(self._encoders, self._add_encoder)
 
     def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:

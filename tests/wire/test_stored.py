@@ -1,0 +1,108 @@
+"""The mode `stored`: another version of a class reads a value, and loses nothing without an error."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime
+from typing import Any
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from casty.errors import SerializationError
+from casty.wire import has_migrate
+from casty.wire.types import TypeRegistry
+from casty.wire.value_codec import ValueCodec
+
+
+@dataclass(frozen=True)
+class Color:
+    name: str = "red"
+
+
+@dataclass
+class Old:
+    items: list[int]
+    limit: int = 5
+    color: Color = Color()
+
+
+def codec_of(**types: type) -> ValueCodec:
+    registry = TypeRegistry(trusted_modules=[])
+    for name, cls in types.items():
+        registry.register(cls, name)
+    return ValueCodec(registry, stored=True)
+
+
+def read_as(cls: type, value: Old, **others: type) -> Any:
+    return codec_of(cart=cls, **others).decode(codec_of(cart=Old, color=Color).encode(value))
+
+
+def version(*fields: Any, migrate: Callable[[dict[str, Any]], object] | None = None) -> type:
+    return make_dataclass("New", fields, namespace={"migrate": staticmethod(migrate)} if migrate else {})
+
+
+def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
+    @dataclass
+    class New:
+        items: list[int]
+        limit: int = 9
+        key: UUID = field(default_factory=uuid4)
+
+        def __post_init__(self) -> None:
+            self.items.sort()
+            self.limit += 1
+
+    new = read_as(New, Old([2, 1]))
+    assert (new.items, new.limit, type(new.key)) == ([2, 1], 5, UUID)
+    assert codec_of(cart=New).decode(codec_of(cart=New).encode(new)) == new
+
+
+def test_migrate_gets_the_marked_fields_that_can_be_decoded() -> None:
+    seen: list[dict[str, Any]] = []
+
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        seen.append(dict(stored))
+        return {"things": stored.pop("items"), **stored}
+
+    new = version("things", migrate=migrate)
+    assert vars(read_as(new, Old([1]))) == vars(read_as(new, Old([1]), color=Color)) == {"things": [1]}
+    assert seen == [{"items": [1], "limit": 5}, {"items": [1], "limit": 5, "color": Color()}]
+    assert has_migrate(new)
+    assert not has_migrate(Old)
+
+
+def test_migrate_is_not_called_for_the_same_names() -> None:
+    new = version("color", "limit", "items", migrate=lambda stored: None)
+    assert read_as(new, Old([1]), color=Color).items == [1]
+
+
+def test_a_value_inside_a_mark_follows_the_same_rules() -> None:
+    color = version("label", migrate=lambda stored: {"label": stored["name"]})
+    assert read_as(Old, Old([]), color=color).color.label == "red"
+
+
+@pytest.mark.parametrize(
+    ("cls", "why"),
+    [
+        (version("items"), "has no field 'limit'"),
+        (version("items", "limit", "owner"), "'owner' is missing"),
+        (version("items", migrate=lambda stored: stored), "after migrate, the class has no field 'limit'"),
+        (version("items", migrate=lambda stored: stored["x"]), "migrate raised KeyError"),
+        (version("items", migrate=lambda stored: None), "migrate returned a NoneType"),
+    ],
+)
+def test_an_error_names_the_class_both_shapes_and_the_remedy(cls: type, why: str) -> None:
+    shapes = "fields 'items', 'limit', 'color', and the class has 'items'"
+    with pytest.raises(SerializationError, match=f"stored cart .*{why}.*{shapes}.*`migrate"):
+        read_as(cls, Old([1], limit=6))
+
+
+def test_named_zones_are_stored_and_buffers_are_not() -> None:
+    codec, moment = codec_of(), datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert repr(codec.decode(codec.encode(moment))) == repr(moment)
+    for buffer in (bytearray(1), [memoryview(b"a")]):
+        with pytest.raises(SerializationError, match="use bytes"):
+            codec.encode(buffer)
