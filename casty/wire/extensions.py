@@ -18,11 +18,11 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from casty.base.text import clipped, shown, text_of
+from casty.base.text import shown
 from casty.wire import _protocol as p
 from casty.wire.keys import check_keys
 from casty.wire.packing import is_array
-from casty.wire.zones import zone_class
+from casty.wire.zones import with_sendable_zone, zone_class
 
 
 class BodyError(ValueError):
@@ -74,22 +74,15 @@ def _to_set[S: (set[Any], frozenset[Any])](kind: type[S]) -> Callable[[object], 
 # Dates and times: local time as text, with a fixed offset, or with the name of a time zone.
 
 
-def _moment_body(value: datetime | time) -> list[object]:
-    zone = value.tzinfo
+def _moment_body(value: Any) -> list[object]:
     key: str | None = None
-    if zone is not None and type(zone) is not timezone:
-        if type(zone) is not zone_class() or (key := _key(zone)) is None:
-            raise BodyError(
-                f"its tzinfo {clipped(text_of(zone, repr))} is neither a datetime.timezone nor a ZoneInfo "
-                "with a key"
-            )
-        _zone(key)
-        value = value.replace(tzinfo=None)
+    if value.tzinfo is not None and type(value.tzinfo) is not timezone:
+        value = with_sendable_zone(value)
+        if type(value.tzinfo) is not timezone:
+            key = value.tzinfo.key
+            _zone(value.tzinfo.key)
+            value = value.replace(tzinfo=None)
     return [value.isoformat(timespec="microseconds"), value.fold, key]
-
-
-def _key(zone: ZoneInfo) -> str | None:
-    return zone.key  # None for a zone that was read from a file, although its type says str
 
 
 def _to_moment[M: (datetime, time)](kind: type[M]) -> Callable[[object], M]:

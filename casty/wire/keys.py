@@ -15,7 +15,7 @@ from types import MappingProxyType, NoneType
 from typing import Any, Final
 from zlib import crc32
 
-from casty.wire.zones import is_named_zone
+from casty.wire.zones import is_named_zone, with_sendable_zone
 
 _SAME_HASH_MAX: Final = 64
 TEXTS: Final = frozenset({str, bytes})
@@ -109,6 +109,8 @@ def _identity(key: object) -> object:
         return (kind, content.as_tuple()) if content.is_nan() else key
     if kind is complex:
         return key if content == content else (kind, _identity(content.real), _identity(content.imag))
+    if kind in (datetime, time):
+        return with_sendable_zone(content)
     if kind is tuple:
         return tuple(map(_identity, content))
     if kind is frozenset:

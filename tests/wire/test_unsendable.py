@@ -57,8 +57,8 @@ class Table(dict[str, int]):
 
 
 class Zone(dt.tzinfo):
-    def utcoffset(self, when: dt.datetime | None) -> dt.timedelta:
-        return dt.timedelta(0)
+    def utcoffset(self, when: dt.datetime | None) -> None:
+        return None
 
     dst = utcoffset
 
