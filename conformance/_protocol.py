@@ -79,6 +79,9 @@ EXT_DECIMAL: Final = 11
 EXT_UUID: Final = 12
 EXT_BIGINT: Final = 13
 EXT_COMPLEX: Final = 14
+EXT_DEQUE: Final = 15
+EXT_DEFAULTDICT: Final = 16
+EXT_COUNTER: Final = 17
 EXT_RAW: Final = frozenset({12, 13})
 """Those whose bodies are no msgpack."""
 
@@ -98,6 +101,9 @@ EXT_NAMES: Final[Mapping[int, str]] = MappingProxyType(
         12: "uuid",
         13: "bigint",
         14: "complex",
+        15: "deque",
+        16: "defaultdict",
+        17: "counter",
     }
 )
 """What the specification calls the codes of extension values."""

@@ -11,6 +11,7 @@ import dataclasses
 import inspect
 import typing
 from abc import ABCMeta
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from enum import EnumType
@@ -25,10 +26,10 @@ from casty.wire.keys import has_generated
 OPTIONAL: Final = "?"
 """Follows the name of a field that has its default, in a command (COMMIT-8)."""
 
-_BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset)
-_MUTABLE: Final = frozenset({list, dict, set})
+_BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
+_MUTABLE: Final = frozenset({list, dict, set, deque, defaultdict, Counter})
 _UNSET: Final = object()
-_SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool})
+_SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool, Counter})
 """Default factories with the same result on every node and at any time."""
 
 

@@ -10,6 +10,7 @@ handled here.
 from __future__ import annotations
 
 import re
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal, InvalidOperation
@@ -18,10 +19,10 @@ from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from casty.base.text import shown
+from casty.base.text import clipped, shown, text_of
 from casty.wire import _protocol as p
 from casty.wire.keys import check_keys
-from casty.wire.packing import is_array
+from casty.wire.packing import is_array, is_map
 from casty.wire.zones import with_sendable_zone, zone_class
 
 
@@ -69,6 +70,48 @@ def _to_set[S: (set[Any], frozenset[Any])](kind: type[S]) -> Callable[[object], 
         return made
 
     return make
+
+
+# The classes of `collections`.
+
+_FACTORIES: Final[Mapping[str | None, Any]] = MappingProxyType(
+    {
+        None: None,
+        **{kind.__name__: kind for kind in (bool, int, float, str, bytes, list, dict, tuple, set, frozenset)},
+        **{kind.__name__.lower(): kind for kind in (Decimal, deque, Counter)},
+    }
+)
+"""The factories that a defaultdict may have, by their names on the wire."""
+
+
+def _defaultdict_body(value: defaultdict[Any, Any]) -> list[object]:
+    for name, factory in _FACTORIES.items():
+        if value.default_factory is factory:
+            return [name, dict(value)]
+    raise BodyError(
+        f"cannot send a defaultdict with the factory {clipped(text_of(value.default_factory, repr))}: "
+        "use a built-in type such as list or int, or send a dict"
+    )
+
+
+def _to_defaultdict(body: object) -> defaultdict[Any, Any]:
+    name, items = array_of(body, object, dict)
+    if type(name) not in (str, NoneType) or name not in _FACTORIES:
+        raise BodyError(f"{shown(name)} is not the name of a factory")
+    return defaultdict(_FACTORIES[name], items)
+
+
+def _to_deque(body: object) -> deque[Any]:
+    items, maxlen = array_of(body, list, object)
+    if maxlen is not None and (type(maxlen) is not int or maxlen < len(items)):
+        raise BodyError(f"its maxlen is {shown(maxlen)}, and it has {len(items):,} items")
+    return deque(items, maxlen)
+
+
+def _to_counter(body: object) -> Counter[Any]:
+    if not is_map(body):
+        raise BodyError(f"its body is {shown(body)}; expected a map")
+    return Counter(body)
 
 
 # Dates and times: local time as text, with a fixed offset, or with the name of a time zone.
@@ -176,6 +219,15 @@ ENCODERS: Final[Mapping[type, tuple[int, Callable[[Any], Any]]]] = MappingProxyT
 )
 """By type: the extension code, and the function that returns the body, as bytes for raw codes."""
 
+COLLECTIONS: Final[Mapping[type, tuple[int, Callable[[Any], object]]]] = MappingProxyType(
+    {
+        deque: (p.EXT_DEQUE, lambda value: [list(value), value.maxlen]),
+        defaultdict: (p.EXT_DEFAULTDICT, _defaultdict_body),
+        Counter: (p.EXT_COUNTER, dict),
+    }
+)
+"""Like `ENCODERS`, for types whose bodies contain other values of the user."""
+
 DECODERS: Final[Mapping[int, Callable[[Any], object]]] = MappingProxyType(
     {
         p.EXT_TUPLE: lambda body: tuple(_array(body)),
@@ -189,6 +241,9 @@ DECODERS: Final[Mapping[int, Callable[[Any], object]]] = MappingProxyType(
         p.EXT_UUID: lambda body: UUID(bytes=body),
         p.EXT_BIGINT: _to_bigint,
         p.EXT_COMPLEX: _to_complex,
+        p.EXT_DEQUE: _to_deque,
+        p.EXT_DEFAULTDICT: _to_defaultdict,
+        p.EXT_COUNTER: _to_counter,
     }
 )
 """By extension code: the function that decodes a body. It may raise any exception for a wrong body."""

@@ -6,6 +6,7 @@ an extension value. Its body is packed by a second packer (`_Level`), because th
 
 from __future__ import annotations
 
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
 from itertools import chain
@@ -16,7 +17,7 @@ from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, constant_defaults, is_sendable_class
-from casty.wire.extensions import ENCODERS
+from casty.wire.extensions import COLLECTIONS, ENCODERS
 from casty.wire.fault_path import Parts, find_fault
 from casty.wire.keys import TEXTS
 from casty.wire.packing import (
@@ -166,13 +167,14 @@ class ValueCodec:
     def _parts_of(self, value: object) -> Parts | None:
         """The parts of a value, for `find_fault`; None if it has none."""
         cls = type(value)
-        if cls in (list, tuple, set, frozenset):
+        if cls in (list, tuple, set, frozenset, deque):
             items: Any = value
-            return Parts(1 if cls is list else 2, ((f"[{at}]", item) for at, item in enumerate(items)))
-        if cls is dict:
+            return Parts(_LEVELS.get(cls, 2), ((f"[{at}]", item) for at, item in enumerate(items)))
+        if cls in (dict, defaultdict, Counter):
             pairs: Any = value
             keys = ((f"[key {_shown_key(key)}]", key) for key in pairs)
-            return Parts(1, chain(keys, ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())))
+            items = ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())
+            return Parts(_LEVELS.get(cls, 2), chain(keys, items))
         if cls in _BUILTIN_ENCODERS or not is_sendable_class(cls):
             return None
         codec = self._registry.codec_for(cls)
@@ -260,6 +262,16 @@ def _tuple_encoder(code: int) -> Encode:
     return encode
 
 
+def _collection_encoder(code: int, body_of: Callable[[Any], object]) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        body = body_of(value)
+        data = level.pack(body)
+        level.check_values((body,))
+        return extension(code, data)
+
+    return encode
+
+
 def _set_encoder(code: int) -> Encode:
     """The elements are sorted by their bytes, so that equal sets are equal bytes in every process."""
 
@@ -336,6 +348,7 @@ def _without_zone(encode: Encode) -> Encode:
 _BUILTIN_ENCODERS: Final[Mapping[type, Encode]] = MappingProxyType(
     {
         **{kind: _builtin_encoder(code, body_of) for kind, (code, body_of) in ENCODERS.items()},
+        **{kind: _collection_encoder(code, body_of) for kind, (code, body_of) in COLLECTIONS.items()},
         tuple: _tuple_encoder(p.EXT_TUPLE),
         set: _set_encoder(p.EXT_SET),
         frozenset: _set_encoder(p.EXT_FROZENSET),
@@ -368,9 +381,11 @@ def _advice(cls: type) -> str:
     if tuple in cls.__mro__ and getattr(cls, "_fields", None) is not None:
         return ": a named tuple would arrive as a plain tuple, so use a dataclass"
     for base in cls.__mro__[1:]:
-        if base in _PACKED_AS_THEY_ARE or base in ENCODERS:
+        if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
             return f": it would arrive as a plain {base.__name__}, so send that"
     return "; plain values, dataclasses, enums and refs can be sent"
 
 
+_LEVELS: Final[Mapping[type, int]] = MappingProxyType({list: 1, dict: 1, deque: 3, defaultdict: 3})
+"""How many levels of nesting a collection adds. All others add two."""
 _PACKED_AS_THEY_ARE: Final = frozenset({dict, list, str, bytes, bytearray, int, float})

@@ -107,7 +107,7 @@ function fixed(v) {
   if (!(v instanceof Ext)) return true;
   if (v.code === 1) return v.body[1].pairs.every(([, field]) => fixed(field));
   if (v.code === 3) return v.body.every(fixed);
-  return v.code !== 4;
+  return ![4, 15, 16, 17].includes(v.code);
 }
 
 /** Equal for equal values of the same kind; sets are equal in any order. */
@@ -131,6 +131,8 @@ function distinct(values, what) {
   shape(values.every(fixed), `${what} that is an array, a map or a set`); // VALUE-1
   shape(new Set(values.map(sameness)).size === values.length, `${what} twice`);
 }
+
+const FACTORIES = [null, ...'bool int float str bytes list dict tuple set frozenset decimal deque counter'.split(' ')];
 
 /** Each takes the decoded body and the registry, and gives the body as this node understands it. */
 const BODIES = {
@@ -192,6 +194,13 @@ const BODIES = {
     return body;
   },
   14: (body) => (shape(isPair(body) && body.every((part) => typeof part === 'number'), 'a complex is two floats'), body),
+  15(body) {
+    shape(isPair(body) && Array.isArray(body[0]), 'a deque is [items, maxlen]');
+    shape(body[1] === null || whole(body[1], BigInt(body[0].length), 2n ** 63n - 1n), 'a maxlen that does not fit the items');
+    return body;
+  },
+  16: (body) => (shape(isPair(body) && FACTORIES.includes(body[0]) && body[1] instanceof Dict, 'a defaultdict is [factory, map]'), body),
+  17: (body) => (shape(body instanceof Dict, 'a counter is a map'), body),
 };
 
 /**

@@ -44,6 +44,18 @@ class Ref:
     name: str
 
 
+@dataclass(slots=True)
+class Collection:
+    """A deque, defaultdict or counter: its extension code and its body. It cannot be a key."""
+
+    code: int
+    body: Any
+
+
+_FACTORIES = (
+    *("bool", "int", "float", "str", "bytes", "decimal"),
+    *("list", "dict", "tuple", "set", "frozenset", "deque", "counter"),
+)
 _NODE_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 
 
@@ -70,6 +82,8 @@ def lowered(value: object) -> Ext:
             return Ext(protocol.EXT_ENUM, [tag, member])
         case Ref(node_id, name):
             return Ext(protocol.EXT_REF, [node_id, name])
+        case Collection(code, body):
+            return Ext(code, body)
         case DateTime(text, fold, zone):
             return Ext(protocol.EXT_DATETIME, [text, fold, zone])
         case Time(text, fold, zone):
@@ -256,6 +270,27 @@ def _complex(body: object) -> complex:
     return complex(*_items(body, "array [real, imaginary] of two floats", (float,), (float,)))
 
 
+def _deque(body: object) -> Collection:
+    expected = "array [items, maxlen], maxlen nil or from the number of items to 2^63-1"
+    items, maxlen = _items(body, expected, (list,), (int, NoneType))
+    if maxlen is not None and not len(items) <= maxlen < 1 << 63:
+        raise Misfit(expected, f"{len(items)} items and maxlen {shown(maxlen)}")
+    return Collection(protocol.EXT_DEQUE, body)
+
+
+def _defaultdict(body: object) -> Collection:
+    factory, _ = _items(body, "array [factory, map]", (str, NoneType), (dict,))
+    if factory is not None and factory not in _FACTORIES:
+        raise Misfit(f"nil or one of {', '.join(_FACTORIES)}", shown(factory))
+    return Collection(protocol.EXT_DEFAULTDICT, body)
+
+
+def _counter(body: object) -> Collection:
+    if type(body) is not dict:
+        raise Misfit("a map", shown(body))
+    return Collection(protocol.EXT_COUNTER, body)
+
+
 _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_DATACLASS: _dataclass,
     protocol.EXT_REF: _ref,
@@ -271,4 +306,7 @@ _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_UUID: _uuid,
     protocol.EXT_BIGINT: _bigint,
     protocol.EXT_COMPLEX: _complex,
+    protocol.EXT_DEQUE: _deque,
+    protocol.EXT_DEFAULTDICT: _defaultdict,
+    protocol.EXT_COUNTER: _counter,
 }

@@ -4,6 +4,7 @@
 |---|---|
 | nil, bool, integer, bigint, float, str, bin, array, map | None, bool, int, float, str, bytes, list, dict |
 | tuple, set, frozenset, complex | themselves |
+| deque, defaultdict, counter | `Collection`: the code and the body |
 | date, timedelta, decimal, uuid | `datetime.date`, `datetime.timedelta`, `decimal.Decimal`, `uuid.UUID` |
 | datetime, time | `DateTime`, `Time`: their text, so that no time zone data is needed |
 | dataclass, enum, ref | `Dataclass`, `EnumMember`, `Ref` |

@@ -98,6 +98,9 @@ local EXTENSIONS = {
   [12] = { "uuid", true },
   [13] = { "bigint", true },
   [14] = { "complex", false },
+  [15] = { "deque", false },
+  [16] = { "defaultdict", false },
+  [17] = { "counter", false },
 }
 local FIELDS = {
   ["actor_class"] = { "string", "module:qualname of its class, if found" },

@@ -316,7 +316,7 @@ VALUES = Group(
         undecodable("DATACLASS-SHORT", extension(1, array(text("shop.orders:Get"))), "No fields"),
         undecodable("DATACLASS-MAP", extension(1, fields(type=text("shop.orders:Get"))), "A map for a body"),
         undecodable("CODE-0", extension(0, b"?"), "A code that is not in the table"),
-        undecodable("CODE-15", extension(15, array()), "The first after the table's last"),
+        undecodable("CODE-18", extension(18, array()), "The first after the table's last"),
         undecodable("CODE-127", extension(127, b"?"), "The last code for applications"),
         undecodable("TIMESTAMP-32", extension(-1, bytes(4)), "msgpack's timestamps are not used"),
         undecodable("TIMESTAMP-64", extension(-1, bytes(8)), "A timestamp in 64 bits"),
@@ -379,6 +379,14 @@ VALUES = Group(
         undecodable("BIGINT-EMPTY", extension(13, b""), "No bytes"),
         undecodable("COMPLEX-INTS", extension(14, array(uint(1), uint(2))), "1 is not 1.0"),
         undecodable("COMPLEX-ONE", extension(14, array(f64(1.0))), "Half a number"),
+        undecodable("DEQUE-OVERFULL", extension(15, array(array(NIL, NIL), uint(1))), "More items than maxlen"),
+        undecodable("DEQUE-BOOL", extension(15, array(array(), TRUE)), "true is not 1"),
+        undecodable("DEQUE-LARGE", extension(15, array(array(), uint(2**63))), "maxlen is too large"),
+        undecodable("DEFAULTDICT-FACTORY", extension(16, array(text("exit"), mapping())), "No such factory"),
+        undecodable("COUNTER-ARRAY", extension(17, array(text("a"))), "An array is no map"),
+        undecodable(
+            "SET-OF-COUNTER", extension(4, array(extension(17, mapping()))), "An element that can change"
+        ),
         undecodable("DEEP-WITHIN", array(fields(a=extension(3, array(extension(99, b"?"))))), "Deep inside"),
         undecodable("MAP-KEY", mapping((mapping(), FALSE)), "A key that can change"),
         *(

@@ -240,6 +240,11 @@ EXTENSIONS = Group(
         value("BIGINT-FIXEXT", big(2**120, 16), "16 bytes in a fixext 16"),
         value("BIGINT-LARGE", big(-(2**2047), 256), "256 bytes in an ext 16"),
         value("COMPLEX", extension(14, array(f64(1.5), f64(-0.0))), "Two floats"),
+        value("DEQUE", extension(15, array(array(uint(1), uint(2)), NIL)), "A queue without a limit"),
+        value("DEQUE-FULL", extension(15, array(array(uint(1)), uint(1))), "As many items as its limit"),
+        value("DEFAULTDICT", extension(16, array(text("list"), fields(a=array(uint(1))))), "A map of lists"),
+        value("DEFAULTDICT-NIL", extension(16, array(NIL, fields())), "Without a factory"),
+        value("COUNTER", extension(17, fields(a=uint(2), b=uint(0))), "A count of 0 is kept"),
         value(
             "EXT-LONG", extension(8, text("2024-02-29"), width=4), "A long format", "PAYLOAD-7", canonical=False
         ),
