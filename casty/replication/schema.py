@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable, Mapping
 from enum import Enum, Flag
 from typing import Any, Final, NamedTuple, cast
@@ -11,6 +10,7 @@ from casty.base.text import shown
 from casty.wire import _protocol as p
 from casty.wire.dataclass_codec import OPTIONAL, constant_defaults
 from casty.wire.packing import is_array, is_map, pack, unpack
+from casty.wire.records import UNSET, record_fields
 
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""
@@ -25,7 +25,7 @@ class Fields(NamedTuple):
 
     def unmarked(self, fields: Mapping[Any, Any]) -> dict[str, object]:
         """The fields of a command, without the optional ones that this class does not have (spec COMMIT-8)."""
-        plain = {name: value for name, value in fields.items() if not name.endswith(OPTIONAL)}
+        plain = {name: value for name, value in fields.items() if not name.endswith(OPTIONAL) and name != UNSET}
         known = (name for name in self.needed | self.others if name + OPTIONAL in fields)
         return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 
@@ -112,7 +112,7 @@ class Schema(NamedTuple):
 
 def _shape_of(cls: Any) -> Shape:
     if not issubclass(cls, Enum):
-        fields = dataclasses.fields(cls)
+        fields = record_fields(cls)
         needed = frozenset(field.name for field in fields if field.init) - constant_defaults(cls).keys()
         return Fields(needed, frozenset(field.name for field in fields) - needed)
     values: list[Any] = [member._value_ for member in cls.__members__.values()]

@@ -22,6 +22,7 @@ from typing import Any, Final, TypeGuard
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire.keys import has_generated
+from casty.wire.records import UNSET, is_record, record_fields
 
 OPTIONAL: Final = "?"
 """Follows the name of a field that has its default, in a command (COMMIT-8)."""
@@ -51,7 +52,7 @@ class DataclassCodec:
 
     def __init__(self, cls: type, name: str) -> None:
         """Raises `SerializationError` if instances of the class cannot be created from their fields."""
-        fields = dataclasses.fields(cls)
+        fields = record_fields(cls)
         self.cls: Callable[..., object] = cls
         self.name = name
         """The name of the class on the wire."""
@@ -63,9 +64,13 @@ class DataclassCodec:
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
         self._made = tuple(field.name for field in fields if field.init and _is_made_anew(field))
-        _reject_unbuildable(cls, self._at_init)
-        self.round_trips = self._at_init == self.names and _round_trips(cls, self.names)
+        self.round_trips = self._inspect(cls)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
+
+    def _inspect(self, cls: Any) -> bool:
+        """The value of `round_trips`. Raises `SerializationError` if no instance can be created."""
+        _reject_unbuildable(cls, self._at_init)
+        return self._at_init == self.names and _round_trips(cls, self.names)
 
     def fields_of(self, value: object) -> dict[str, object]:
         """The fields by name. Leaves out a field that is not set, if the constructor does not need it."""
@@ -96,7 +101,7 @@ class DataclassCodec:
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
-            raise _unmade(self.name, error) from error
+            raise unmade(self.name, error) from error
 
     def restore(self, fields: dict[str, Any]) -> object:
         """An instance with exactly these values, whatever the constructor does. Missing fields get any default.
@@ -115,13 +120,17 @@ class DataclassCodec:
         except KeyboardInterrupt:
             raise
         except BaseException as error:
-            raise _unmade(self.name, error) from error
+            raise unmade(self.name, error) from error
+
+    def mark_unset(self, value: Any, unset: object) -> None:
+        """Records in a new instance which fields the sender has not set. Only pydantic models keep that."""
 
     def _build_from_others(self, fields: dict[Any, Any], *, exact: bool) -> object:
         self._check(fields, exact=exact)
         return self._construct(fields)
 
     def _check(self, fields: dict[Any, Any], *, exact: bool) -> None:
+        fields.pop(UNSET, None)
         if any(type(key) is not str for key in fields):
             raise SerializationError(f"{self.name} has a field whose name is not a str")
         if exact:
@@ -202,10 +211,11 @@ class EnumCodec:
             raise
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
-            raise SerializationError(f"{_unmade(self.name, error)}; it has {listed(here)}") from error
+            raise SerializationError(f"{unmade(self.name, error)}; it has {listed(here)}") from error
 
 
-def _unmade(name: str, error: BaseException) -> SerializationError:
+def unmade(name: str, error: BaseException) -> SerializationError:
+    """The error for an exception of a user's class."""
     return SerializationError(f"{name} could not be created: {type(error).__name__}: {clipped(text_of(error))}")
 
 
@@ -215,16 +225,17 @@ def listed(names: Iterable[object]) -> str:
 
 
 def is_sendable_class(cls: object) -> TypeGuard[type]:
-    """Whether it is a dataclass or an enum. Reads only its type, because it may be a proxy that loads code."""
+    """Whether it is a record or an enum. Reads only its type, because it may be a proxy that loads code."""
     kind = type(cls)
-    return issubclass(kind, EnumType) or (issubclass(kind, type) and dataclasses.is_dataclass(cls))
+    found: Any = cls
+    return issubclass(kind, EnumType) or (issubclass(kind, type) and is_record(found))
 
 
 def constant_defaults(cls: Any) -> dict[str, object]:
     """The defaults that are the same on every node, always. A command may lack these fields (COMMIT-6)."""
     return {
         field.name: field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
-        for field in dataclasses.fields(cls)
+        for field in record_fields(cls)
         if field.init and not _has_no_default(field) and not _is_made_anew(field)
     }
 

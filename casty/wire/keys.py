@@ -15,6 +15,7 @@ from types import MappingProxyType, NoneType
 from typing import Any, Final
 from zlib import crc32
 
+from casty.wire.records import is_named_tuple, is_record, record_fields
 from casty.wire.zones import is_named_zone, with_sendable_zone
 
 _SAME_HASH_MAX: Final = 64
@@ -73,19 +74,20 @@ def _reject_mixed_zones(keys: list[object]) -> None:
         raise ValueError("its keys or elements are times in several time zones; other nodes may find two equal")
 
 
-def parts_of(key: Any) -> Iterator[object]:
+def parts_of(key: object) -> Iterator[object]:
     """The key and all its parts, at any depth."""
     yield key
-    if type(key) in (tuple, frozenset):
-        for item in key:
+    kind = type(key)
+    if kind in (tuple, frozenset):
+        for item in _content(key):
             yield from parts_of(item)
-    elif dataclasses.is_dataclass(key):
+    elif kind not in _SIMPLE and is_record(kind):
         for item in _fields(key):
             yield from parts_of(item)
 
 
-def _fields(value: Any) -> Iterator[object]:
-    return (getattr(value, field.name, None) for field in dataclasses.fields(value))
+def _fields(value: object) -> Iterator[object]:
+    return (getattr(value, field.name, None) for field in record_fields(type(value)))
 
 
 # Equality as in the specification: by content, and NaN equals NaN. The caller also checks the classes' own
@@ -111,11 +113,11 @@ def _identity(key: object) -> object:
         return key if content == content else (kind, _identity(content.real), _identity(content.imag))
     if kind in (datetime, time):
         return with_sendable_zone(content)
-    if kind is tuple:
+    if kind is tuple or is_named_tuple(kind):
         return tuple(map(_identity, content))
     if kind is frozenset:
         return frozenset(map(_identity, content))
-    if dataclasses.is_dataclass(kind):
+    if is_record(kind):
         return kind, tuple(map(_identity, _fields(key)))
     return key
 

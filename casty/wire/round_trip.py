@@ -75,7 +75,9 @@ def reject_own_equality(kinds: Iterable[type]) -> None:
 
 def _is_own(kind: type, name: str) -> bool:
     method: object = getattr(kind, name, None)
-    return isinstance(method, FunctionType) and method.__module__ != "enum" and not has_generated(kind, name)
+    if not isinstance(method, FunctionType) or has_generated(kind, name):
+        return False
+    return str(method.__module__).partition(".")[0] not in ("enum", "pydantic")
 
 
 def _reject_unsupported(value: Any, *, buffers: bool) -> None:

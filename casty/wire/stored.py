@@ -1,4 +1,4 @@
-"""Creates a dataclass from stored fields, which another version of the class may have written.
+"""Creates a record from stored fields, which another version of the class may have written.
 
 Only the leader decodes the states and messages of replicated actors. So the result may differ between members,
 but no stored value may be changed or lost without an error.
@@ -14,6 +14,7 @@ from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
 from casty.wire.dataclass_codec import DataclassCodec, listed
 from casty.wire.packing import is_map
+from casty.wire.records import UNSET
 
 
 def has_migrate(cls: object) -> bool:
@@ -28,8 +29,13 @@ def build_stored(codec: DataclassCodec, fields: dict[str, Any], marked: Collecti
     class's `migrate` runs first if the stored names are not those of the class. Raises `SerializationError` if
     it fails, if an unknown field is not marked, or if a missing one has no default.
     """
-    if not marked and fields.keys() == codec.names:
-        return codec.restore(fields)
+    unset = fields.pop(UNSET, None)
+    value = codec.restore(_fitted(codec, fields, marked) if marked or fields.keys() != codec.names else fields)
+    codec.mark_unset(value, unset)
+    return value
+
+
+def _fitted(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str]) -> dict[str, Any]:
     stored = dict.fromkeys([*fields, *marked])
     is_migrated = has_migrate(codec.cls)
     if is_migrated:
@@ -39,7 +45,7 @@ def build_stored(codec: DataclassCodec, fields: dict[str, Any], marked: Collecti
     elif missing := [key for key in codec.required if key not in fields]:
         why = f"{listed(missing)} is missing and has no default"
     else:
-        return codec.restore({key: value for key, value in fields.items() if key in codec.names})
+        return {key: value for key, value in fields.items() if key in codec.names}
     raise _unreadable(codec, stored, f"after migrate, {why}" if is_migrated else why)
 
 

@@ -1,4 +1,4 @@
-"""Finds all dataclasses and enums in type hints, at any depth, so that a node can accept them in messages."""
+"""Finds all records and enums in type hints, at any depth, so that a node can accept them in messages."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from types import SimpleNamespace
 from typing import Any, NewType, TypeAliasType, TypeVar
 
 from casty.wire.dataclass_codec import is_sendable_class
+from casty.wire.records import is_record, is_validated, record_fields
 
 
 def classes_in(hints: Iterable[object]) -> set[type]:
-    """The dataclasses and enums in `hints`, in the hints of their fields, and so on.
+    """The records and enums in `hints`, in the hints of their fields, and so on.
 
     Names that only type checkers can resolve are ignored.
     """
@@ -36,7 +37,7 @@ def classes_in(hints: Iterable[object]) -> set[type]:
 
 
 def _parts(hint: Any) -> Iterator[object]:
-    """The parts of a hint: members of a union, arguments of a generic, fields of a dataclass."""
+    """The parts of a hint: members of a union, arguments of a generic, fields of a record."""
     if isinstance(hint, TypeAliasType):
         yield _value_of(hint)
     elif isinstance(hint, TypeVar):
@@ -50,7 +51,7 @@ def _parts(hint: Any) -> Iterator[object]:
     elif (origin := typing.get_origin(hint)) is not None:
         yield origin
         yield from typing.get_args(hint)
-    elif isinstance(hint, type) and dataclasses.is_dataclass(hint):  # not an instance of a dataclass
+    elif isinstance(hint, type) and is_record(hint):
         yield from _field_hints(hint)
 
 
@@ -62,7 +63,10 @@ def _value_of(alias: TypeAliasType) -> object:
 
 
 def _field_hints(cls: Any) -> Iterator[object]:
-    fields = dataclasses.fields(cls)
+    fields = record_fields(cls)
+    if is_validated(cls):  # pydantic has filled in the type arguments, but perhaps not resolved all names
+        yield from (_hint_alone(cls, field).get(field.name, field.type) for field in fields)
+        return
     try:
         hints = typing.get_type_hints(cls)
     except Exception:  # one field cannot be resolved, so resolve each one alone

@@ -1,7 +1,8 @@
 """`TypeRegistry`: the dataclasses and enums that a node sends and accepts, with their names on the wire.
 
 A name from the network never causes an import. It is compared with the registered classes and, if its package
-is trusted, with the dataclasses and enums that this process has already loaded (VALUE-2).
+is trusted, with the dataclasses and enums that this process has already loaded (VALUE-2). Named tuples and
+pydantic models count as dataclasses here; see `records`.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import get_args
 from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
+from casty.wire.record_codecs import NamedTupleCodec, PydanticCodec
+from casty.wire.records import is_named_tuple, is_validated
 from casty.wire.type_hints import classes_in
 
 _MAIN = "__main__"
@@ -236,7 +239,11 @@ def is_local(cls: type) -> bool:
 
 
 def _new_codec(cls: type, name: str) -> DataclassCodec | EnumCodec:
-    return EnumCodec(cls, name) if isinstance(cls, EnumType) else DataclassCodec(cls, name)
+    if isinstance(cls, EnumType):
+        return EnumCodec(cls, name)
+    if is_validated(cls):
+        return PydanticCodec(cls, name)
+    return NamedTupleCodec(cls, name) if is_named_tuple(cls) else DataclassCodec(cls, name)
 
 
 def _package(name: str) -> str:

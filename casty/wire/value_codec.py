@@ -378,8 +378,6 @@ def _type_name(cls: type) -> str:
 
 def _advice(cls: type) -> str:
     """Advice on what to send instead."""
-    if tuple in cls.__mro__ and getattr(cls, "_fields", None) is not None:
-        return ": a named tuple would arrive as a plain tuple, so use a dataclass"
     for base in cls.__mro__[1:]:
         if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
             return f": it would arrive as a plain {base.__name__}, so send that"

@@ -3,13 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
+from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
-from typing import Any
+from typing import Any, NamedTuple
+from uuid import UUID, uuid4
 
 import pytest
-from pydantic import TypeAdapter
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    PrivateAttr,
+    RootModel,
+    SecretStr,
+    TypeAdapter,
+    create_model,
+    field_validator,
+)
+from pydantic.dataclasses import dataclass as validated
 
-from casty.errors import SerializationError
+from casty.errors import SerializationError, UnknownTypeError
+from casty.replication.schema import Schema, lack_in
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
 
@@ -31,7 +45,74 @@ def test_another_tzinfo_arrives_as_its_offset(codec: ValueCodec) -> None:
     assert repr(codec.decode(codec.encode({sent: sent.timetz()}))) == repr({expected: expected.timetz()})
 
 
+class Point(NamedTuple):
+    x: float
+    y: float = 0
+
+
+class Scaled(Point):
+    def __new__(cls, x: float, y: float = 0) -> Scaled:
+        return super().__new__(cls, float(x), y)
+
+
+class Tag(BaseModel, frozen=True):
+    label: str = Field(alias="Label")
+
+
+class User(BaseModel):
+    model_config = ConfigDict(extra="allow")
+    password: str
+    age: int = Field(default=0, ge=0)
+    score: float = 0
+    key: UUID = Field(default_factory=uuid4)
+    places: list[Point] = []
+    tags: frozenset[Tag] = frozenset()
+    _visits: int = PrivateAttr(default=0)
+
+    @field_validator("password")
+    @classmethod
+    def hashed(cls, password: str) -> str:
+        return f"#{password}"
+
+    def visited(self) -> User:
+        self._visits += 1
+        return self
+
+
+class Page[T](BaseModel):
+    items: list[T]
+
+
+class Numbers(RootModel[list[int]]):
+    pass
+
+
+class Login(BaseModel):
+    secret: SecretStr
+
+
+@validated(frozen=True, slots=True)
+class Price:
+    cents: int = Field(gt=0, alias="Cents")
+    unit: str = "EUR"
+
+    @field_validator("cents")
+    @classmethod
+    def doubled(cls, cents: int) -> int:
+        return 2 * cents
+
+
 SENDABLE: list[object] = [
+    Point(1),
+    Scaled(1, 2),
+    {Point(1, 2): Tag(Label="a")},
+    User(password="a"),
+    User.model_validate(
+        {"password": "a", "age": 0, "places": [(1, 2)], "tags": [{"Label": "b"}], "more": (1,)}
+    ),
+    Page[User](items=[User(password="a")]),
+    Numbers([1, 2]),
+    TypeAdapter(Price).validate_python({"Cents": 5}),
     deque([1, (2,), deque[int]()], maxlen=3),
     defaultdict(list, {1: [2], (3,): []}),
     defaultdict(Counter, a=Counter("aab")),
@@ -42,6 +123,10 @@ REFUSED: list[tuple[object, str]] = [
     (defaultdict[str, int](lambda: 1), "use a built-in type"),
     (deque([1, object()]), r"deque\[1\]: cannot send a value of type object"),
     (Counter([float("nan"), float("nan")]), "are equal"),
+    ({Point(float("nan")), Point(float("nan"))}, "are equal"),
+    (User(password="a").visited(), "private attributes"),
+    (Tag.model_construct(), "no value for its field 'label'"),
+    (Login(secret=SecretStr("a")), r"Login.secret: cannot send a value of type pydantic.types.SecretStr"),
 ]
 
 
@@ -49,9 +134,60 @@ REFUSED: list[tuple[object, str]] = [
 def test_a_value_arrives_equal_and_with_its_types(codec: ValueCodec, value: object) -> None:
     arrived = codec.decode(codec.encode(value))
     assert (arrived, type(arrived), repr(arrived)) == (value, type(value), repr(value))
+    assert getattr(arrived, "model_fields_set", None) == getattr(value, "model_fields_set", None)
 
 
 @pytest.mark.parametrize(("value", "text"), REFUSED, ids=[text for _, text in REFUSED])
 def test_a_value_that_would_not_arrive_is_refused(codec: ValueCodec, value: object, text: str) -> None:
     with pytest.raises(SerializationError, match=text):
         codec.encode(value)
+
+
+def codec_with(cls: type, mode: str) -> ValueCodec:
+    registry = TypeRegistry(trusted_modules=[])
+    registry.register(cls, "it")
+    return ValueCodec(registry, **MODES[mode])
+
+
+@pytest.mark.parametrize(("field", "text"), [({"age": -1}, "greater than"), ({"age": "5"}, "another type")])
+def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, Any], text: str) -> None:
+    loose = make_dataclass("Loose", ["password", "key", "age"])
+    data = codec_with(loose, "message").encode(loose("a", uuid4(), **field))
+    with pytest.raises(SerializationError, match=text):
+        codec_with(User, "message").decode(data)
+    for mode in ("command", "stored"):
+        assert vars(codec_with(User, mode).decode(data))["age"] == field["age"]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_all_kinds_of_records_read_each_other(mode: str) -> None:
+    model = create_model("Model", x=(float, ...), z=(int, 3))
+    kinds: list[Any] = [Point, model, make_dataclass("Plain", ["x"])]
+    for sender in kinds:
+        data = codec_with(sender, mode).encode(sender(x=1.5))
+        for receiver in kinds:
+            assert codec_with(receiver, mode).decode(data) == receiver(x=1.5)
+            assert mode != "command" or lack_in(data, Schema.of([], {"it": receiver}).types or {}) is None
+
+
+def test_a_stored_model_is_migrated_and_an_extra_value_becomes_a_field() -> None:
+    class New(BaseModel, extra="allow"):
+        secret: str
+        city: str = ""
+
+        @staticmethod
+        def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+            return {"secret": stored["password"], "$extra": stored["$extra"]}
+
+    data = codec_with(User, "stored").encode(User.model_validate({"password": "a", "city": "Rio"}))
+    assert codec_with(New, "stored").decode(data) == New(secret="#a", city="Rio")
+
+
+def test_records_are_admitted_through_hints_only() -> None:
+    page = Page[User](items=[User(password="a", places=[Point(1)], tags=frozenset({Tag(Label="b")}))])
+    data = ValueCodec(TypeRegistry()).encode(page)
+    registry = TypeRegistry(trusted_modules=[])
+    with pytest.raises(UnknownTypeError):
+        ValueCodec(registry).decode(data)
+    registry.admit(Page[User])
+    assert ValueCodec(registry).decode(data) == page

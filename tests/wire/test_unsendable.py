@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import datetime as dt
 import enum
@@ -46,10 +45,6 @@ class Held(enum.Enum):
 @dataclass
 class Stack(list[int]):
     name: str = ""
-
-
-class Pair(collections.namedtuple("Pair", "left right")):
-    pass
 
 
 class Table(dict[str, int]):
@@ -112,11 +107,7 @@ Shadow: Any = dataclasses.make_dataclass("Shadowed", [], module=__name__)
             Order(1, [Item("a", 1), Item("b", UNSENDABLE)]),
             "Order.items[1].price: cannot send a value of type object",
         ),
-        (
-            [1, {"k": (2, Pair(1, 2))}],
-            "list[1]['k'][1]: cannot send a value of type tests.wire.test_unsendable.Pair: "
-            "a named tuple would arrive as a plain tuple, so use a dataclass",
-        ),
+        ([1, {"k": (2, UNSENDABLE)}], "list[1]['k'][1]: cannot send a value of type object"),
         (
             {"a": Table()},
             "dict['a']: cannot send a value of type tests.wire.test_unsendable.Table: "
