@@ -86,14 +86,27 @@ class PeerMixin(ClusterSystem):
 class MessagingMixin(ClusterSystem):
     """Actors on other nodes."""
 
-    def register_type(self, cls: type, name: str | None = None) -> None:
+    def register_type[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
         """Allows a dataclass or enum in messages from other nodes, and trusts its package (spec VALUE-2).
 
         `name` is the type's name on the wire; with it, the class can move between modules. Message types of
-        spawned actors need no registration. You may call this at any time. Raises TypeError for any other
-        class, and ValueError for a name that is taken.
+        spawned actors need no registration. You may call this at any time.
+
+        Any other class needs `encode`, which returns a value that can be sent, and `decode`, which creates the
+        instance from it. Its package is not trusted. An exception of either becomes a SerializationError.
+        `decode` gets data from the network; for commands, it must give the same result on all members, always.
+
+        Raises TypeError for such a class without both functions. Raises ValueError for a name that is taken,
+        and if a class gets the functions after it was sent or registered without them.
         """
-        self._parts.types.register(cls, name)
+        self._parts.types.register(cls, name, encode=encode, decode=decode)
         self._parts.raft_host.peers.note_commands()
 
     def register_actor(self, actor: type[Actor[Any]], name: str | None = None) -> None:

@@ -43,6 +43,7 @@ class DataclassCodec:
         "_made",
         "_values",
         "cls",
+        "constants",
         "keys",
         "name",
         "names",
@@ -64,6 +65,7 @@ class DataclassCodec:
         self.required = tuple(field.name for field in fields if field.init and _has_no_default(field))
         self._defaults = tuple(field for field in fields if not _has_no_default(field))
         self._made = tuple(field.name for field in fields if field.init and _is_made_anew(field))
+        self.constants = constant_defaults(cls)
         self.round_trips = self._inspect(cls)
         """Whether decoding surely returns an equal instance. If not, each value is tried before it is sent."""
 

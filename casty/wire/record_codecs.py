@@ -1,13 +1,16 @@
-"""The codecs of the records that are no plain dataclasses. On the wire, they all look like dataclasses."""
+"""The codecs of named tuples, pydantic models and converted classes. On the wire, all are dataclasses."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
+from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
-from casty.wire.dataclass_codec import DataclassCodec, constant_defaults, listed, unmade
+from casty.wire.dataclass_codec import DataclassCodec, listed, unmade
 from casty.wire.packing import is_array
 from casty.wire.records import EXTRA, UNSET, is_model
 
@@ -35,14 +38,13 @@ class PydanticCodec(DataclassCodec):
     not: they were accepted once, and must stay readable.
     """
 
-    __slots__ = ("_constants", "_is_model")
+    __slots__ = ("_is_model",)
 
     def __init__(self, cls: Any, name: str) -> None:
         self._is_model = is_model(cls)
         if self._is_model and not cls.__pydantic_complete__:
             cls.model_rebuild(raise_errors=False)  # as pydantic does at the first use
         super().__init__(cls, name)
-        self._constants = constant_defaults(cls)
         if self._is_model:
             self._values = self._model_values
 
@@ -113,7 +115,7 @@ class PydanticCodec(DataclassCodec):
             raise SerializationError(f"{self.name} expects another type in its field {listed(converted)}")
 
     def _is_default(self, key: str, field: object) -> bool:
-        default = self._constants.get(key, self)
+        default = self.constants.get(key, self)
         return type(field) is type(default) and field == default
 
     def _build_again(self, fields: dict[Any, Any]) -> object:
@@ -146,6 +148,59 @@ class PydanticCodec(DataclassCodec):
                 value.model_post_init(None)
             elif hasattr(value, "__post_init__"):
                 value.__post_init__()
+
+
+@dataclass
+class Converted:
+    """The shape on the wire of a class that is registered with `encode` and `decode`."""
+
+    value: object
+
+
+class ConvertedCodec(DataclassCodec):
+    """The codec of a class that two functions of the user convert to a sendable value and back."""
+
+    __slots__ = ("_kind", "decode", "encode")
+
+    def __init__(
+        self, cls: type, name: str, encode: Callable[[Any], object], decode: Callable[[Any], object]
+    ) -> None:
+        super().__init__(Converted, name)
+        self.cls = self._kind = cls
+        self.encode = encode
+        self.decode = decode
+
+    def _inspect(self, cls: Any) -> bool:
+        return False
+
+    def fields_of(self, value: object) -> dict[str, object]:
+        """Raises `SerializationError` if `encode` raises, or if a subclass would arrive as another type."""
+        fields = {"value": self._call("encode", self.encode, value)}
+        if type(value) is not self._kind:
+            again = self.restore({"value": self._call("encode", self.encode, value)})
+            if type(again) is not type(value):
+                sent, arrived = type(value).__qualname__, type(again).__qualname__
+                raise SerializationError(f"a {sent} would arrive as a {arrived}: register it, too")
+        return fields
+
+    def build(self, fields: dict[str, Any], *, exact: bool = False) -> object:
+        self._check(fields, exact=exact)
+        return self.restore(fields)
+
+    def restore(self, fields: dict[str, Any]) -> object:
+        value = self._call("decode", self.decode, fields["value"])
+        if not isinstance(value, self._kind):
+            raise SerializationError(f"decode of {self.name} returned a {type(value).__qualname__}")
+        return value
+
+    def _call(self, role: str, function: Callable[[Any], object], value: object) -> object:
+        try:
+            return function(value)
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # no exception of user code may end the node, not even SystemExit
+            text = f"{role} of {self.name} raised {type(error).__name__}: {clipped(text_of(error))}"
+            raise SerializationError(text) from error
 
 
 def _set_all(value: object, attributes: dict[str, object]) -> None:

@@ -9,22 +9,27 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import EnumType
 from types import ModuleType, get_original_bases
-from typing import get_args
+from typing import Any, get_args
 
 from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
 from casty.wire.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
-from casty.wire.record_codecs import NamedTupleCodec, PydanticCodec
+from casty.wire.extensions import COLLECTIONS, ENCODERS
+from casty.wire.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
 from casty.wire.records import is_named_tuple, is_validated
+from casty.wire.round_trip import PLAIN
 from casty.wire.type_hints import classes_in
 
 _MAIN = "__main__"
 _MAINS = (_MAIN, "__mp_main__")
 """The names of the program's main module: in the main process, and in processes that `multiprocessing` starts
 with spawn or forkserver."""
+
+_BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset, bytearray, memoryview, object}
+"""Types that cannot be registered with `encode` and `decode`."""
 
 _ADVICE = (
     "import its module before messages of it arrive, and register it with system.register_type(...) or name "
@@ -62,28 +67,66 @@ class TypeRegistry:
         """The modules that were loaded when the apply callback was set; None before."""
         self._codecs: dict[type, DataclassCodec | EnumCodec] = {}
         self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
+        self._converted: dict[type, ConvertedCodec] = {}
+        """The classes that are registered with `encode` and `decode`."""
 
-    def register(self, cls: type, name: str | None = None) -> None:
-        """Accepts the class and trusts its package. `name` is its new name on the wire.
+    def register[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
+        """Accepts the class. `name` is its new name on the wire.
 
-        Raises `TypeError` for anything but a dataclass or an enum, and `ValueError` if another class has the
-        name, or if a local class has none.
+        With `encode` and `decode`, it is sent as the value that `encode` returns. Without them, its package is
+        trusted.
+
+        Raises `TypeError` if the class needs the two functions and lacks one, or if it is built in. Raises
+        `ValueError` if another class has the name, if a local class has none, or if the class gets the
+        functions after it was sent or registered without them.
         """
-        if not is_sendable_class(cls):
-            raise TypeError(f"only dataclasses and enums can be registered, not {cls!r}")
+        self._check_conversion(cls, encode, decode)
         if name is None and is_local(cls):
             raise ValueError(f"{cls.__qualname__} is local to a function, so it can be registered by name only")
         known = self._admitted.get(name or wire_name(cls), cls)
         if wire_name(known) != wire_name(cls):
             raise ValueError(f"{name!r} is registered for {known!r}, so it cannot be for {cls!r}")
-        codec = self._codecs.setdefault(cls, _new_codec(cls, ""))
+        if encode is not None and decode is not None:
+            converted = self._converted.setdefault(cls, ConvertedCodec(cls, "", encode, decode))
+            converted.encode, converted.decode = encode, decode  # encoders have cached the codec
+            self._codecs[cls] = converted
+        codec = self._codecs.get(cls) or self._codecs.setdefault(cls, _new_codec(cls, ""))
         codec.name = name or wire_name(cls)
         self._admit(cls, codec.name)
         if not is_local(cls):
             self._admit(cls, wire_name(cls))
         self._admit_replies(cls)
         self._common.add(cls)
-        self._common_packages.add(_package(wire_name(cls)))
+        if cls not in self._converted:
+            self._common_packages.add(_package(wire_name(cls)))
+
+    def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
+        if encode is None and decode is None:
+            if not is_sendable_class(cls) and not (isinstance(cls, type) and cls in self._converted):
+                raise TypeError(
+                    f"without encode and decode, only dataclasses and enums can be registered, not {cls!r}"
+                )
+        elif not (callable(encode) and callable(decode)):
+            raise TypeError("encode and decode must both be functions")
+        elif not isinstance(cls, type) or cls in _BUILT_IN:
+            raise TypeError(f"{cls!r} cannot be registered with encode and decode")
+        elif cls in self._codecs and cls not in self._converted:
+            raise ValueError(
+                f"{cls!r} is already sent by its fields; give encode and decode before its first use"
+            )
+
+    def sent_as(self, cls: type) -> type | None:
+        """The class whose codec sends instances of `cls`: itself, a base that has `encode`, or None."""
+        if is_sendable_class(cls):
+            return cls
+        return next((base for base in cls.__mro__ if base in self._converted), None)
 
     def admit(self, *hints: object) -> None:
         """Accepts a spawned actor's message types, and the dataclasses and enums in the hints of their fields.
@@ -134,7 +177,8 @@ class TypeRegistry:
     def common_types(self) -> dict[str, type]:
         """All classes for which `is_common` is true, by the names under which they may arrive.
 
-        Those of Casty itself are left out, because no application uses them in commands.
+        Those of Casty itself are left out, because no application uses them in commands. A class with `encode`
+        is listed as `Converted`, which has its shape on the wire.
         """
         found = {name: cls for name, cls in self._admitted.items() if cls in self._common}
         packages = self._common_packages - {"casty"}
@@ -143,13 +187,14 @@ class TypeRegistry:
             size = len(_namespace(module))
             if size and self._is_trusted(f"{_name_to_import(name)}:", packages):
                 found |= _types_of(module, name, size)
-        return found
+        return {name: Converted if cls in self._converted else cls for name, cls in found.items()}
 
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
         codec = self._codecs_by_name.get(name)
         if codec is None:
-            codec = self._codecs_by_name[name] = _new_codec(self._find(name), name)
+            cls = self._find(name)
+            codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
         return codec
 
     def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
@@ -160,7 +205,8 @@ class TypeRegistry:
     def _admit(self, cls: type, name: str) -> None:
         self._admitted[name] = cls
         self._codecs_by_name.pop(name, None)
-        self.trust(cls)
+        if cls not in self._converted:  # its package is often a library, whose other classes are not wanted
+            self.trust(cls)
 
     def _admit_replies(self, cls: type) -> None:
         """Accepts the types in the arguments of the class's bases, such as the R of `Request[R]`."""
@@ -211,6 +257,10 @@ class CommonTypes:
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
         """As `TypeRegistry.codec_named`."""
         return self._types.codec_named(name)
+
+    def sent_as(self, cls: type) -> type | None:
+        """As `TypeRegistry.sent_as`."""
+        return self._types.sent_as(cls)
 
     codec_sent_as = codec_named
     """The same, because this node must decode its own commands after a restart."""

@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.wire import _protocol as p
-from casty.wire.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, constant_defaults, is_sendable_class
+from casty.wire.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
 from casty.wire.extensions import COLLECTIONS, ENCODERS
 from casty.wire.fault_path import Parts, find_fault
 from casty.wire.keys import TEXTS
@@ -44,6 +44,7 @@ type RefParts = tuple[str, str]
 class Types(Protocol):
     """Provides the codecs of dataclasses and enums. See `TypeRegistry`."""
 
+    def sent_as(self, cls: type, /) -> type | None: ...
     def codec_for(self, cls: type, /) -> DataclassCodec | EnumCodec: ...
     def codec_named(self, name: str, /) -> DataclassCodec | EnumCodec: ...
     def codec_sent_as(self, name: str, /) -> DataclassCodec | EnumCodec: ...
@@ -147,11 +148,9 @@ class ValueCodec:
         cls = type(value)
         if self._ref_parts is not None and self._ref_parts(value) is not None:
             encode = _ref_encoder(self._ref_parts)
-        elif is_sendable_class(cls):
-            codec = self._registry.codec_for(cls)
-            defaults = (
-                constant_defaults(cls) if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
-            )
+        elif (sent := self._registry.sent_as(cls)) is not None:
+            codec = self._registry.codec_for(sent)
+            defaults = codec.constants if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
             encode = (
                 _member_encoder(codec) if isinstance(codec, EnumCodec) else _record_encoder(codec, defaults)
             )
@@ -175,9 +174,9 @@ class ValueCodec:
             keys = ((f"[key {_shown_key(key)}]", key) for key in pairs)
             items = ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())
             return Parts(_LEVELS.get(cls, 2), chain(keys, items))
-        if cls in _BUILTIN_ENCODERS or not is_sendable_class(cls):
+        if cls in _BUILTIN_ENCODERS or (sent := self._registry.sent_as(cls)) is None:
             return None
-        codec = self._registry.codec_for(cls)
+        codec = self._registry.codec_for(sent)
         if isinstance(codec, EnumCodec):
             return Parts(2, [(".value", codec.value_of(value))])
         return Parts(3, ((f".{name}", field) for name, field in codec.fields_of(value).items()))
@@ -381,7 +380,10 @@ def _advice(cls: type) -> str:
     for base in cls.__mro__[1:]:
         if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
             return f": it would arrive as a plain {base.__name__}, so send that"
-    return "; plain values, dataclasses, enums and refs can be sent"
+    return (
+        "; plain values, dataclasses, enums and refs can be sent, and other classes after "
+        "register_type(cls, encode=..., decode=...)"
+    )
 
 
 _LEVELS: Final[Mapping[type, int]] = MappingProxyType({list: 1, dict: 1, deque: 3, defaultdict: 3})

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, defaultdict, deque
+from collections.abc import Callable
 from dataclasses import make_dataclass
 from datetime import datetime, timedelta, timezone
+from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 from uuid import UUID, uuid4
 
@@ -13,6 +16,7 @@ from pydantic import (
     BaseModel,
     ConfigDict,
     Field,
+    HttpUrl,
     PrivateAttr,
     RootModel,
     SecretStr,
@@ -24,7 +28,7 @@ from pydantic.dataclasses import dataclass as validated
 
 from casty.errors import SerializationError, UnknownTypeError
 from casty.replication.schema import Schema, lack_in
-from casty.wire.types import TypeRegistry
+from casty.wire.types import CommonTypes, TypeRegistry
 from casty.wire.value_codec import ValueCodec
 
 MODES: dict[str, dict[str, Any]] = {
@@ -126,7 +130,10 @@ REFUSED: list[tuple[object, str]] = [
     ({Point(float("nan")), Point(float("nan"))}, "are equal"),
     (User(password="a").visited(), "private attributes"),
     (Tag.model_construct(), "no value for its field 'label'"),
-    (Login(secret=SecretStr("a")), r"Login.secret: cannot send a value of type pydantic.types.SecretStr"),
+    (
+        Login(secret=SecretStr("a")),
+        r"Login.secret: cannot send a value of type pydantic.types.SecretStr.*register_type",
+    ),
 ]
 
 
@@ -191,3 +198,57 @@ def test_records_are_admitted_through_hints_only() -> None:
         ValueCodec(registry).decode(data)
     registry.admit(Page[User])
     assert ValueCodec(registry).decode(data) == page
+
+
+class Site(BaseModel):
+    url: HttpUrl
+    login: Login
+    files: dict[Path, int]
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_class_with_encode_and_decode_arrives(mode: str) -> None:
+    registry = TypeRegistry()
+    registry.register(Site)
+    registry.register(HttpUrl, encode=str, decode=HttpUrl)
+    registry.register(Path, "path", encode=str, decode=Path)
+    registry.register(SecretStr, encode=SecretStr.get_secret_value, decode=SecretStr)
+    registry.admit_commands(Site, Site)
+    codec = ValueCodec(CommonTypes(registry), **MODES[mode])
+    site = Site(url=HttpUrl("https://a.example"), login=Login(secret=SecretStr("s")), files={Path("a"): 1})
+    data = codec.encode(site)
+    assert codec.decode(data) == site
+    types = dict(Schema.of([], registry.common_types()).types or {})
+    assert lack_in(data, types) is None
+    assert lack_in(data, {name: shape for name, shape in types.items() if name != "path"}) is not None
+    with pytest.raises(UnknownTypeError):
+        registry.codec_named("pydantic.root_model:RootModel")
+
+
+WRONG: list[tuple[Callable[[Any], object], Callable[[Any], object], str]] = [
+    (sys.exit, PurePath, "encode of path raised SystemExit"),
+    (str, sys.exit, "decode of path raised SystemExit"),
+    (str, str, "decode of path returned a str"),
+    (str, PurePath, "would arrive as a Pure"),
+    (lambda path: f"{path}x", Path, "would arrive as another value"),
+    (lambda path: path, Path, "nested deeper"),
+]
+
+
+@pytest.mark.parametrize(("encode", "decode", "text"), WRONG)
+def test_wrong_functions_fail_at_the_sender(encode: Any, decode: Any, text: str) -> None:
+    registry = TypeRegistry()
+    registry.register(PurePath, "path", encode=encode, decode=decode)
+    with pytest.raises(SerializationError, match=text):
+        ValueCodec(registry).encode(Path("a"))
+
+
+def test_a_wrong_registration_is_refused() -> None:
+    registry = TypeRegistry()
+    registry.register(Point)
+    with pytest.raises(TypeError, match="both"):
+        registry.register(Path, encode=str)
+    with pytest.raises(TypeError, match="cannot be registered"):
+        registry.register(int, encode=str, decode=int)
+    with pytest.raises(ValueError, match="before its first use"):
+        registry.register(Point, encode=list, decode=Point._make)
