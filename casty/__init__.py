@@ -38,6 +38,8 @@ if TYPE_CHECKING:
     from casty.cluster.services.leases import Lease
     from casty.cluster.system import DistributedActorSystem
     from casty.dead_letters import DeadLetter
+    from casty.entities.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
+    from casty.entities.table import Table
     from casty.errors import (
         ActorFailedError,
         ActorNotFoundError,
@@ -67,7 +69,6 @@ if TYPE_CHECKING:
         UnknownTypeError,
         UnusableStoreError,
     )
-    from casty.replication.actors import Query, ReplicatedActor
     from casty.replication.machines import DiskStateMachine, LogPosition, StateMachine
     from casty.system import ActorSystem
 
@@ -118,8 +119,11 @@ __all__ = [
     "ProtocolError",
     "Query",
     "ReadinessChanged",
+    "Recipient",
     "ReentrancyError",
     "ReplicatedActor",
+    "ReplicatedContext",
+    "ReplicatedRef",
     "Request",
     "Restart",
     "ResultLostError",
@@ -130,6 +134,7 @@ __all__ = [
     "StorageError",
     "Supervision",
     "SystemStoppedError",
+    "Table",
     "Terminated",
     "Timer",
     "UnknownTypeError",
@@ -144,7 +149,8 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "dead_letters",
         "system",
         "replication.machines",
-        "replication.actors",
+        "entities.actor",
+        "entities.table",
         "cluster.network.tls",
         "cluster.services.events",
         "cluster.services.admin",

@@ -19,6 +19,9 @@ from casty.base.arguments import (
 )
 from casty.errors import ActorFailedError, ActorUnavailableError, AskTimeoutError, CastyError
 
+if TYPE_CHECKING:  # its import is slow
+    from uuid import UUID
+
 type WhenFull = Literal["wait", "refuse", "drop_oldest"]
 
 
@@ -103,7 +106,17 @@ def checked_strategy(strategy: Supervision) -> Supervision:
     return strategy
 
 
-class Actor[M](ABC):
+class Receiver[M]:
+    """What `Actor` and `ReplicatedActor` have in common: they take messages of type M."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        def _takes(self, msg: M, /) -> M: ...
+
+
+class Actor[M](Receiver[M], ABC):
     """The base class of actors. An actor has its own state and handles one message of type M at a time.
 
     Subclasses need not call `super().__init__()`. All hooks run in the actor's own task.
@@ -124,10 +137,10 @@ class Actor[M](ABC):
     """What happens when the actor fails and `on_error` returns False. None: as the system says, else it
     stops."""
 
-    async def on_start(self) -> None:  # noqa: B027 (a hook may stay empty)
+    async def on_start(self) -> None:
         """Called once, before the first message. If it raises, `spawn` raises ActorStartError."""
 
-    async def on_stop(self) -> None:  # noqa: B027 (a hook may stay empty)
+    async def on_stop(self) -> None:
         """Called once, after the last message and after the children have stopped."""
 
     def on_error(self, exc: Exception) -> bool | Awaitable[bool]:
@@ -138,12 +151,10 @@ class Actor[M](ABC):
         """
         return isinstance(exc, (ActorFailedError, ActorUnavailableError, AskTimeoutError))
 
-    async def on_child_stopped(  # noqa: B027 (a hook may stay empty)
-        self, child: ActorRef[Any], exc: Exception | None
-    ) -> None:
+    async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
         """Called after a child has stopped. `exc` is the exception that stopped it, or None."""
 
-    async def on_terminated(self, event: Terminated) -> None:  # noqa: B027 (a hook may stay empty)
+    async def on_terminated(self, event: Terminated) -> None:
         """Called once for each actor that this one watches (`ctx.watch`), when that actor has ended."""
 
     @abstractmethod
@@ -404,7 +415,7 @@ class System(Spawner, Protocol):
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
     @overload
     async def lookup[T](
-        self, name: str, actor: type[Actor[T]], *, timeout: float | None = 2.0
+        self, name: str, actor: type[Receiver[T]], *, timeout: float | None = 2.0
     ) -> ActorRef[T]: ...
     @overload
     def group(self, name: str, actor: None = None) -> Group[Any]: ...
@@ -431,6 +442,14 @@ class Context[M](Spawner, ABC):
     @abstractmethod
     def system(self) -> System:
         """The system that runs this actor."""
+
+    @property
+    def delivery_id(self) -> UUID | None:
+        """For a message that a replicated actor has sent: a random id that is the same in each repetition.
+
+        Use it as the idempotency key of a payment or a mail (ACTOR-57). None for every other message.
+        """
+        return None
 
     @overload
     def reply(self, value: object) -> None: ...

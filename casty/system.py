@@ -9,7 +9,17 @@ from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Group, Interceptor, Mailbox, Spawner, Supervision, checked_strategy
+from casty.actor import (
+    Actor,
+    ActorRef,
+    Group,
+    Interceptor,
+    Mailbox,
+    Receiver,
+    Spawner,
+    Supervision,
+    checked_strategy,
+)
 from casty.base.arguments import (
     checked_callable,
     checked_count,
@@ -119,10 +129,10 @@ class ActorSystem(Spawner):
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
     @overload
     async def lookup[T](
-        self, name: str, actor: type[Actor[T]], *, timeout: float | None = 2.0
+        self, name: str, actor: type[Receiver[T]], *, timeout: float | None = 2.0
     ) -> ActorRef[T]: ...
     async def lookup(
-        self, name: str, actor: type[Actor[Any]] | None = None, *, timeout: float | None = 2.0
+        self, name: str, actor: type[Receiver[Any]] | None = None, *, timeout: float | None = 2.0
     ) -> ActorRef[Any]:
         """A ref to the actor with that name. Only a search on other nodes waits, at most `timeout` seconds.
 
@@ -232,7 +242,7 @@ class ActorSystem(Spawner):
     async def _disconnect(self) -> None:
         """Phases 4 to 7: only a node of a cluster has them."""
 
-    def _lookup_here(self, name: str, actor: type[Actor[Any]] | None) -> ActorRef[Any] | None:
+    def _lookup_here(self, name: str, actor: type[Receiver[Any]] | None) -> ActorRef[Any] | None:
         """The actor with that name on this node, or None. Raises TypeError if it has another class."""
         checked_text("an actor's name", name)
         _check_actor_class("lookup", actor)
@@ -257,11 +267,11 @@ class ActorSystem(Spawner):
 def _check_actor_class(call: str, actor: object) -> None:
     """Raises TypeError unless it is None or an Actor class, perhaps with type arguments."""
     kind = cast("object", get_origin(actor) or actor)
-    if kind is not None and not (isinstance(kind, type) and issubclass(kind, Actor)):
+    if kind is not None and not (isinstance(kind, type) and issubclass(kind, Receiver)):
         raise TypeError(f"{call} takes a name and an Actor class, not {shown_value(actor)}")
 
 
-def check_class(name: str, expected: type[Actor[Any]] | None, found: str) -> None:
+def check_class(name: str, expected: type[Receiver[Any]] | None, found: str) -> None:
     """Raises TypeError unless the class that was found is the expected one."""
     if expected is None or found == (wanted := class_name(expected)):
         return

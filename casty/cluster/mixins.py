@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from types import MappingProxyType
 from typing import Any, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Request, Supervision, checked_strategy
+from casty.actor import Actor, ActorRef, Receiver, Request, Supervision, checked_strategy
 from casty.base.arguments import (
     checked_callable,
     checked_count,
@@ -30,9 +30,9 @@ from casty.cluster.parts import Parts
 from casty.cluster.services.admin import Member, members_of
 from casty.cluster.services.events import ClusterEvent
 from casty.cluster.services.leases import Lease
+from casty.entities.actor import ReplicatedActor, ReplicatedRef
 from casty.raft.events import Role
 from casty.raft.types import Index, NodeId
-from casty.replication.actors import ReplicatedActor
 from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
@@ -143,14 +143,18 @@ class MessagingMixin(ClusterSystem):
             raise TypeError(msg)
         return await self._parts.spawning.spawn_on(NodeId(node_id), actor, name, kwargs)
 
-    @overload
+    @overload  # type: ignore[override]  # checkers reject the narrower result for replicated actors
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
     @overload
     async def lookup[T](
-        self, name: str, actor: type[Actor[T]], *, timeout: float | None = 2.0
+        self, name: str, actor: type[ReplicatedActor[T]], *, timeout: float | None = 2.0
+    ) -> ReplicatedRef[T]: ...
+    @overload
+    async def lookup[T](
+        self, name: str, actor: type[Receiver[T]], *, timeout: float | None = 2.0
     ) -> ActorRef[T]: ...
-    async def lookup(
-        self, name: str, actor: type[Actor[Any]] | None = None, *, timeout: float | None = 2.0
+    async def lookup(  # pyright: ignore[reportIncompatibleMethodOverride]
+        self, name: str, actor: type[Receiver[Any]] | None = None, *, timeout: float | None = 2.0
     ) -> ActorRef[Any]:
         """Finds the actor of that name: on this node, else on any other. All others are asked at once.
 
@@ -176,7 +180,7 @@ class MessagingMixin(ClusterSystem):
         else:
             check_class(name, actor, replicated_class)
         check_name(name)  # its first message may create the actor
-        return self._parts.replicas.ref(name)
+        return self._parts.replica_client.ref(name)
 
     @overload
     def ref(self, node_id: str, name: str, actor: None = None) -> ActorRef[Any]: ...
@@ -349,7 +353,8 @@ class LogReplicationMixin(ClusterSystem):
         the annotations of its `apply` are allowed in commands. One log and one snapshot hold all of them.
 
         With a class of replicated actors, it declares them: `lookup("name/key")` finds the one with that key,
-        and its first message creates it with these arguments.
+        and its first message creates it with these arguments. Only the leader runs them, so members may have
+        different versions of the class (ACTOR-62).
 
         Raises ValueError for a name that is invalid or taken, TypeError for anything else and for a class that
         cannot work, and otherwise the errors of `set_apply_callback`.
@@ -369,13 +374,27 @@ class LogReplicationMixin(ClusterSystem):
             raise TypeError(msg)
         self._parts.raft_host.peers.note_commands()
 
+    def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
+        """Yields the keys of the replicated actors with this name that begin with `prefix`, in order.
+
+        You may call this on any node. It misses no actor that exists from the call to the end of the iteration.
+        It reads a page at a time, and raises NotExecutedError if no leader answers within `timeout` seconds.
+        Raises the common errors, too (see `DistributedActorSystem`).
+        """
+        if "/" in _own_name("class of replicated actors", name):
+            raise ValueError(f"keys() takes a name without a key, not {name!r}; see `prefix`")
+        if checked_text("prefix", prefix):
+            check_name(f"{name}/{prefix}")
+        return self._parts.replica_client.keys(name, prefix, checked_seconds("timeout", timeout))
+
     def retire(self, name: str) -> None:
         """Removes a state machine that earlier versions of your program had. Call it instead of `replicate`.
 
         The cluster accepts no more commands for it. This member drops its state and its commands in the log, so
         a later `replicate` does not bring them back. When every member has taken a snapshot with this call, a
-        later version may leave it out. Raises ValueError for a name that is invalid or that `replicate` got,
-        and otherwise the errors of `set_apply_callback`.
+        later version may leave it out. Replicated actors with this name are deleted when no member has their
+        class. Raises ValueError for a name that is invalid or that `replicate` got, and otherwise the errors of
+        `set_apply_callback`.
         """
         self._parts.node.require_not_over("retire()")
         self._parts.raft_host.applier.retire(_own_name("state machine", name))

@@ -25,6 +25,10 @@ from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.service import ActorService
 from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
+from casty.cluster.replicas.reads import Reads
+from casty.cluster.replicas.refs import ReplicaClient
+from casty.cluster.replicas.replicas import Replicas
+from casty.cluster.replicas.service import ReplicaService
 from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
 from casty.cluster.services.events import Events
 from casty.cluster.services.leader import Leader
@@ -32,10 +36,19 @@ from casty.cluster.services.leases import LeaseClient
 from casty.cluster.services.log_client import LogClient
 from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
 from casty.cluster.services.log_service import LogService
-from casty.cluster.services.replicas import Replicas, ReplicatedRef
 from casty.cluster.services.singletons import Singletons
-from casty.errors import CommitUncertainError, SerializationError, StorageError, SystemStoppedError
+from casty.entities.actor import ReplicatedRef
+from casty.entities.executor import Executor, StateTypes
+from casty.entities.transaction import OutboxRef, current
+from casty.errors import (
+    CommitUncertainError,
+    NotExecutedError,
+    SerializationError,
+    StorageError,
+    SystemStoppedError,
+)
 from casty.raft.types import NodeId
+from casty.replication.requests import REPLICAS
 from casty.runtime.registry import Registry
 from casty.wire.messages import MessageCodec
 from casty.wire.types import CommonTypes, TypeRegistry
@@ -51,7 +64,13 @@ class Parts:
     def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
         self.types = types
         values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref)
-        commands = self._codec_of_members(is_command=True)
+        commands = ValueCodec(
+            CommonTypes(types),
+            ref_parts=_ref_parts,
+            make_ref=self._make_ref,
+            replicated=True,
+            marks_defaults=True,
+        )
         self.node = node = Node(options, registry, MessageCodec(values, options.max_frame_size))
         self.mesh = Mesh(node, tls)
         self.remote = RemoteMessaging(node, self.mesh)
@@ -62,10 +81,14 @@ class Parts:
         if not options.member:  # it does not know which types all members admit
             checked = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, marks_defaults=True)
         self.leader = Leader(node, self.remote, self.raft_host.peers)
-        self.log_client = LogClient(node, self.leader, self.raft_host, checked, values)
-        states = self._codec_of_members(is_command=False)
-        self.replicas = Replicas(
-            node, self.remote, self.raft_host, self.leader, self.log_client, states, values
+        states = ValueCodec(StateTypes(types), ref_parts=_ref_parts, make_ref=self._make_ref, stored=True)
+        messages = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, stored=True)
+        executor, host = Executor(states, messages, values, registry.tracing), self.raft_host
+        self.replicas = replicas = Replicas(node, host, self.remote, executor)
+        self.log_client = LogClient(node, self.leader, host, replicas.runner.submit, checked, values)
+        self.reads = Reads(node, host, self.remote, self.leader, self.log_client, executor, replicas.versions)
+        self.replica_client = ReplicaClient(
+            node, host, self.log_client, self.reads, executor, replicas.class_at
         )
         self.leases = LeaseClient(node, self.raft_host, self.log_client)
         self.singletons = Singletons(node, self.remote, self.leases)
@@ -73,23 +96,11 @@ class Parts:
         self.cluster_events = Events(self.mesh, self.raft_host)
         self._watchdog: LoopWatchdog | None = None
 
-    def _codec_of_members(self, *, is_command: bool) -> ValueCodec:
-        """For values that must be the same on all members. A restored state would have bytes instead of
-        buffers."""
-        types = CommonTypes(self.types)
-        return ValueCodec(
-            types,
-            ref_parts=_ref_parts,
-            make_ref=self._make_ref,
-            replicated=True,
-            buffers=is_command,
-            marks_defaults=is_command,
-        )
-
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
-        if node_id == EVERY_MEMBER:
-            return self.replicas.ref(address)
-        return self.remote.ref(NodeId(node_id), address)
+        is_replicated = node_id == EVERY_MEMBER
+        if current.get() is not None:
+            return OutboxRef(address, None if is_replicated else node_id, is_replicated=is_replicated)
+        return self.replica_client.ref(address) if is_replicated else self.remote.ref(NodeId(node_id), address)
 
     async def start(self, require_open: Callable[[], None]) -> None:
         """Listens, opens the store, and starts all parts. `require_open` raises if a shutdown came meanwhile.
@@ -102,12 +113,17 @@ class Parts:
         await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
         require_open()
         node.listen, node.advertise = bound, options.advertise or bound
+        self.replicas.executor.adopt_context()
         self.raft_host.start()
         node.tick()
-        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning)
+        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning, self.replicas.deliver)
         if options.member:
+            runner = self.replicas.runner
             await self._spawn(ACTOR, Operations, self.raft_host, self.remote, self.leader_calls)
-            await self._spawn(LOG_ACTOR, LogService, self.raft_host)
+            await self._spawn(LOG_ACTOR, LogService, self.raft_host, runner.submit)
+            await self._spawn(
+                REPLICAS, ReplicaService, self.raft_host, self.reads, runner, self.replicas.deliveries
+            )
         self.singletons.start()
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(node.loop, options.heartbeat_interval, str(node.known_as))
@@ -119,6 +135,7 @@ class Parts:
     def end_raft(self, error: StorageError) -> None:
         """Ends Raft after a failure: all open calls get the error."""
         self.leases.end(error)
+        self.replicas.end(NotExecutedError(f"Raft has ended on this node: {error}"))
         text = f"the command may still be committed; Raft has ended on this node: {error}"
         self.raft_host.end(error, CommitUncertainError(text))
 
@@ -136,12 +153,13 @@ class Parts:
         """Fails open calls, ends Raft, sends what is queued, and closes the connections and the store."""
         self.leases.end(SystemStoppedError("this node has shut down"))
         await self.leases.drain()
-        await self.replicas.drain()
+        await self.replica_client.drain()
         self.node.is_ending = True
         if self._watchdog is not None:
             self._watchdog.end()
         self.leader.end(SystemStoppedError("this node has shut down"))
         self.log_client.end(SystemStoppedError("this node has shut down"))
+        self.replicas.end(NotExecutedError("this node has shut down"))
         self.cluster_events.end()
         self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))
         self.raft_host.end(
@@ -159,8 +177,12 @@ def _ref_parts(value: object) -> tuple[str, str] | None:
     """The node id and address of a ref; None for any other value."""
     if not isinstance(value, ActorRef):
         return None
-    if isinstance(value, ReplicatedRef):
+    if isinstance(value, ReplicatedRef) or (isinstance(value, OutboxRef) and value.is_replicated):
         return EVERY_MEMBER, value.address
+    if isinstance(value, OutboxRef) and value.node_id is None:
+        raise SerializationError(
+            f"ctx.ref() does not know the node of {value}; use the name instead of the ref"
+        )
     if value.node_id is None:
         raise SerializationError(f"{value!r} belongs to a system without a cluster; no other node can reach it")
     return value.node_id, value.address

@@ -33,7 +33,6 @@ from casty.cluster.node.options import (
 from casty.cluster.parts import Parts
 from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
 from casty.errors import StorageError, SystemStoppedError
-from casty.replication.actors import ReplicatedActor
 from casty.runtime.message_types import message_hint
 from casty.wire import _protocol as p
 from casty.wire.types import TypeRegistry
@@ -41,7 +40,7 @@ from casty.wire.types import TypeRegistry
 logger = logging.getLogger(__name__)
 
 
-class DistributedActorSystem(
+class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverride] (see `lookup`)
     PeerMixin,
     MessagingMixin,
     ElectionMixin,
@@ -225,9 +224,6 @@ class DistributedActorSystem(
     def _admitted(self, kind: Any) -> None:
         """Allows the messages of a spawned actor from other nodes, and trusts its package (VALUE-2)."""
         cls = get_origin(kind) or kind
-        if issubclass(cls, ReplicatedActor):
-            msg = f"{cls.__qualname__} is a replicated actor: declare it with replicate(), not spawn()"
-            raise TypeError(msg)
         self._parts.types.trust(cls)
         self._parts.types.admit(message_hint(kind))
 

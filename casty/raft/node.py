@@ -177,6 +177,10 @@ class Raft:
         return origin(self._state)
 
     @property
+    def term(self) -> Term:
+        return self._state.term
+
+    @property
     def role(self) -> Role:
         return self._state.role
 

@@ -7,7 +7,7 @@ heard of counts as one like this node, because the cluster must work without it.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 from zlib import crc32
 
@@ -15,7 +15,7 @@ from casty.errors import NotExecutedError, SerializationError
 from casty.raft.types import Configuration, NodeId, ServerId
 from casty.replication.machines import StateMachines
 from casty.replication.requests import RESULTS, SESSIONS
-from casty.replication.schema import Schema, Shape, lack_in
+from casty.replication.schema import ActorClass, Schema, Shape, lack_in
 from casty.wire.types import TypeRegistry
 
 ANNOUNCE_SECONDS: Final = 0.5
@@ -31,6 +31,8 @@ class Compatibility:
 
     def __init__(self, types: TypeRegistry, machines: StateMachines) -> None:
         """Both are those of this node."""
+        self.classes: Callable[[Mapping[str, type]], Mapping[str, ActorClass]] = lambda types: {}
+        """The classes of replicated actors that this node has, for its types."""
         self._types = types
         self._machines = machines
         self._here: Schema | None = None
@@ -54,7 +56,8 @@ class Compatibility:
     def here(self) -> Schema:
         """The schema of this node."""
         if self._here is None:
-            self._here = Schema.of([*self._machines.names, RESULTS], self._types.common_types())
+            types = self._types.common_types()
+            self._here = Schema.of([*self._machines.names, RESULTS], types, self.classes(types))
         return self._here
 
     @property
@@ -134,6 +137,24 @@ class Compatibility:
         """Whether that server has told this state machine; with None, any state machine of the user."""
         schema = self._schemas.get(server)
         return schema is not None and (schema.has_state if machine is None else machine in schema.machines)
+
+    def schema_of(self, server: ServerId) -> Schema | None:
+        """What that server has last told; None if nothing."""
+        return self._schemas.get(server)
+
+    def checksum_of(self, server: ServerId) -> int:
+        """The `checksum` of that server; 0 if it has told nothing."""
+        schema = self._schemas.get(server)
+        return 0 if schema is None else crc32(schema.encode())
+
+    def has_class(self, name: str) -> bool:
+        """Whether another member has told a class of replicated actors with this name."""
+        return any(schema is not None and name in schema.classes for schema in self._members.values())
+
+    def all_lack_class(self, name: str) -> bool:
+        """Whether all other members have told that they have no such class."""
+        servers = self._configuration.servers if self._configuration is not None else ()
+        return len(self._members) == len(servers) - 1 and not self.has_class(name)
 
     def may_have(self, machine: str) -> list[NodeId]:
         """The members that have this state machine, or that have told nothing. This node is among those."""

@@ -17,7 +17,8 @@ from casty.errors import CommandRefusedError, SerializationError
 from casty.raft.types import Index, Millis, Term
 from casty.replication.divergence import Difference, ResultChecks
 from casty.replication.lease_table import LEASES, LeaseTable
-from casty.replication.requests import RESULTS, SESSIONS, ClientRequest
+from casty.replication.requests import REPLICAS, RESULTS, SESSIONS, ClientRequest
+from casty.replication.runs import ActorStore
 from casty.replication.sessions import Limits, Response, Sessions, Status
 from casty.replication.snapshot_data import (
     Chunks,
@@ -152,6 +153,7 @@ class StateMachines:
         self.sessions = Sessions()
         self.results = ResultChecks()
         self.leases = LeaseTable()
+        self.actors = ActorStore()
         self.on_difference: Callable[[Difference], None] = lambda difference: None
         """Called when a check has found another result here than on the leader."""
         self.on_restored: Callable[[], None] = lambda: None
@@ -163,18 +165,25 @@ class StateMachines:
         self.old_until: float = math.inf
         """The entries up to this one were committed before this node started."""
         self.is_active = False
-        """Whether one of the user's state machines applies commands."""
+        """Whether the user has given this node a state machine or a class of replicated actors."""
         self._functions = {
             LEASES: Functions(
                 lambda command, at: self.leases.apply(command, at.index),
                 self.leases.snapshot,
                 self.leases.restore,
                 lambda command: LEASES,
-            )
+            ),
+            REPLICAS: Functions(
+                lambda runs, at: self.actors.apply(runs, self.sessions, self.time),
+                self.actors.snapshot,
+                lambda data: self.actors.restore(iter((data,))),
+                restore_chunks=self.actors.restore,
+            ),
         }
         self._used: set[str] = set()
         """The machines that have ever got a command. Snapshots leave the others out (spec REQUEST-5)."""
-        self._retired: set[str] = set()
+        self._actor_names: set[str] = set()
+        self.retired: set[str] = set()
         self.dropped: set[str] = set()
         """The retired machines that have ever got a command."""
         self._callbacks: tuple[object, object, object] = (None, None, None)
@@ -210,9 +219,7 @@ class StateMachines:
     def add(self, name: str, machine: StateMachine[Any, Any]) -> None:
         """Adds a state machine. Raises ValueError for a name that is taken, and TypeError if its methods
         cannot be called."""
-        if self.knows(name):
-            msg = f"there is already a state machine {name!r}; each needs a name of its own"
-            raise ValueError(msg)
+        self.require_free(name)
         _check_call(machine.apply, "command", "at")
         _check_call(machine.snapshot)
         _check_call(machine.restore, "data")
@@ -223,13 +230,24 @@ class StateMachines:
             self._functions[name].restore_chunks = machine.restore_chunks
         self.is_active = True
 
+    def add_actors(self, name: str) -> None:
+        """Notes the name of a class of replicated actors."""
+        self._actor_names.add(name)
+        self.is_active = True
+
+    def require_free(self, name: str) -> None:
+        """Raises ValueError if a state machine or a class of replicated actors has the name, or had it."""
+        if self.knows(name) or name in self._actor_names:
+            msg = f"there is already a state machine {name!r}; each needs a name of its own"
+            raise ValueError(msg)
+
     def retire(self, name: str) -> None:
         """Drops the commands and the state of a machine that this version no longer has. Raises ValueError for
         a name that is taken."""
-        if self.applies(name):
+        if self.applies(name) or name in self._actor_names:
             msg = f"there is a state machine {name!r}; call either replicate() or retire() with a name"
             raise ValueError(msg)
-        self._retired.add(name)
+        self.retired.add(name)
 
     def is_local_error(self, name: str, error: BaseException) -> bool:
         """Whether other members may have applied the command without this error of `apply` (spec COMMIT-9)."""
@@ -262,7 +280,7 @@ class StateMachines:
 
     def knows(self, name: str) -> bool:
         """Whether this node can handle requests for that name now."""
-        return name in (SESSIONS, RESULTS) or self.applies(name) or name in self._retired
+        return name in (SESSIONS, RESULTS) or self.applies(name) or name in self.retired
 
     def answer(self, index: Index, request: ClientRequest) -> Response | None:
         """The response to a request that no state machine gets; None if it must be applied."""
@@ -275,7 +293,7 @@ class StateMachines:
                 self.on_difference(difference)
             return Response(Status.OK, pack(None))
         response = self.sessions.earlier_response(request, self.time) if request.session else None
-        if response is None and request.machine in self._retired:
+        if response is None and request.machine in self.retired:
             self.dropped.add(request.machine)
             return self.leave_out(request, f"state machine {request.machine!r} is retired")
         if response is None and self.on_command is not None:
@@ -306,15 +324,17 @@ class StateMachines:
         """Whether this node can restore the state of that machine."""
         if name.startswith(RETIRED):
             return not self.applies(name.removeprefix(RETIRED))
-        return name in self._retired or self._named(name).restore is not None
+        return name in self.retired or self._named(name).restore is not None
 
     @property
     def saves(self) -> bool:
         """Whether snapshots are possible: each of the user's machines that applies commands can save its
         state."""
-        every = [functions for name, functions in self._functions.items() if name != LEASES]
+        every = [functions for name, functions in self._functions.items() if not name.startswith("$")]
         lacks = any(functions.apply is not None and functions.create is None for functions in every)
-        return not lacks and any(functions.create is not None for functions in every)
+        return not lacks and (
+            bool(self._actor_names) or any(functions.create is not None for functions in every)
+        )
 
     def position(self, index: Index, term: Term, time: Millis) -> LogPosition:
         """The position of a request. Its time becomes that of the log, unless a later one came before."""
@@ -340,7 +360,7 @@ class StateMachines:
     def _has_state(self, name: str) -> bool:
         """Whether a snapshot needs the state of this machine. One that never got a command would keep versions
         without it from reading the snapshot. The only machine of `casty node` is always there (spec KV-5)."""
-        return name in self._used or name == LEASES or (name == "" and len(self.names) == len(("", LEASES)))
+        return name in self._used or name == LEASES or (name == "" and {*self.names} == {"", LEASES, REPLICAS})
 
     async def restore(self, read: Read, contents: Contents) -> None:
         """Replaces the whole state by that of a snapshot, whose header was read. `restores` was asked first.
@@ -350,10 +370,12 @@ class StateMachines:
         self.time, sessions = contents.time, contents.sessions
         self.sessions = Sessions.load(sessions) if sessions is not None else Sessions()
         self.results = ResultChecks()
-        self._used = contents.states.keys() - self._retired
-        self.dropped = {name.removeprefix(RETIRED) for name in contents.states} & self._retired
+        self._used = contents.states.keys() - self.retired
+        self.dropped = {name.removeprefix(RETIRED) for name in contents.states} & self.retired
+        if REPLICAS not in contents.states:
+            self.actors.restore(iter(()))
         for name, (offset, size) in ({LEASES: (0, 0)} | contents.states).items():
-            if name in self._retired or name.startswith(RETIRED):
+            if name in self.retired or name.startswith(RETIRED):
                 continue
             functions = self._named(name)
             if functions.restore_chunks is not None:
@@ -363,6 +385,7 @@ class StateMachines:
             done = functions.restore(await run_in_thread(read, offset, size) if size else b"")
             if inspect.isawaitable(done):
                 await done
+        self.actors.notify_all()
         self.on_restored()
 
 

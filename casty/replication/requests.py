@@ -21,6 +21,9 @@ SESSIONS: Final = "$sessions"
 RESULTS: Final = "$results"
 """The name by which a leader lets the members compare their results."""
 
+REPLICAS: Final = "$replicas"
+"""The state machine of all replicated actors, and the actor that answers their queries."""
+
 RECOVERED: Final = "$recovered"
 """The name under which a recovered log holds the commands of the old cluster (spec RESTORE-2)."""
 

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from enum import Enum, Flag
+from types import MappingProxyType
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base.text import shown
+from casty.replication.layout import KEPT, Attributes, looks_renamed
 from casty.wire import _protocol as p
+from casty.wire import has_migrate
 from casty.wire.dataclass_codec import OPTIONAL, constant_defaults
 from casty.wire.packing import is_array, is_map, pack, unpack
 from casty.wire.records import UNSET, record_fields
 
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""
+
+
+TIMER_TYPE: Final = "casty:Timer"
+"""The name of the dataclass by which a state refers to a timer."""
 
 
 class Fields(NamedTuple):
@@ -62,7 +69,37 @@ class Bits(NamedTuple):
         return f"no flag {value & ~self.bits}" if value & ~self.bits else ""
 
 
+class AnyFields(NamedTuple):
+    """The fields of a dataclass that converts other ones in `migrate`."""
+
+    def lack(self, fields: object) -> str:
+        """Nothing is known to be missing."""
+        return ""
+
+
 type Shape = Fields | Values | Bits
+
+
+class ActorClass(NamedTuple):
+    """A class of replicated actors."""
+
+    name: str
+    messages: frozenset[str] | None
+    """The names of the types that it takes; None for any."""
+    attributes: frozenset[str]
+    migrates: bool
+
+    def packable(self) -> list[object]:
+        """The class as a schema holds it."""
+        messages = None if self.messages is None else sorted(self.messages)
+        return [self.name, messages, sorted(self.attributes), self.migrates]
+
+    @classmethod
+    def of(cls, packed: Any) -> ActorClass:
+        """The class in a schema. Raises TypeError or ValueError."""
+        name, messages, attributes, migrates = packed
+        taken = None if messages is None else frozenset(map(str, messages))
+        return cls(str(name), taken, frozenset(map(str, attributes)), bool(migrates))
 
 
 class Schema(NamedTuple):
@@ -72,27 +109,59 @@ class Schema(NamedTuple):
     """The names of its state machines."""
     types: Mapping[str, Shape] | None
     """The dataclasses and enums by name; None if the member does not say."""
+    classes: Mapping[str, ActorClass] = MappingProxyType({})
+    """The classes of replicated actors, by the name of their actors."""
+    migrating: frozenset[str] = frozenset()
+    """The dataclasses that have `migrate`; empty without classes."""
 
     @property
     def has_state(self) -> bool:
         """Whether it has a state machine of the user. If not, it keeps the commands for them until it has
         one."""
-        return any(not name.startswith("$") for name in self.machines)
+        return bool(self.classes) or any(not name.startswith("$") for name in self.machines)
 
     @classmethod
-    def of(cls, machines: Iterable[str], types: Mapping[str, type]) -> Schema:
-        """The schema of a node with these state machines and types."""
-        return cls(frozenset(machines), {name: _shape_of(kind) for name, kind in types.items()})
+    def of(
+        cls, machines: Iterable[str], types: Mapping[str, type], classes: Mapping[str, ActorClass] | None = None
+    ) -> Schema:
+        """The schema of a node with these state machines, types and classes."""
+        migrating = frozenset(name for name, kind in types.items() if classes and has_migrate(kind))
+        shapes = {name: _shape_of(kind) for name, kind in types.items()}
+        return cls(frozenset(machines), shapes, classes or {}, migrating)
+
+    def can_run(self, name: str, message: bytes, attributes: Attributes | None, row: bytes | None) -> bool:
+        """Whether the member can run this message for an actor with these attributes, and read this row.
+
+        It says yes where the schema leaves that open: a missing field may have a default.
+        """
+        actor = self.classes.get(name)
+        if actor is None or (attributes and not actor.migrates and looks_renamed(attributes, actor.attributes)):
+            return False
+        types: dict[str, Shape | AnyFields] = {TIMER_TYPE: AnyFields()}
+        for kind, shape in (self.types or {}).items():
+            lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
+            types[kind] = AnyFields() if kind in self.migrating else lenient
+        known = [
+            value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes
+        ]
+        values = [value for value in (message, row, *known) if isinstance(value, bytes)]
+        try:
+            is_taken = actor.messages is None or _type_of(message) in (None, *actor.messages)
+            return is_taken and (self.types is None or not any(lack_in(value, types) for value in values))
+        except Exception:  # a client may send any bytes
+            return False
 
     def encode(self) -> bytes:
         """The schema as other members get it (spec PEER-16)."""
         machines = sorted(self.machines)
+        classes = {name: actor.packable() for name, actor in sorted(self.classes.items())}
+        more = [classes, sorted(self.migrating)] if classes else []
         if self.types is not None:
             types = {name: _packable(shape) for name, shape in sorted(self.types.items())}
-            data = pack([machines, types])
+            data = pack([machines, types, *more])
             if len(data) <= BYTES_MAX:
                 return data
-        return pack([machines, None])
+        return pack([machines, None, *more])
 
     @classmethod
     def decode(cls, data: bytes) -> Schema:
@@ -102,9 +171,11 @@ class Schema(NamedTuple):
             raise ValueError(msg)
         try:
             content: Any = unpack(data)  # every other form raises one of these errors
-            machines, types = content
+            machines, types, *more = content
+            classes, migrating = more or (dict[str, object](), list[str]())
             shapes = None if types is None else {str(name): _shape(kind) for name, kind in types.items()}
-            return cls(frozenset(map(str, machines)), shapes)
+            actors = {str(name): ActorClass.of(actor) for name, actor in classes.items()}
+            return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)))
         except (TypeError, ValueError, AttributeError) as error:
             msg = f"the data is no list of state machines and types: {error}"
             raise ValueError(msg) from None
@@ -137,11 +208,20 @@ def _shape(packed: Any) -> Shape:
     return Fields(first, *rest) if rest else Values(first)
 
 
+def _type_of(message: bytes) -> str | None:
+    """The name of a message's type; None for the built-in types that are extension values."""
+    value = unpack(message)
+    if not isinstance(value, tuple):
+        return f"builtins:{type(value).__qualname__}"
+    code, body = cast("tuple[int, bytes]", value)
+    return cast("list[str]", unpack(body))[0] if code in (p.EXT_DATACLASS, p.EXT_ENUM) else None
+
+
 def _listed(names: Iterable[str]) -> str:
     return ", ".join(map(shown, sorted(names)))
 
 
-def lack_in(command: bytes, types: Mapping[str, Shape]) -> tuple[str, str] | None:
+def lack_in(command: bytes, types: Mapping[str, Shape | AnyFields]) -> tuple[str, str] | None:
     """The first type in a command that a member with these types cannot read, and why; None if it can."""
     values: list[Any] = [unpack(command)]
     while values:

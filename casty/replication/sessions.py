@@ -124,6 +124,14 @@ class Sessions:
     def __len__(self) -> int:
         return len(self._sessions)
 
+    def __contains__(self, number: int) -> bool:
+        return number in self._sessions
+
+    def last_serial(self, number: int) -> int | None:
+        """The highest serial that a session has executed; None if it is not open."""
+        session = self._sessions.get(number)
+        return None if session is None else session.last
+
     def open(self, number: int, time: Millis, limits: Limits) -> None:
         """Opens a session. Its number is the index of the entry, which no other session ever has."""
         if limits != self.limits:
@@ -148,7 +156,7 @@ class Sessions:
         last = session.last
         if serial <= last:
             return session.earlier_response(serial, self.limits)
-        return None if after <= last else _EARLY
+        return None if after <= last else EARLY
 
     def executed(self, request: ClientRequest, response: Response) -> None:
         """Keeps the response to a request that was executed."""
@@ -213,4 +221,6 @@ _SERIAL: Final = itemgetter(0)
 
 _EXPIRED: Final = Response(Status.EXPIRED)
 _OUTDATED: Final = Response(Status.OUTDATED)
-_EARLY: Final = Response(Status.EARLY)
+EARLY: Final = Response(Status.EARLY)
+NOTHING: Final = Response(Status.OK, b"\xc0")
+"""The response for None."""

@@ -46,6 +46,7 @@ from casty.base.exceptions import (
 from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
 from casty.runtime.context import MessageContext
 from casty.runtime.deadlocks import waiting_for
+from casty.runtime.delivery import Delivery
 from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE, Queue
@@ -255,6 +256,8 @@ class Cell(TreeNode["Cell"]):
                     try:
                         if asker is None:
                             await receive(message, unasked)
+                        elif isinstance(asker, Delivery):
+                            await asker.deliver(self, receive, message)
                         elif not asker.done():
                             asker.progress = "still being handled"
                             context = MessageContext(self, asker)

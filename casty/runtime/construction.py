@@ -7,7 +7,7 @@ from collections.abc import Callable
 from types import MemberDescriptorType
 from typing import Any, cast
 
-from casty.actor import Actor
+from casty.actor import Actor, Receiver
 from casty.base.arguments import checked_timeout
 from casty.base.exceptions import line_of, text_of
 from casty.errors import ActorStartError
@@ -117,6 +117,8 @@ def _has_yield(hook: object) -> bool:
 
 def _no_actor(actor: object, instance: object) -> str:
     what = f"spawn takes an Actor class or a function that returns one; {line_of(actor)}"
+    if Receiver in type(instance).__mro__:
+        return f"{type(instance).__qualname__} is a replicated actor: declare it with replicate(), not spawn()"
     if inspect.iscoroutine(instance):
         instance.close()
         return f"{what} is async: do what it awaits in `on_start`, or before the spawn"

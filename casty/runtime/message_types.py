@@ -9,7 +9,7 @@ import types
 import typing
 from typing import Any, ForwardRef, Literal, NewType, TypeAliasType, TypeVar
 
-from casty.actor import Actor
+from casty.actor import Actor, Receiver
 from casty.wire.types import wire_name
 
 type Types = tuple[type, ...]
@@ -60,12 +60,12 @@ class _AnythingError(Exception):
 def _message_argument(actor_class: Any) -> Any:
     """The type argument of `Actor` among the bases of `actor_class`, with type parameters replaced."""
     origin = typing.get_origin(actor_class) or actor_class
-    if origin is Actor:
+    if origin is Actor or origin is Receiver:
         return (typing.get_args(actor_class) or (Any,))[0]
     filled = dict(zip(_parameters(origin), typing.get_args(actor_class), strict=False))
     for base in types.get_original_bases(origin):
         base_origin = typing.get_origin(base) or base
-        if isinstance(base_origin, type) and issubclass(base_origin, Actor):
+        if isinstance(base_origin, type) and issubclass(base_origin, Receiver):
             return _message_argument(_fill(base, filled))
     raise _AnythingError
 

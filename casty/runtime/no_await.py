@@ -9,8 +9,8 @@ from collections.abc import Awaitable
 from typing import Any, Final, NoReturn, cast
 
 WAITS: Final = (
-    "a replicated actor must not wait: its `receive` can use neither ask and send nor sleep, tasks, timers and "
-    "the rest of asyncio"
+    "a replicated actor must not wait: its `receive` can use neither ask nor sleep, tasks and the rest of "
+    "asyncio. It sends through ctx.ref(name), or through a ref in its message or its state"
 )
 
 

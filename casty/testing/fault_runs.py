@@ -18,6 +18,7 @@ from casty.errors import (
     NotExecutedError,
     OverloadedError,
 )
+from casty.replication.lease_table import LEASES
 from casty.replication.snapshot_data import read_contents
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.recorder import Recorder
@@ -164,12 +165,12 @@ class _Trial:
 
 
 async def _states(system: DistributedActorSystem) -> tuple[int, dict[str, bytes]]:
-    """The index of a member's last command, and the snapshots of the user's state machines."""
+    """The index of a member's last command, and the snapshots of the user's state machines and actors."""
     await system.read_barrier()
     index = system.last_applied
     data = (await parts_of(system).raft_host.applier.machines.snapshot()).whole()
     places = read_contents(lambda at, size: data[at : at + size], len(data)).states
-    return index, {name: data[at : at + size] for name, (at, size) in places.items() if name[:1] != "$"}
+    return index, {name: data[at : at + size] for name, (at, size) in places.items() if name != LEASES}
 
 
 def _difference(one: bytes, other: bytes) -> str:

@@ -43,6 +43,8 @@ class Call:
     text: str
     index: int | None = None
     """The log entry at which it took effect."""
+    place: int = 0
+    """Among the runs of replicated actors in that entry."""
     was_applied: bool = False
     """Stays true if a restore takes the effect back."""
     refusal: str = ""
@@ -57,8 +59,8 @@ class History:
     def __init__(self) -> None:
         self.calls: list[Call] = []
         """By number."""
-        self.applied: dict[int, Call] = {}
-        """By log index, in the order of the log."""
+        self.applied: dict[tuple[int, int], Call] = {}
+        """By log index and place, in the order of the log."""
         self.violation: str | None = None
         """The first broken guarantee. It is not raised, because the code under test would catch it."""
         self._latest: dict[Hashable, Call] = {}
@@ -67,7 +69,7 @@ class History:
     @property
     def last_index(self) -> int:
         """The last command that any member has applied. A read that begins now must see it."""
-        return next(reversed(self.applied), 0)
+        return next(reversed(self.applied), (0, 0))[0]
 
     def violate(self, guarantee: str, evidence: str) -> None:
         """Notes a broken guarantee, unless one was broken before."""
@@ -86,15 +88,15 @@ class History:
         elif (error is None or isinstance(error, TOOK_EFFECT)) and not call.was_applied:
             self.violate("an acknowledged command is not lost", f"no member has applied {call}")
 
-    def apply(self, call: Call, index: int, member: str) -> None:
+    def apply(self, call: Call, index: int, member: str, place: int = 0) -> None:
         """Checks a command that a state machine gets. Each member reports it, also again after a restart."""
-        if (other := self.applied.setdefault(index, call)) is not call:
+        if (other := self.applied.setdefault((index, place), call)) is not call:
             self.violate("all members have one log", f"entry {index} is {other}, but {call} on {member}")
         elif call.index is None:
-            call.index, call.was_applied = index, True
+            call.index, call.place, call.was_applied = index, place, True
             self._check_refusal(call)
             self._check_order(call)
-        elif call.index != index:
+        elif (call.index, call.place) != (index, place):
             self.violate("a command takes effect once", f"{call} is applied at {call.index} and at {index}")
 
     def read(self, needed: int, seen: int, reader: str) -> None:

@@ -7,8 +7,8 @@ from contextvars import ContextVar
 from typing import Any
 
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.replication.actors import is_query
-from casty.replication.requests import ClientRequest
+from casty.replication.requests import REPLICAS, ClientRequest
+from casty.replication.runs import Run
 from casty.testing.history import Call, History
 
 _call: ContextVar[Call | None] = ContextVar("casty_recorded_call", default=None)
@@ -22,16 +22,18 @@ class Recorder:
         self.history = History()
         self._calls: dict[tuple[int, int], Call] = {}
         """By session and serial. A call has several if its session ends."""
+        self._places: dict[str, tuple[int, int]] = {}
+        """The entry that each member applies, and how many of its runs have taken effect."""
 
     def attach(self, system: DistributedActorSystem, *, is_member: bool) -> None:
         """Records what this node does from now on."""
         parts, name = parts_of(system), str(system.node_id)
         client: Any = parts.log_client  # its methods are replaced
-        replicas: Any = parts.replicas
-        respond, read_barrier, ask = client.response_to, client.read_barrier, replicas.ask
+        reads: Any = parts.reads
+        respond = client.response_to
 
         async def response_to(command: bytes, machine: str, *others: Any) -> object:
-            if machine.startswith("$"):
+            if _is_casty(machine):
                 return await respond(command, machine, *others)
             # On a member, a call that a state machine has begun waits for it, and others may overtake it.
             call = self.history.begin(
@@ -39,15 +41,13 @@ class Recorder:
             )
             return await self._execute(call, respond(command, machine, *others))
 
-        def ask_or_query(address: str, message: object, *others: Any) -> Awaitable[object]:
-            is_read = is_query(message) and replicas.class_at(address) is not None
-            return (self._checked(ask, system) if is_read else ask)(address, message, *others)
-
         client.response_to, client.on_request = response_to, self._note_request
         if is_member:
-            client.read_barrier, replicas.ask = self._checked(read_barrier, system), ask_or_query
+            client.read_barrier = self._checked(client.read_barrier, system)
+            reads.answer = self._checked(reads.answer, system)
             machines = parts.raft_host.applier.machines
             machines.on_command = lambda index, request: self._note_command(index, request, name)
+            machines.actors.on_effect = lambda run: self._note_run(run, name)
 
     async def _execute(self, call: Call, execution: Awaitable[object]) -> object:
         before = _call.get()
@@ -77,9 +77,21 @@ class Recorder:
         return checked
 
     def _note_request(self, request: ClientRequest) -> None:
-        if (call := _call.get()) is not None and not request.machine.startswith("$"):
+        if (call := _call.get()) is not None and not _is_casty(request.machine):
             self._calls[request.session, request.serial] = call
 
     def _note_command(self, index: int, request: ClientRequest, member: str) -> None:
+        self._places[member] = index, 0
         if (call := self._calls.get((request.session, request.serial))) is not None:
             self.history.apply(call, index, member)
+
+    def _note_run(self, run: Run, member: str) -> None:
+        index, place = self._places[member]
+        self._places[member] = index, place + 1
+        origin: Any = tuple(run.origin[:2])
+        if (call := self._calls.get(origin)) is not None:
+            self.history.apply(call, index, member, place)
+
+
+def _is_casty(machine: str) -> bool:
+    return machine.startswith("$") and machine != REPLICAS

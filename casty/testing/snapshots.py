@@ -60,11 +60,5 @@ def _unordered(value: Any) -> Hashable:
     return _unordered((*parts[1:3], *(list(items or ()) for items in parts[3:5])))
 
 
-def _items(container: Any) -> list[object]:
-    """Those of a list of maps are taken together, because replicated actors are saved in batches."""
-    if isinstance(container, Mapping):
-        return list(cast("Mapping[object, object]", container).items())
-    items: list[Any] = list(container)
-    if items and all(type(item) is dict and set(map(type, item.values())) == {bytes} for item in items):
-        return [pair for item in items for pair in item.items()]
-    return items
+def _items(container: Any) -> Iterable[object]:
+    return cast("Mapping[object, object]", container).items() if isinstance(container, Mapping) else container

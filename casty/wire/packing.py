@@ -9,7 +9,7 @@ only codes in the table.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
@@ -55,6 +55,27 @@ def array_of_packed(items: list[bytes]) -> bytes:
     """The msgpack bytes of an array with these packed elements."""
     head: bytes = Packer().pack_array_header(len(items))
     return head + b"".join(items)
+
+
+def pack_values(values: list[Any]) -> bytes:
+    """The msgpack bytes of plain values, one after the other."""
+    return pack(values)[len(Packer().pack_array_header(len(values))) :]
+
+
+def read_values(chunks: Iterable[bytes]) -> Iterator[list[Any]]:
+    """The values in a stream of msgpack, some at a time. Raises ValueError."""
+    unpacker: Any = Unpacker(max_buffer_size=0)
+    size = end = 0
+    for chunk in chunks:
+        unpacker.feed(chunk)
+        size += len(chunk)
+        values: list[Any] = []
+        for value in unpacker:
+            values.append(value)
+            end = unpacker.tell()
+        yield values
+    if end != size:
+        raise ValueError("the data ends inside a value")
 
 
 def extension(code: int, body: bytes) -> Extension:

@@ -272,7 +272,7 @@ class CommonTypes:
             raise SerializationError(
                 f"other members may not know {wire_name(cls)}, nor this node after a restart: annotate the "
                 "parameter of the apply callback with it, or call system.register_type(...) on all nodes "
-                "before set_apply_callback(...)"
+                "before set_apply_callback(...) or replicate(...)"
             )
         return self._types.codec_for(cls)
 

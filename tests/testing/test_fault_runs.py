@@ -9,7 +9,14 @@ from random import Random
 
 import pytest
 
-from casty import Context, DistributedActorSystem, LogPosition, NotExecutedError, Query, ReplicatedActor
+from casty import (
+    DistributedActorSystem,
+    LogPosition,
+    NotExecutedError,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+)
 from casty.cluster.raft_host.applier import Applied
 from casty.raft.types import Index
 from casty.replication.sessions import Response, Status
@@ -94,7 +101,7 @@ class Account(ReplicatedActor[int | Sum]):
     def __init__(self) -> None:
         self.total = 0
 
-    async def receive(self, msg: int | Sum, ctx: Context[int | Sum]) -> None:
+    async def receive(self, msg: int | Sum, ctx: ReplicatedContext[int | Sum]) -> None:
         if isinstance(msg, int):
             self.total += msg
         ctx.reply(self.total)
@@ -103,8 +110,6 @@ class Account(ReplicatedActor[int | Sum]):
 @pytest.mark.slow
 @seeds(3)
 def test_replicated_actors_with_several_keys_survive(seed: int) -> None:
-    """Their order in a snapshot depends on when a member took its earlier snapshots."""
-
     async def use(system: DistributedActorSystem, random: Random) -> None:
         account = await system.lookup(f"account/{random.choice('abc')}")
         await account.ask(random.choice((1, Sum())))

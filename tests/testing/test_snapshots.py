@@ -20,7 +20,6 @@ FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
     "pickle": pickle.dumps,
     "an object in a pickle": lambda state: pickle.dumps(SimpleNamespace(state=state)),
     "compressed": lambda state: gzip.compress(json.dumps(state).encode()),
-    "batches of actors": lambda state: pack([{key: pack(state[key])} for key in state]),
 }
 
 

@@ -7,6 +7,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, assert_type
+from uuid import UUID
 
 from casty import (
     Actor,
@@ -19,9 +20,14 @@ from casty import (
     Lease,
     LogPosition,
     Mailbox,
+    Recipient,
     ReplicatedActor,
+    ReplicatedContext,
+    ReplicatedRef,
     StateMachine,
     Stop,
+    Table,
+    Timer,
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
@@ -156,17 +162,36 @@ async def running_once(system: DistributedActorSystem) -> None:
 async def replicating(system: DistributedActorSystem) -> None:
     system.replicate("tally", Tally, start=3)
     tally = await system.lookup("tally/1", Tally)
-    assert_type(tally, ActorRef[Increment | ReadCount])
+    assert_type(tally, ReplicatedRef[Increment | ReadCount])
     assert_type(await tally.ask(ReadCount()), int)
     await tally.send(Increment())
+    async for count in tally.observe(ReadCount()):
+        assert_type(count, int)
+    async for key in system.keys("tally", prefix="1"):
+        assert_type(key, str)
 
 
-class Dice(ReplicatedActor[GetCount]):
-    async def receive(self, msg: GetCount, ctx: Context[GetCount]) -> None:
-        assert_type(self.context.key, str)
-        assert_type(self.context.index, int)
-        assert_type(self.context.time, float)
-        ctx.reply(self.context.random.randint(1, 6))
+class Booking(ReplicatedActor[GetCount]):
+    def __init__(self) -> None:
+        self.holds = Table[str, int]()
+        self.timer: Timer | None = None
+
+    async def receive(self, msg: GetCount, ctx: ReplicatedContext[GetCount]) -> None:
+        assert_type(ctx.key, str)
+        assert_type(ctx.time, float)
+        assert_type(ctx.is_new, bool)
+        assert_type(self.holds.pop("a"), int)
+        assert_type(next(self.holds.range("a", reverse=True)), tuple[str, int])
+        assert_type(ctx.ref("tally/1", Tally), Recipient[Increment | ReadCount])
+        await ctx.ref("counter", Counter).send(Increment())
+        self.timer = ctx.send_after(1.0, msg)
+        ctx.reply(1, to=msg)
+
+
+class Payments(Actor[Increment]):
+    async def receive(self, msg: Increment, ctx: Context[Increment]) -> None:
+        assert_type(ctx.delivery_id, UUID | None)
+        assert_type(await ctx.system.lookup("tally/1", Tally), ActorRef[Increment | ReadCount])
 
 
 class Replying(Actor[GetCount | GetNames | Increment]):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from casty import Actor, ActorRef, Context, Query, ReplicatedActor, Request
+from casty import Actor, ActorRef, Context, Query, ReplicatedActor, ReplicatedContext, Request
 
 
 @dataclass(frozen=True)
@@ -85,4 +85,6 @@ class Tally(ReplicatedActor[Increment | ReadCount]):
     def __init__(self, start: int = 0) -> None:
         self.count = start
 
-    async def receive(self, msg: Increment | ReadCount, ctx: Context[Increment | ReadCount]) -> None: ...
+    async def receive(
+        self, msg: Increment | ReadCount, ctx: ReplicatedContext[Increment | ReadCount]
+    ) -> None: ...

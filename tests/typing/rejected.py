@@ -14,7 +14,9 @@ from casty import (
     LogPosition,
     Mailbox,
     ReplicatedActor,
+    ReplicatedContext,
     StateMachine,
+    Table,
 )
 from casty.testing import Probe
 from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
@@ -99,10 +101,25 @@ async def replicating(system: DistributedActorSystem) -> None:
     await tally.send(GetCount())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     text: str = await tally.ask(ReadCount())  # type: ignore[assignment]  # pyright: ignore[reportAssignmentType]
     print(text)
+    await system.spawn(Tally)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
+    tally.observe(Increment())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    tally.observe(GetCount())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+class Waiting(ReplicatedActor[GetCount]):
+    async def on_start(self) -> None: ...  # type: ignore[override, misc]  # pyright: ignore[reportIncompatibleMethodOverride]
+
+    async def receive(self, msg: GetCount, ctx: ReplicatedContext[GetCount]) -> None:
+        await ctx.ref("tally", Tally).ask(ReadCount())  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+        await ctx.ref("tally", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        await ctx.spawn(Counter)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+        ctx.watch(ctx.self_ref)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+        ctx.send_after(1.0, Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        Table[str, int]()["a"] = "b"  # type: ignore[assignment]  # pyright: ignore[reportArgumentType]
 
 
 class NarrowReplica(ReplicatedActor[Increment | GetCount]):
-    async def receive(self, msg: Increment, ctx: Context[Increment | GetCount]) -> None: ...  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride]
+    async def receive(self, msg: Increment, ctx: ReplicatedContext[Increment | GetCount]) -> None: ...  # type: ignore[override]  # pyright: ignore[reportIncompatibleMethodOverride]
 
 
 class Child(Actor[Increment]):

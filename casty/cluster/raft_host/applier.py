@@ -49,8 +49,9 @@ from casty.replication.machines import (
     StateMachine,
     StateMachines,
 )
-from casty.replication.requests import ClientRequest, original
-from casty.replication.sessions import LOST, Response, Status
+from casty.replication.requests import REPLICAS, ClientRequest, original
+from casty.replication.runs import decode_batch
+from casty.replication.sessions import LOST, NOTHING, Response, Status
 from casty.replication.snapshot_data import SnapshotData, read_contents
 from casty.wire._protocol import FRAME_BYTES_MAX
 
@@ -460,7 +461,8 @@ class Applier:
                 return
             at = machines.position(place, entry.term, request.time)
             response = machines.answer(place, request)
-            command = self._decode(request.command) if response is None else None
+            decode = decode_batch if request.machine == REPLICAS else self._decode
+            command = decode(request.command) if response is None else None
         except BaseException as problem:  # the class of a command may run its own code
             self._fail(unreadable(index, entry, text_of(problem)), problem)
             return
@@ -497,9 +499,9 @@ class Applier:
         settle(proposal, ApplyError(text))
 
     def _response(self, result: object) -> Response:
-        """The response for what a state machine returned. Replicated actors return it themselves."""
+        """The response for what a state machine returned."""
         try:
-            response = result if isinstance(result, Response) else Response(Status.OK, self._encode(result))
+            response = Response(Status.OK, self._encode(result))
         except Exception as problem:
             if isinstance(problem.__cause__, MemoryError):
                 raise
@@ -576,7 +578,3 @@ def _machine_of(entry: Entry) -> str:
         return original(Index(0), entry.data)[1].machine
     except ValueError:
         return ""
-
-
-NOTHING: Final = Response(Status.OK, b"\xc0")
-"""The response for None."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from casty.base import platform
@@ -21,8 +22,8 @@ from casty.cluster.node.node import TICK_SECONDS, Node
 from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.log_store import LogStore
 from casty.cluster.raft_host.loop import RaftLoop
-from casty.raft.events import Outcome, Role, TransferRequested
-from casty.raft.types import Index, Millis, ServerId
+from casty.raft.events import Outcome, TransferRequested
+from casty.raft.types import Index, Millis, NodeId, ServerId
 from casty.replication.compatibility import Compatibility
 from casty.replication.divergence import Agreement, Difference, majority_against
 from casty.replication.log_time import AHEAD_RATE, LogClock, majority_time
@@ -32,6 +33,10 @@ logger = logging.getLogger(__name__)
 
 RENEWAL_SECONDS: Final = 0.5
 """How long a committed renewal may wait for the state machines of the leader."""
+
+SILENT_MILLIS: Final = 1000
+LAG_MAX: Final = 1000
+"""A voter is current if it has answered within this time, and lacks at most so many committed entries."""
 
 SKEW_SECONDS: Final = 2.0
 WARN_TICKS: Final = 3
@@ -247,26 +252,48 @@ class Health(MeshObserver):
             )
             self._node.create_task(self._log_store.keep_verdict(self._applier.last_applied, self.outvoted))
 
+    # ---------------------------------------------------------------------------------------- the hand-over
+
+    @property
+    def serving(self) -> list[ServerId]:
+        """The other members that are connected and not impaired."""
+        return [server for server, report in self._reports.items() if report is None or not report.is_impaired]
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether a transfer of `transfer` is under way."""
+        return self._transfer is not None and not self._transfer.done()
+
     def hand_over(self, machine: str | None = None) -> None:
         """If this node leads, lets a voter lead that is not impaired, and has this state machine."""
-        raft = self._loop.raft
         if (
-            raft is None
-            or raft.role is not Role.LEADER
-            or not (self._transfer is None or self._transfer.done())
-        ):
-            return
-        able = [
-            follower
+            successor := self.successor(lambda server: self._compatibility.can_apply(server, machine))
+        ) is not None:
+            self.transfer(successor)
+
+    def successor(self, is_able: Callable[[ServerId], bool], *, only_current: bool = False) -> NodeId | None:
+        """The best voter that is able and not impaired; None if there is none, or if this node does not
+        lead."""
+        raft, serving = self._loop.raft, self.serving
+        if raft is None:
+            return None
+        ranked = sorted(
+            (
+                follower.silent > SILENT_MILLIS or follower.match < raft.commit_index - LAG_MAX,
+                -follower.match,
+                follower.server,
+            )
             for follower in raft.followers()
-            if follower.server in self._voters and follower.server in self._reports
-            if not ((report := self._reports[follower.server]) and report.is_impaired)
-            if self._compatibility.can_apply(follower.server, machine)
-        ]
-        if able:
-            best = min(able, key=lambda follower: (follower.silent > 1000, -follower.match))
+            if follower.server in self._voters and follower.server in serving
+        )
+        able = (server for is_late, _, server in ranked if not (is_late and only_current) and is_able(server))
+        return next((server.node_id for server in able), None)
+
+    def transfer(self, successor: NodeId) -> None:
+        """Lets that voter lead, unless a transfer is under way."""
+        if not self.is_handing_over:
             self._transfer = self._node.loop.create_future()
-            self._loop.post(TransferRequested(self._transfer, best.server.node_id))
+            self._loop.post(TransferRequested(self._transfer, successor))
 
 
 def wall_clock() -> Millis:

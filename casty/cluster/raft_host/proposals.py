@@ -23,9 +23,11 @@ from casty.errors import (
     ReentrancyError,
 )
 from casty.raft.events import Proposed, Ready, Role
+from casty.raft.types import Millis
 from casty.replication.compatibility import Compatibility, UnknownMachineError
 from casty.replication.lease_table import LEASES
-from casty.replication.requests import RESULTS, SESSIONS, ClientRequest, encode_request
+from casty.replication.requests import REPLICAS, RESULTS, SESSIONS, ClientRequest, encode_request
+from casty.replication.runs import Batch
 from casty.replication.sessions import Limits
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
@@ -56,7 +58,7 @@ class Proposals:
         self._compatibility = compatibility
         self._health = health
         self._commands = commands
-        self._bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
+        self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
         self._open: OpenRequests[asyncio.Future[Applied]] = OpenRequests()
         self._timer = Timer(self._end_overdue)
         """For all deadlines, because a timer for each call would cost as much as its entry in the log."""
@@ -95,24 +97,41 @@ class Proposals:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
             raise CommitUncertainError(text) from None
 
-    def execute(
-        self, request: ClientRequest, deadline: float | None, seconds: float | None, *, is_remote: bool = False
-    ) -> Coroutine[Any, Any, Applied]:
+    def propose(
+        self,
+        proposal: asyncio.Future[Applied],
+        request: ClientRequest,
+        seconds: float | None,
+        *,
+        is_remote: bool,
+    ) -> None:
         """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
 
         `seconds` is how long the client still waits; None if the request must not be refused for that.
 
-        This node must lead: see `leads`. Raises NotExecutedError if it does not, or if a member lacks the state
-        machine; SerializationError, OverloadedError, MessageTooLargeError and CommitUncertainError; and
-        TimeoutError if there is no response at the deadline, by the clock of the event loop.
-
-        This is no coroutine function, because each command would pay for one more.
+        The call or the proposal fails with NotExecutedError if this node does not lead, or if a member lacks
+        the state machine; and with SerializationError, OverloadedError, MessageTooLargeError and
+        CommitUncertainError.
         """
         self._require_unimpaired()
         if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
-        return self._append(request.at(self._health.now()), deadline, is_awaited=is_remote)
+        self._post(proposal, request.at(self._health.now()), is_awaited=is_remote)
+
+    def require_runs(self) -> None:
+        """Raises like `propose` if this node may append no runs of replicated actors now."""
+        self.require_leading()
+        self._require_unimpaired()
+        if REPLICAS not in self._compatibility.checked:
+            self._admitted(ClientRequest(pack(None), machine=REPLICAS))
+        self._refuse_load(None)
+
+    def propose_runs(self, batch: Batch, time: Millis) -> asyncio.Future[Applied]:
+        """Appends runs of replicated actors. Call `require_runs` first."""
+        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
+        self._post(proposal, ClientRequest(batch, time, REPLICAS), is_awaited=True)
+        return proposal
 
     async def renew(self, name: str, token: int, deadline: float | None) -> int:
         """Renews a lease without a session (spec LEASE-4). Returns the index, or 0 if the token is no longer
@@ -178,7 +197,7 @@ class Proposals:
     def check_size(self, command: bytes, frame_max: int | None = None) -> None:
         """Raises MessageTooLargeError for a command that would not fit a frame: of that size, or of this
         node."""
-        limit = self._bytes_max if frame_max is None else frame_max - COMMAND_OVERHEAD
+        limit = self.bytes_max if frame_max is None else frame_max - COMMAND_OVERHEAD
         if len(command) > limit:
             text = f"the command has {len(command):,} bytes; the limit is {limit:,}"
             raise MessageTooLargeError(text)
@@ -190,6 +209,8 @@ class Proposals:
         and MessageTooLargeError.
         """
         self.check_size(data)
+        if machine == REPLICAS:  # only the leader reads it
+            return
         command = self._commands.decode(data)
         self._commands.encode(command)
         self._applier.machines.check(machine, command)
@@ -206,35 +227,45 @@ class Proposals:
         self._compatibility.check_machine(machine, self._node.loop.time())
         self._compatibility.check_types(command)
 
-    async def _append(
+    def _append(
         self,
         request: ClientRequest,
         deadline: float | None,
         *,
         is_awaited: bool = False,
         lease: tuple[str, int] | None = None,
-    ) -> Applied:
-        loop, calls = self._node.loop, self._applier.calls.open
-        proposed = self._applier.proposed
-        proposal: asyncio.Future[Applied] = loop.create_future()
-        number = self._open.open(None, proposal, deadline)
-        calls[proposal], proposed[proposal] = asyncio.current_task(), request
+    ) -> Coroutine[Any, Any, Applied]:
+        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
         if lease is not None:
             self._applier.renewals[proposal] = lease
-        if deadline is not None and deadline < self._timer.when:
-            self._timer.set(loop, deadline)
+        self._post(proposal, request, is_awaited=is_awaited)
+        return self.outcome(proposal, deadline)
+
+    def _post(self, proposal: asyncio.Future[Applied], request: ClientRequest, *, is_awaited: bool) -> None:
+        self._applier.proposed[proposal] = request
+        proposal.add_done_callback(self._forget)
         self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
+
+    def _forget(self, proposal: asyncio.Future[Applied]) -> None:
+        del self._applier.proposed[proposal]
+        self._applier.renewals.pop(proposal, None)
+
+    async def outcome(self, proposal: asyncio.Future[Applied], deadline: float | None) -> Applied:
+        """Waits for a proposal. Raises TimeoutError at the deadline, by the clock of the event loop."""
+        calls, number = self._applier.calls.open, self._open.open(None, proposal, deadline)
+        calls[proposal] = asyncio.current_task()
+        if deadline is not None and deadline < self._timer.when:
+            self._timer.set(self._node.loop, deadline)
         try:
             return await proposal
         finally:
-            del calls[proposal], proposed[proposal]
-            self._applier.renewals.pop(proposal, None)
+            del calls[proposal]
             self._open.close(None, number)
 
     def _refuse_load(self, seconds: float | None) -> None:
         raft, applier = self._loop.raft, self._applier
         last = raft.log.last_index if raft is not None else 0
-        applier.refuse_load(max(last - applier.last_applied, len(self._open)), seconds)
+        applier.refuse_load(max(last - applier.last_applied, len(applier.proposed)), seconds)
 
     # -------------------------------------------------------------------------------------- how the calls end
 
@@ -253,8 +284,8 @@ class Proposals:
     def end(self, error: CastyError) -> None:
         """Ends all calls with this error."""
         self._timer.cancel()
-        for proposal in self._open.drain():
-            fail(proposal, error)
+        for proposal in [*self._open.drain(), *self._applier.proposed]:
+            settle(proposal, error)
 
     def _end_overdue(self) -> None:
         for proposal in self._open.overdue(self._node.loop.time()):

@@ -25,6 +25,11 @@ SWEEP_SIZE_MIN: Final = 64
 LAST_ANSWERS_SECONDS: Final = 0.5
 """For the last answers of a node that shuts down. Only an actor that cannot be stopped needs so long."""
 
+DELIVERY_ID_BYTES: Final = 16
+
+type Deliver = Callable[[str, bytes, bytes | None, bytes], Coroutine[Any, Any, None]]
+"""Gives an actor a message of the outbox, with its context and its id."""
+
 type Place = tuple[str, object]
 """The node that asks, and what it is about."""
 
@@ -94,11 +99,12 @@ class OpenAsks:
 class ActorService(Service):
     """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
 
-    def __init__(self, registry: Registry, spawning: Spawning) -> None:
+    def __init__(self, registry: Registry, spawning: Spawning, deliver: Deliver) -> None:
         super().__init__()
+        self._deliver = deliver
         self._registry = registry
         self._spawning = spawning
-        self.watches, self.groups, self.spawns = (OpenAsks(self, registry) for _ in range(3))
+        self.watches, self.groups, self.spawns, self.deliveries = (OpenAsks(self, registry) for _ in range(4))
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -110,8 +116,20 @@ class ActorService(Service):
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
             case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
                 self.spawns.answer(("", ctx), ctx, partial(self._spawning.spawn, kind, name, msg["arguments"]))
+            case {
+                "op": "deliver",
+                "actor": str(address),
+                "message": bytes(data),
+                "context": bytes() | None,
+                "id": bytes(name),
+            } if len(name) == DELIVERY_ID_BYTES:
+                self.deliveries.answer(
+                    ("", ctx), ctx, partial(self._deliver, address, data, msg["context"], name)
+                )
             case _:
-                error = f"{ACTOR} takes the ops watch, group and spawn with their fields, not {shown(msg)}"
+                error = (
+                    f"{ACTOR} takes the ops watch, group, spawn and deliver with their fields, not {shown(msg)}"
+                )
                 raise ValueError(error)
 
     async def _end_of(self, address: str) -> list[str]:
@@ -138,4 +156,7 @@ class ActorService(Service):
 
 
 async def _reply(answer: Coroutine[Any, Any, object], ctx: Context[dict[str, Any]]) -> None:
-    ctx.reply(await answer)
+    try:
+        ctx.reply(await answer)
+    except CastyError as error:
+        cast("MessageContext", ctx).fail(error)

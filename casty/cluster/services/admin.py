@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
+from casty.base.sorted_map import end_of
 from casty.base.text import shown
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
@@ -32,6 +33,8 @@ from casty.errors import (
 from casty.raft.events import ChangeRequested, Outcome, Result, TransferRequested
 from casty.raft.node import Raft
 from casty.raft.types import Millis, NodeId, ServerId
+from casty.replication import layout
+from casty.replication.layout import DEAD, OUTBOX, TIMERS
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
@@ -295,9 +298,23 @@ def status(host: RaftHost) -> dict[str, Any]:
             "snapshot": now.snapshot_index,
             "snapshot_failure": machine.snapshotter.failure,
             "machines": sorted(name for name in machine.machines.names if not name.startswith("$")),
+            "outbox": outbox_status(host),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
             "damage": host.log_store.damage,
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer
+
+
+def outbox_status(host: RaftHost) -> dict[str, Any]:
+    """How many messages, timers and dead letters this member stores, and the seconds since the oldest message
+    was sent."""
+    data = host.applier.machines.actors.data
+    oldest = min((min(values) for _, values in data.parts(OUTBOX, end_of(OUTBOX)) if values), default=None)
+    return {
+        "waiting": data.count(OUTBOX),
+        "age": 0.0 if oldest is None else max(0, host.health.now() - layout.time_of(oldest)) / 1000,
+        "timers": data.count(TIMERS),
+        "dead": data.count(DEAD),
+    }

@@ -25,11 +25,11 @@ from typing import Any, Final, NoReturn
 from casty.base.futures import fail, resolve
 from casty.cluster.node.node import TICK_SECONDS, Node
 from casty.cluster.node.options import FRAME_BYTES_MIN
-from casty.cluster.raft_host.applier import NOTHING, Applied
+from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.raft_host.proposals import COMMAND_OVERHEAD
 from casty.cluster.services.leader import PAUSE_SECONDS, Leader
-from casty.cluster.services.log_service import ACTOR, applied_of, index_of, message_of
+from casty.cluster.services.log_service import ACTOR, Submit, applied_of, index_of, message_of
 from casty.errors import (
     ApplyError,
     CastyError,
@@ -47,7 +47,7 @@ from casty.raft.types import ClusterId, Index, Millis
 from casty.replication.compatibility import UnknownMachineError
 from casty.replication.lease_table import LEASES
 from casty.replication.requests import SESSIONS, ClientRequest
-from casty.replication.sessions import LARGE_BYTES, LOST, Limits, Response, Status
+from casty.replication.sessions import LARGE_BYTES, LOST, NOTHING, Limits, Response, Status
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
 
@@ -185,6 +185,7 @@ class LogClient:
         node: Node,
         leader: Leader,
         host: RaftHost,
+        submit: Submit,
         commands: ValueCodec,
         results: ValueCodec,
     ) -> None:
@@ -194,6 +195,7 @@ class LogClient:
         self._node = node
         self._leader = leader
         self._host = host
+        self._submit = submit
         self._commands = commands
         self._results = results
         self._session: _Session | None = None
@@ -420,7 +422,7 @@ class LogClient:
         window.unanswered += 1
         try:
             if self._host.proposals.leads:
-                applied = await self._host.proposals.execute(request, deadline, seconds)
+                applied = await self._host.proposals.outcome(self._submit(request, seconds), deadline)
             else:
                 if len(request.command) > FRAME_BYTES_MIN - COMMAND_OVERHEAD:
                     self._host.proposals.check_size(request.command, self._host.peers.leader_frame_max)

@@ -3,7 +3,8 @@ SESSION-7)."""
 
 from __future__ import annotations
 
-from typing import Any, Final
+import asyncio
+from typing import Any, Final, Protocol
 
 from casty.actor import Context
 from casty.base.text import shown
@@ -38,11 +39,20 @@ _ERRORS: Final[dict[str, type[CastyError]]] = {
 """The codes of requests that have no response. After the second one the request may still take effect."""
 
 
+class Submit(Protocol):
+    """Executes a request on the leader: `Runner.submit`."""
+
+    def __call__(
+        self, request: ClientRequest, seconds: float | None, *, is_remote: bool = False
+    ) -> asyncio.Future[Applied]: ...
+
+
 class LogService(Service):
     """Passes requests to the log if this node leads. Several are in the log at the same time."""
 
-    def __init__(self, host: RaftHost) -> None:
+    def __init__(self, host: RaftHost, submit: Submit) -> None:
         super().__init__()
+        self._submit = submit
         self._host = host
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
@@ -59,7 +69,7 @@ class LogService(Service):
                     request, seconds = _request_in(message), _seconds_in(message)
                     self._host.proposals.check(request.machine, request.command)
                     self._host.proposals.require_leading()
-                    applied = await self._host.proposals.execute(request, None, seconds, is_remote=True)
+                    applied = await self._submit(request, seconds, is_remote=True)
                     status, data = applied.response
                     return {"index": applied.index, "status": str(status), "data": data}
                 case _:
@@ -67,11 +77,16 @@ class LogService(Service):
                         f"{ACTOR} takes the op execute, read or renew, not {shown(message)}"
                     )
         except CastyError as error:
-            fault = SerializationError(str(error)) if isinstance(error, MessageTooLargeError) else error
-            code = next((code for code, kind in _ERRORS.items() if isinstance(fault, kind)), "uncertain")
-            return {"code": code, "text": str(error)} | (
-                {"final": True} if isinstance(error, UnknownMachineError) else {}
-            )
+            return refusal_of(error)
+
+
+def refusal_of(error: CastyError) -> dict[str, Any]:
+    """The answer for an error."""
+    fault = SerializationError(str(error)) if isinstance(error, MessageTooLargeError) else error
+    code = next((code for code, kind in _ERRORS.items() if isinstance(fault, kind)), "uncertain")
+    return {"code": code, "text": str(error)} | (
+        {"final": True} if isinstance(error, UnknownMachineError) else {}
+    )
 
 
 def message_of(request: ClientRequest, seconds: float | None = None) -> dict[str, Any]:

@@ -10,10 +10,10 @@ import pytest
 
 from casty import (
     CommitUncertainError,
-    Context,
     DistributedActorSystem,
     OverloadedError,
     ReplicatedActor,
+    ReplicatedContext,
     testing,
 )
 from casty.cluster.raft_host.applier import Applied
@@ -31,7 +31,7 @@ class Counter(ReplicatedActor[int]):
     def __init__(self) -> None:
         self.count = 0
 
-    async def receive(self, msg: int, ctx: Context[int]) -> None:
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
         self.count += msg == self.count
         ctx.reply(self.count)
 
@@ -111,15 +111,15 @@ def test_an_idle_leader_forgets_its_estimate() -> None:
 def test_a_burst_that_is_too_long_says_what_took_effect(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """COMMIT-4: its error does not deny the effect. The rest is refused, with few requests and no holes."""
     requests: list[ClientRequest] = []
-    execute = Proposals.execute
+    propose = Proposals.propose
 
-    def count(self: Proposals, request: ClientRequest, *rest: Any, **named: Any) -> Awaitable[Applied]:
+    def count(self: Proposals, proposal: Any, request: ClientRequest, *rest: Any, **named: Any) -> None:
         requests.append(request)
-        return execute(self, request, *rest, **named)
+        propose(self, proposal, request, *rest, **named)
 
     async def load(system: DistributedActorSystem) -> None:
         await teach(system, 60, 0.04)
-        monkeypatch.setattr(Proposals, "execute", count)
+        monkeypatch.setattr(Proposals, "propose", count)
         with pytest.raises(CommitUncertainError, match=r"1\d\d of 200 commands have taken effect") as caught:
             await system.execute_many([0.04] * 200, timeout=5)
         assert isinstance(caught.value.__cause__, OverloadedError)
@@ -134,7 +134,7 @@ def test_a_burst_that_is_too_long_says_what_took_effect(where: str, monkeypatch:
 @everywhere
 def test_a_repeat_is_not_checked_against_the_estimate(where: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """SESSION-3: a command that may have had an effect fetches its result, whatever the estimate is."""
-    execute = Proposals.execute
+    propose = Proposals.propose
 
     async def load(system: DistributedActorSystem) -> None:
         others: list[asyncio.Future[Any]] = []
@@ -143,14 +143,17 @@ def test_a_repeat_is_not_checked_against_the_estimate(where: str, monkeypatch: p
             for _ in range(5):
                 await leader.append(0.25, None)
 
-        async def lose_answer(self: Proposals, *rest: Any, **named: Any) -> Applied:
+        def lose_answer(self: Proposals, proposal: asyncio.Future[Applied], *rest: Any, **named: Any) -> None:
+            def lose(_: object) -> None:
+                others.extend(asyncio.ensure_future(keep_busy(self)) for _ in range(6))
+                proposal.set_exception(CommitUncertainError("the answer is lost"))
+
             monkeypatch.undo()
-            await execute(self, *rest, **named)
-            others.extend(asyncio.ensure_future(keep_busy(self)) for _ in range(6))
-            raise CommitUncertainError("the answer is lost")
+            propose(self, real := proposal.get_loop().create_future(), *rest, **named)
+            real.add_done_callback(lose)
 
         await teach(system, 20, 2.0)
-        monkeypatch.setattr(Proposals, "execute", lose_answer)
+        monkeypatch.setattr(Proposals, "propose", lose_answer)
         assert await system.execute(0.0, timeout=5) == 21
         while not all(other.done() for other in others):  # they run in the event loop of the leader
             await asyncio.sleep(1)

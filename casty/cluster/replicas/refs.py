@@ -1,28 +1,29 @@
-"""`Replicas`: finds the replicated actors of the cluster, and takes messages, asks and queries to them.
+"""`ReplicaClient`: takes the messages, asks and queries of this node to replicated actors.
 
-A ref to a replicated actor holds only its name, because every member has the actor. An ask goes through the
-session of this node, so it is handled exactly once. This node answers a query itself, after a read barrier, or
-asks the leader if it has no replica.
+A ref to a replicated actor holds only its name. A message goes through the session of this node, so it takes
+effect exactly once.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import AsyncGenerator, Callable
 from typing import Any
 
-from casty.actor import ActorRef, Asker, Envelope, Terminated
+from casty.actor import Asker, Envelope, Terminated
 from casty.base.arguments import SECONDS_MAX
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.services.leader import Leader
+from casty.cluster.replicas.reads import Reads
 from casty.cluster.services.log_client import LogClient
 from casty.dead_letters import DeadLetter
+from casty.entities.actor import ReplicatedRef, is_query
+from casty.entities.executor import NOT_FOUND, OVERLOADED, Executor
 from casty.errors import (
     ActorFailedError,
+    ActorNotFoundError,
     ActorStoppedError,
-    ApplyError,
     AskTimeoutError,
     CastyError,
     CommitUncertainError,
@@ -33,10 +34,9 @@ from casty.errors import (
     ResultLostError,
     StorageError,
 )
-from casty.replication.actors import EntityType, Query, ReplicatedActor, address_of, is_query
+from casty.replication.layout import Call, address_of
+from casty.replication.requests import REPLICAS
 from casty.replication.sessions import Response, Status
-from casty.runtime.message_types import class_name
-from casty.wire.value_codec import ValueCodec
 
 SEND_SECONDS = 30.0
 """How long a message that was sent may take until it is a dead letter."""
@@ -48,26 +48,27 @@ DRAIN_SECONDS = 1.0
 """How long a node that ends waits until the messages that were sent are handled."""
 
 
-class ReplicatedRef[M](ActorRef[M]):
-    """A ref to a replicated actor. It is equal on all nodes, and works on each."""
+class ClusterRef[M](ReplicatedRef[M]):
+    """A ref that reaches its actor through one node."""
 
-    __slots__ = ("_replicas",)
+    __slots__ = ("_client",)
 
-    def __init__(self, replicas: Replicas, address: str) -> None:
-        self._replicas = replicas
+    def __init__(self, client: ReplicaClient, address: str) -> None:
+        self._client = client
         self.address = address
 
-    @property
-    def node_id(self) -> None:
-        return None
-
     async def send(self, msg: M) -> None:
-        with self._replicas.around("send", self, msg):
-            await self._replicas.send(self.address, msg)
+        with self._client.around("send", self, msg):
+            await self._client.send(self.address, msg)
 
     async def _ask(self, msg: M, timeout: float | None) -> Any:
-        with self._replicas.around("ask", self, msg):
-            return await self._replicas.ask(self.address, msg, timeout)
+        with self._client.around("ask", self, msg):
+            return await self._client.ask(self.address, msg, timeout)
+
+    def observe(self, query: Any) -> AsyncGenerator[Any]:
+        if not is_query(query):
+            raise TypeError(f"observe() takes a Query, not a {type(query).__qualname__}, because it repeats it")
+        return self._client.observe(self.address, query)
 
     async def terminated(self) -> Terminated:
         """Does not return, because a replicated actor does not end with any node."""
@@ -75,80 +76,89 @@ class ReplicatedRef[M](ActorRef[M]):
         return await never
 
 
-class Replicas:
+class ReplicaClient:
     """The replicated actors, as one node reaches them."""
 
     def __init__(
         self,
         node: Node,
-        remote: RemoteMessaging,
         host: RaftHost,
-        leader: Leader,
         client: LogClient,
-        states: ValueCodec,
-        values: ValueCodec,
+        reads: Reads,
+        executor: Executor,
+        class_at: Callable[[str], str | None],
     ) -> None:
-        """`states` encodes the states of actors, `values` their replies."""
         self._node = node
         self._host = host
-        self._leader = leader
         self._client = client
-        self._states = states
-        self._values = values
-        self._entity_types: dict[str, EntityType] = {}
+        self._reads = reads
+        self._executor = executor
+        self._class_at = class_at
         self._room = asyncio.Semaphore(SENDS_MAX)
         self._sent: dict[asyncio.Event, str] = {}
         """The messages on their way, in order: an event that is set at the end, and the address."""
         self.around = node.registry.around
         node.registry.elsewhere = self.take
-        remote.lookups.replicated_class = self.class_at
 
-    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: dict[str, Any]) -> None:
-        """Declares the actors with that name on this node. Raises what `EntityType` raises, and ValueError."""
-        if "/" in name:
-            msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
-            raise ValueError(msg)
-        entity_type = EntityType(
-            name, kind, arguments, states=self._states, replies=self._values, make_ref=self.ref
-        )
-        self._host.applier.add(name, entity_type)
-        self._entity_types[name] = entity_type
-
-    def ref(self, address: str) -> ActorRef[Any]:
+    def ref(self, address: str) -> ReplicatedRef[Any]:
         """The ref of a replicated actor, whether this node knows it or not."""
         name, _, key = address.partition("/")
-        return ReplicatedRef(self, address_of(name, key))
+        return ClusterRef(self, address_of(name, key))
 
-    def class_at(self, address: str) -> str | None:
-        """The class of the replicated actor with that address; None if this node has none."""
-        entity_type = self._entity_types.get(address.partition("/")[0])
-        return None if entity_type is None else class_name(entity_type.kind)
+    def _command(self, address: str, message: object) -> bytes:
+        """Raises SerializationError, MessageTooLargeError, and RuntimeError outside the node's event loop."""
+        self._node.registry.check_loop()
+        executor = self._executor
+        command = Call(
+            address, executor.environment.messages.encode(message), executor.encode_context()
+        ).encode()
+        self._host.proposals.check_size(command)
+        return command
+
+    def _reply(self, response: Response, address: str, message: object) -> Any:
+        """The reply in a response. Raises the error of a failure."""
+        if response.status is Status.OK:
+            return self._client.decode(response.data)
+        kind, _, text = response.data.decode(errors="replace").partition(": ")
+        if kind in _ERRORS:
+            raise _ERRORS[kind](_with_actor(f"the message has no effect: {text}", address, message))
+        raise ActorFailedError(kind, text, None, address, type(message).__qualname__)
 
     # --------------------------------------------------------------------------------------------- messages
 
     async def ask(self, address: str, message: object, timeout: float | None) -> Any:
         """Raises the errors of `ActorRef.ask`."""
-        self._node.registry.check_loop()
-        seconds = SECONDS_MAX if timeout is None else timeout
-        name, _, key = address.partition("/")
+        command, seconds = self._command(address, message), SECONDS_MAX if timeout is None else timeout
         try:
             if not self._node.is_started:
                 raise NotExecutedError("this node has not started")
-            if not is_query(message):
-                response = await self._client.response_to(self._client.encode([key, message]), name, seconds)
-            else:
+            if is_query(message):
                 if self._sent:
                     seconds = await self._follow_sent(address, seconds)
-                if name not in self._entity_types or self._host.raft is None:
-                    await self._node.require_running("ask()")
-                    return await self._leader.retry(lambda: self._leader.ask(address, message), seconds)
-                response = await self._read(name, key, message, seconds)
+                response = _response_in(await self._reads.read({"op": "query", "command": command}, seconds))
+            else:
+                response = await self._client.response_to(command, REPLICAS, seconds)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
-        if response.status is Status.OK:
-            return self._client.decode(response.data)
-        kind, _, text = response.data.decode().partition(": ")
-        raise ActorFailedError(kind, text, None, address, type(message).__qualname__)
+        return self._reply(response, address, message)
+
+    async def observe(self, address: str, query: object) -> AsyncGenerator[Any]:
+        """See `ReplicatedRef.observe`."""
+        request = {"op": "query", "command": self._command(address, query), "known": None}
+        await self._follow_sent(address, SECONDS_MAX)
+        while True:
+            answer = await self._reads.read(request, None)
+            if "status" in answer:
+                request["known"] = answer["version"]
+                yield self._reply(_response_in(answer), address, query)
+
+    async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
+        """See `LogReplicationMixin.keys`."""
+        request: dict[str, Any] = {"op": "keys", "name": name, "prefix": prefix, "after": None}
+        while keys := (await self._reads.read(request, seconds))["keys"]:
+            for key in keys:
+                yield key
+            request["after"] = keys[-1]
 
     async def _follow_sent(self, address: str, seconds: float) -> float:
         """Waits until the actor has handled what this node has sent to it, because a query is not in the log.
@@ -165,21 +175,9 @@ class Replicas:
             raise NotExecutedError(f"a message sent before it is not handled after {seconds:g} s") from None
         return max(0.0, end - loop.time())
 
-    async def _read(self, name: str, key: str, query: Query[Any], seconds: float) -> Response:
-        """The answer of this node's own replica."""
-        await self._client.read_barrier(seconds)
-        copy: Any = self._values.decode(self._values.encode(query))
-        applier = self._host.applier
-        time = applier.machines.time / 1000
-        return self._entity_types[name].answer(key, copy, applier.last_applied, time)
-
     async def send(self, address: str, message: object) -> None:
-        """Sends a message in the order of the calls. Waits only while many others are on their way.
-
-        Raises SerializationError, and RuntimeError outside the node's event loop.
-        """
-        self._node.registry.check_loop()
-        command = self._client.encode([address.partition("/")[2], message])
+        """Sends a message in the order of the calls. Waits only while many others are on their way."""
+        command = self._command(address, message)
         if not self._node.is_started:
             self._dead_letter(address, message, "this node has not started")
             return
@@ -197,7 +195,9 @@ class Replicas:
         is_over = asyncio.Event()
         self._sent[is_over] = address
         try:
-            await self._client.response_to(command, address.partition("/")[0], SEND_SECONDS)
+            response = await self._client.response_to(command, REPLICAS, SEND_SECONDS)
+            if response.status is not Status.OK:
+                self._dead_letter(address, message, response.data.decode(errors="replace").removeprefix("$"))
         except CastyError as error:
             is_unknown = isinstance(error, CommitUncertainError)
             if not isinstance(error, ResultLostError):
@@ -213,11 +213,11 @@ class Replicas:
     def _dead_letter(self, address: str, message: object, why: str, *, may_be_handled: bool = False) -> None:
         self._node.registry.dead_letters.add(DeadLetter(message, address, None, why, may_be_handled))
 
-    # ----------------------------------------------------------------------------- for nodes without replicas
+    # ------------------------------------------------------------ for nodes that do not know replicated actors
 
     def take(self, address: str, envelope: Envelope) -> bool:
         """Takes a message from another node, if this node has a replicated actor with that address."""
-        if self.class_at(address) is None:
+        if self._class_at(address) is None:
             return False
         self._node.create_task(self._pass_on(address, *envelope), eager=True)
         return True
@@ -235,10 +235,20 @@ class Replicas:
                 asker.reply(value)
 
 
+_ERRORS: dict[str, type[CastyError]] = {NOT_FOUND: ActorNotFoundError, OVERLOADED: OverloadedError}
+
+
+def _response_in(answer: dict[str, Any]) -> Response:
+    return Response(Status(answer["status"]), answer["data"])
+
+
+def _with_actor(text: object, address: str, message: object) -> str:
+    return f"{text} (replicated actor {address}, message {type(message).__qualname__})"
+
+
 def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
     """The error of `ActorRef.ask` for an error of the log."""
-    kind = type(message).__qualname__
-    text = f"{error} (replicated actor {address}, message {kind})"
+    text = _with_actor(error, address, message)
     match error:
         case NotExecutedError():
             return NodeUnreachableError(f"the message was not handled: {text}")
@@ -248,7 +258,5 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
             return MailboxFullError(text)
         case StorageError():
             return ActorStoppedError(text)
-        case ApplyError():
-            return ActorFailedError("ApplyError", str(error), None, address, kind)
         case _:
             return error

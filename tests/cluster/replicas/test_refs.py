@@ -1,14 +1,13 @@
-"""Replicated actors in a cluster: reached from every node, exactly once (guarantees.md)."""
+"""Refs to replicated actors: they work from every node, exactly once (guarantees.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 import pytest
 
@@ -16,21 +15,19 @@ from casty import (
     ActorFailedError,
     ActorNotFoundError,
     ActorRef,
-    Context,
     DeadLetter,
     DistributedActorSystem,
     NodeUnreachableError,
     Query,
     ReplicatedActor,
+    ReplicatedContext,
     Request,
     SerializationError,
 )
 from casty.cluster.services.log_client import LogClient
-from casty.replication import divergence
 from casty.replication.sessions import Response
-from casty.runtime.no_await import WAITS
 from tests.cluster.actors import Echo
-from tests.cluster.harness import BOUND, client, cluster, durable, leader_of, meshed, node, others, until
+from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
 
 
 @dataclass(frozen=True)
@@ -47,7 +44,7 @@ class Account(ReplicatedActor[Deposit | Balance]):
     def __init__(self, start: int = 0) -> None:
         self.total = start
 
-    async def receive(self, msg: Deposit | Balance, ctx: Context[Deposit | Balance]) -> None:
+    async def receive(self, msg: Deposit | Balance, ctx: ReplicatedContext[Deposit | Balance]) -> None:
         if isinstance(msg, Deposit):
             if msg.amount < 0:
                 raise ValueError(f"a deposit of {msg.amount}")
@@ -66,15 +63,13 @@ class Kept(Query[list[Any]]):
 
 
 class Keeper(ReplicatedActor[Any]):
-    """Keeps values, and sends to refs among them, which it must not."""
+    """Keeps values."""
 
     def __init__(self) -> None:
         self.kept: list[Any] = []
 
-    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
         match msg:
-            case Keep(value) if value in self.kept:
-                await value.send("hello")
             case Keep(value):
                 self.kept.append(value)
             case _:
@@ -158,17 +153,6 @@ async def test_refs_to_replicated_actors_travel() -> None:
         assert await keeper.ask(Kept(), timeout=BOUND) == [account, echo]
 
 
-async def test_a_replicated_actor_cannot_use_the_refs_that_it_has() -> None:
-    """[ACTOR-41]: otherwise each member would send the message."""
-    async with member_and_client() as (member, outside):
-        keeper = await outside.lookup("keeper")
-        for ref in (await member.spawn(Echo), await outside.spawn(Echo), keeper):
-            await keeper.ask(Keep(ref), timeout=BOUND)
-            with pytest.raises(ActorFailedError) as caught:
-                await keeper.ask(Keep(ref), timeout=BOUND)
-            assert (caught.value.error_type, caught.value.message) == ("RuntimeError", WAITS)
-
-
 async def test_sent_messages_are_handled_in_order() -> None:
     """[ACTOR-2], [ACTOR-45]: also before the session is open, and with asks among them."""
     async with member_and_client() as (member, outside):
@@ -204,7 +188,8 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
                 await account.send(object())  # type: ignore[arg-type]  # pyright: ignore
             await account.send(Deposit(-1))
             assert await account.ask(Balance(), timeout=BOUND) == 10
-        assert letters == []
+        assert [letter.reason for letter in letters] == ["ValueError: a deposit of -1"] * 2
+        letters.clear()
         await member.shutdown()
         for message in (Deposit(1), Balance()):
             with pytest.raises(NodeUnreachableError, match="the message was not handled"):
@@ -255,61 +240,6 @@ async def test_a_query_follows_the_messages_of_its_node(monkeypatch: pytest.Monk
             assert await account.ask(Balance(), timeout=BOUND) == total
 
 
-class Careless(ReplicatedActor[Deposit]):
-    """Does what it must not: its replies depend on the process."""
-
-    async def receive(self, msg: Deposit, ctx: Context[Deposit]) -> None:
-        ctx.reply(id(self))
-
-
-async def test_members_that_do_not_do_the_same_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-41]: the log names the nodes, the message and the actor."""
-    monkeypatch.setattr(divergence, "SECONDS", 0)
-    async with cluster(3) as nodes:
-        for each in nodes:
-            each.replicate("careless", Careless)
-        leader = await leader_of(nodes)
-        await (await leader.lookup("careless/1")).ask(Deposit(1), timeout=BOUND)
-        for each in others(nodes, leader):
-            host = each._parts.raft_host
-            while not host.health.difference:
-                await asyncio.sleep(0.002)
-            same = f"(Deposit for careless/1) was not the same on {each.node_id} as on {leader.node_id}"
-            assert each._parts.raft_host.health.difference.endswith(same)
-
-
-class Forgetful(ReplicatedActor[Deposit]):
-    """Counts its messages where no restart and no snapshot keeps them."""
-
-    counts: ClassVar = itertools.count()
-
-    async def receive(self, msg: Deposit, ctx: Context[Deposit]) -> None:
-        ctx.reply(next(self.counts))
-
-
-@contextlib.asynccontextmanager
-async def forgetful(directory: Path) -> AsyncIterator[list[DistributedActorSystem]]:
-    async with cluster(2, each=durable(directory)) as nodes:
-        for each in nodes:
-            each.replicate("forgetful", Forgetful)
-        yield nodes
-
-
-async def test_a_member_that_differs_from_itself_is_found(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """[ACTOR-41]: after a restart it handles the messages in its log again."""
-    monkeypatch.setattr(divergence, "SECONDS", 0)
-    async with forgetful(tmp_path) as nodes:
-        leader = await leader_of(nodes)
-        await (await leader.lookup("forgetful")).ask(Deposit(1), timeout=BOUND)
-        await until(lambda: others(nodes, leader)[0]._parts.raft_host.health.difference)
-    async with forgetful(tmp_path) as nodes:
-        again = next(each._parts.raft_host for each in nodes if each.node_id == leader.node_id)
-        await until(lambda: again.health.difference)
-        assert again.health.difference.endswith(f"was not the same on {leader.node_id} as before its restart")
-
-
 async def test_names_have_no_slash() -> None:
     """[ACTOR-40]."""
     member = node(size=1)
@@ -326,24 +256,6 @@ async def test_a_replicated_actor_cannot_be_spawned() -> None:
     """[ACTOR-40]: it would live on one node only, under the name of the others."""
     async with cluster(1) as (alone,):
         with pytest.raises(TypeError, match=r"declare it with replicate\(\)"):
-            await alone.spawn(Account, name="account")
+            await alone.spawn(Account, name="account")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         alone.replicate("account", Account)
         assert await (await alone.lookup("account")).ask(Deposit(2), timeout=BOUND) == 2
-
-
-class Buffer(ReplicatedActor[Any]):
-    first: ClassVar[Any] = None
-
-    def __init__(self) -> None:
-        self.content = self.first
-
-    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
-        """Does nothing."""
-
-
-@pytest.mark.parametrize("content", [bytearray(b"x"), [memoryview(b"x")], {"a": (bytearray(),)}])
-def test_a_state_that_a_snapshot_would_change_is_refused(content: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-43]: a member that restores it would have bytes, and the others a bytearray."""
-    monkeypatch.setattr(Buffer, "first", content)
-    with pytest.raises(TypeError, match=r"cannot be saved, because of its attribute 'content'.*use bytes"):
-        DistributedActorSystem("127.0.0.1", 0).replicate("buffer", Buffer)

@@ -1,0 +1,128 @@
+"""`SortedMap` maps bytes to bytes in the order of the keys. A copy shares its memory with the original. Pure.
+
+It is a B-tree of two levels. A map changes only the leaves that it owns, and copies every other leaf first. So
+another thread can read a copy while the original changes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from typing import Final
+
+LEAF_SIZE: Final = 256
+"""A leaf with more keys is split."""
+
+type Leaf = tuple[list[bytes], list[bytes], object]
+"""The keys, their values, and the owner."""
+
+
+def end_of(prefix: bytes) -> bytes:
+    """The lowest key above all keys with this prefix. The prefix has a byte below 0xff."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes((stem[-1] + 1,))
+
+
+class SortedMap:
+    """A range of keys includes its start and excludes its stop."""
+
+    __slots__ = ("_leaves", "_owner", "_starts")
+
+    def __init__(self) -> None:
+        self._owner = object()
+        self._leaves: list[Leaf] = [([], [], self._owner)]
+        """Only the first one may be empty."""
+        self._starts = [b""]
+        """The lowest key that belongs into each leaf."""
+
+    def __bool__(self) -> bool:
+        return len(self._leaves) > 1 or bool(self._leaves[0][0])
+
+    def copy(self) -> SortedMap:
+        """An independent map with the same content. It costs two pointers for each leaf."""
+        other, self._owner = SortedMap(), object()
+        other._leaves, other._starts = self._leaves.copy(), self._starts.copy()
+        return other
+
+    def get(self, key: bytes) -> bytes | None:
+        keys, values, _ = self._leaves[bisect_right(self._starts, key) - 1]
+        at = bisect_left(keys, key)
+        return values[at] if at < len(keys) and keys[at] == key else None
+
+    def first(self, prefix: bytes, start: bytes = b"") -> bytes | None:
+        """The lowest key with this prefix from `start` on; None if there is none."""
+        start = max(prefix, start)
+        place = bisect_right(self._starts, start)
+        keys = self._leaves[place - 1][0]
+        if (at := bisect_left(keys, start)) == len(keys):
+            if place == len(self._leaves):
+                return None
+            keys, at = self._leaves[place][0], 0
+        return keys[at] if keys[at].startswith(prefix) else None
+
+    def items(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The items of a range. The map must not change meanwhile."""
+        for keys, values in self.parts(start, stop, reverse=reverse):
+            yield from zip(keys[::-1], values[::-1], strict=True) if reverse else zip(keys, values, strict=True)
+
+    def with_prefix(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The items whose keys begin with the prefix."""
+        return self.items(prefix, end_of(prefix))
+
+    def parts(
+        self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
+    ) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """The keys and the values of a range, leaf by leaf. None is the end of the map."""
+        end = len(self._starts) if stop is None else bisect_left(self._starts, stop)
+        places = range(bisect_right(self._starts, start) - 1, end)
+        for place in reversed(places) if reverse else places:
+            keys, values, _ = self._leaves[place]
+            inside = slice(bisect_left(keys, start), None if stop is None else bisect_left(keys, stop))
+            yield keys[inside], values[inside]
+
+    def count(self, prefix: bytes) -> int:
+        """How many keys begin with the prefix."""
+        stop, leaves = end_of(prefix), self._leaves
+        first, last = bisect_right(self._starts, prefix) - 1, bisect_left(self._starts, stop) - 1
+        before_last = sum([len(keys) for keys, _, _ in leaves[first:last]])
+        return before_last - bisect_left(leaves[first][0], prefix) + bisect_left(leaves[last][0], stop)
+
+    def set(self, key: bytes, value: bytes) -> None:
+        place = bisect_right(self._starts, key) - 1
+        keys, values = self._own(place)
+        at = bisect_left(keys, key)
+        if at < len(keys) and keys[at] == key:
+            values[at] = value
+            return
+        keys.insert(at, key)
+        values.insert(at, value)
+        if len(keys) > LEAF_SIZE:
+            half = len(keys) // 2
+            self._starts.insert(place + 1, keys[half])
+            self._leaves.insert(place + 1, (keys[half:], values[half:], self._owner))
+            del keys[half:], values[half:]
+
+    def delete(self, start: bytes, stop: bytes | None = None) -> None:
+        """Deletes a range. Without `stop`, it deletes one key."""
+        stop = start + b"\0" if stop is None else stop
+        first, last = bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop) - 1
+        del self._leaves[first + 1 : last], self._starts[first + 1 : last]
+        for place in (first + 1, first) if last > first else (first,):
+            keys, values = self._own(place)
+            inside = slice(bisect_left(keys, start), bisect_left(keys, stop))
+            del keys[inside], values[inside]
+            if place and not keys:
+                del self._leaves[place], self._starts[place]
+
+    def extend(self, keys: list[bytes], values: list[bytes]) -> None:
+        """Adds sorted keys that are all higher than those of the map."""
+        for at in range(0, len(keys), LEAF_SIZE):
+            self._starts.append(keys[at])
+            self._leaves.append((keys[at : at + LEAF_SIZE], values[at : at + LEAF_SIZE], self._owner))
+
+    def _own(self, place: int) -> tuple[list[bytes], list[bytes]]:
+        keys, values, owner = self._leaves[place]
+        if owner is not self._owner:
+            keys, values = keys.copy(), values.copy()
+            self._leaves[place] = keys, values, self._owner
+        return keys, values

@@ -1,0 +1,1 @@
+"""Replicated actors in a cluster: the leader runs their messages, and any node sends, asks and reads."""

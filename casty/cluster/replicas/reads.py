@@ -1,0 +1,149 @@
+"""`Reads`: queries and lists of replicated actors. They use the committed state, and no entry in the log.
+
+A member reads its own copy after a read barrier. Every other node asks the leader's actor `$replicas` (spec
+REPLICA-11).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from casty.base.containers import OrderedSet
+from casty.base.futures import resolve
+from casty.base.sorted_map import end_of
+from casty.cluster.node.node import Node
+from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.replicas.versions import Versions
+from casty.cluster.services.leader import Leader
+from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.log_service import error_of
+from casty.entities.executor import Executor, failure
+from casty.entities.transaction import UnreadableError
+from casty.errors import ActorUnavailableError, NotExecutedError
+from casty.replication import layout
+from casty.replication.layout import Call
+from casty.replication.requests import REPLICAS
+from casty.replication.runs import version_of
+from casty.wire.packing import is_map
+
+WAIT_SECONDS = 10.0
+"""How long a query waits for a change. Its caller then asks again, so a member that is cut off is noticed."""
+
+BARRIER_SECONDS: Final = 5.0
+PAGE_SIZE = 1000
+
+type Message = dict[str, Any]
+
+
+class Reads:
+    """Answers the ops `query` and `keys`, here or through the leader."""
+
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        remote: RemoteMessaging,
+        leader: Leader,
+        client: LogClient,
+        executor: Executor,
+        versions: Versions,
+    ) -> None:
+        self._node = node
+        self._host = host
+        self._remote = remote
+        self._leader = leader
+        self._client = client
+        self._executor = executor
+        self._versions = versions
+        self._store = host.applier.machines.actors
+        self._changes: dict[bytes, OrderedSet[asyncio.Future[None]]] = {}
+        """The queries that wait for a change, by the key of their actor."""
+
+    async def read(self, request: Message, seconds: float | None) -> Message:
+        """The answer to a request for `$replicas`, whichever node leads. Raises NotExecutedError after
+        `seconds`."""
+        await self._node.require_running("a read")
+        return await self._leader.retry(partial(self._attempt, request), seconds)
+
+    async def _attempt(self, request: Message) -> Message:
+        host = self._host
+        if host.peers.gets_log and not host.health.impairment and self._executor.entity_types:
+            return await self.answer(request)
+        return checked(await self._leader.ask(REPLICAS, request))
+
+    async def barrier(self) -> None:
+        """Waits until this member has applied all that was committed. Raises NotExecutedError."""
+        await self._client.read_barrier(BARRIER_SECONDS)
+        if self._host.applier.lack and not self._host.applier.machines.is_active:
+            raise NotExecutedError(f"node {self._node.known_as} applies nothing: {self._host.applier.lack}")
+
+    async def answer(self, request: Message) -> Message:
+        """Answers a valid request from this member's copy."""
+        await self.barrier()
+        if request["op"] == "keys":
+            return {"keys": self._keys(request["name"], request["prefix"], request["after"])}
+        call = Call.decode(request["command"])
+        key, known = layout.actor_key(call.address), request.get("known")
+        if known == version_of(self._store.data.get(key)) and not await self._has_changed(key):
+            return {"version": known}
+        data = self._store.data
+        try:
+            _, version, response, *_ = self._executor.run(data, call, self._host.health.now(), None)
+        except UnreadableError as error:
+            can_run = self._versions.able(data, call, error)
+            for server in self._host.health.serving if not request.get("forwarded") else ():
+                if can_run(server):
+                    return await self._forward(server.node_id, request)
+            version, response = version_of(data.get(key)), failure(error.kind, str(error))
+        return {"version": version, "status": response.status.value, "data": response.data}
+
+    async def _forward(self, node_id: Any, request: Message) -> Message:
+        try:
+            async with asyncio.timeout(BARRIER_SECONDS + WAIT_SECONDS):
+                return checked(
+                    await self._remote.ask_remote(node_id, REPLICAS, request | {"forwarded": True}, None)
+                )
+        except (ActorUnavailableError, TimeoutError) as error:
+            raise NotExecutedError(f"{node_id} can run the query, but has not answered: {error}") from None
+
+    async def _has_changed(self, key: bytes) -> bool:
+        """Waits until the actor has another version, but not for long."""
+        waiters, change = self._changes.setdefault(key, OrderedSet()), self._node.loop.create_future()
+        waiters.add(change)
+        self._store.observers[key] = partial(_resolve_all, waiters)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(WAIT_SECONDS):
+                    await change
+            return not change.cancelled()
+        finally:
+            waiters.discard(change)
+            if not waiters:
+                del self._changes[key]
+                self._store.observers.pop(key, None)
+
+    def _keys(self, name: str, prefix: str, after: str | None) -> list[str]:
+        """The next page of keys."""
+        data, head = self._store.data, layout.actor_key(f"{name}/")
+        first = head + prefix.encode()
+        start = first if after is None else max(first, head + after.encode() + b"\0")
+        keys = [key[len(head) :].decode() for key, _ in islice(data.items(start, end_of(first)), PAGE_SIZE)]
+        has_empty_key = after is None and not prefix and data.get(layout.actor_key(name)) is not None
+        return ["", *keys] if has_empty_key else keys
+
+
+def _resolve_all(waiters: OrderedSet[asyncio.Future[None]]) -> None:
+    for waiter in waiters:
+        resolve(waiter, None)
+
+
+def checked(answer: object) -> Message:
+    """The answer of `$replicas`. Raises the error for its code."""
+    if not is_map(answer) or "code" in answer:
+        raise error_of(answer)
+    return answer

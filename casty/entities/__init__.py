@@ -1,0 +1,1 @@
+"""Replicated actors as users write them, and how one message runs on their stored bytes."""

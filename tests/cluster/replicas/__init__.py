@@ -1,0 +1,1 @@
+"""Replicated actors in a cluster."""

@@ -1,0 +1,105 @@
+"""A replicated actor that runs the functions of a test, and a cluster with it in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from casty import (
+    DistributedActorSystem,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    Table,
+    testing,
+)
+
+type Context = ReplicatedContext[Any]
+type Script = Callable[[Scripted, Context], object]
+
+_scripts: list[Script] = []
+
+
+@dataclass(frozen=True)
+class Do(Request[Any]):
+    script: int
+
+
+@dataclass(frozen=True)
+class Read(Query[Any]):
+    script: int
+
+
+def do(script: Script) -> Do:
+    """A message that runs the function. The reply is its result."""
+    _scripts.append(script)
+    return Do(len(_scripts) - 1)
+
+
+def read(script: Script) -> Read:
+    return Read(do(script).script)
+
+
+def note(value: object) -> Do:
+    """A message that adds the value to `notes`."""
+    return do(lambda self, ctx: self.notes.append(value))
+
+
+NOTES = read(lambda self, ctx: self.notes)
+
+
+class Scripted(ReplicatedActor[Do | Read]):
+    def __init__(self) -> None:
+        self.notes: list[Any] = []
+        self.value: Any = None
+        self.rows = Table[Any, Any]()
+
+    async def receive(self, msg: Do | Read, ctx: Context) -> None:
+        result = _scripts[msg.script](self, ctx)
+        ctx.reply(await result if inspect.isawaitable(result) else result)
+
+
+@dataclass
+class World:
+    cluster: testing.Cluster = field(default_factory=testing.Cluster)
+    client: DistributedActorSystem = field(init=False)
+
+    async def start(
+        self, setup: Callable[[DistributedActorSystem], object] | None = None, **options: Any
+    ) -> None:
+        self.client = await self.cluster.start(
+            3, setup or (lambda system: system.replicate("it", Scripted)), **options
+        )
+
+    async def ask(self, name: str, message: object) -> Any:
+        return await (await self.client.lookup(name, timeout=30)).ask(message, timeout=30)
+
+    async def operate(self, op: str, **fields: object) -> Any:
+        """Asks `$replicas` on the leader."""
+        return await self.client.ref(await self.cluster.leader(), "$replicas").ask({"op": op, **fields})
+
+    async def fail_over(self) -> None:
+        await self.cluster.kill(leader := await self.cluster.leader())
+        await asyncio.sleep(5)
+        await self.cluster.restart(leader)
+
+
+def in_world(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Runs a test in virtual time. Its first parameter is a `World` that has not started."""
+
+    @functools.wraps(test)
+    def run(**fixtures: object) -> None:
+        async def main() -> None:
+            await test(World(), **fixtures)
+
+        testing.run(main, timeout=100_000)
+
+    signature, wrapper = inspect.signature(test), run
+    setattr(wrapper, "__signature__", signature.replace(parameters=list(signature.parameters.values())[1:]))  # noqa: B010
+    del wrapper.__dict__["__wrapped__"]
+    return run

@@ -1,0 +1,1 @@
+"""Replicated actors without a cluster."""
