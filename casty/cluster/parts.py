@@ -30,6 +30,7 @@ from casty.cluster.replicas.refs import ReplicaClient
 from casty.cluster.replicas.replicas import Replicas
 from casty.cluster.replicas.service import ReplicaService
 from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
+from casty.cluster.services.batches import RequestHandler, RequestSender
 from casty.cluster.services.events import Events
 from casty.cluster.services.leader import Leader
 from casty.cluster.services.leases import LeaseClient
@@ -50,6 +51,7 @@ from casty.errors import (
 from casty.raft.types import NodeId
 from casty.replication.requests import REPLICAS
 from casty.runtime.registry import Registry
+from casty.wire import _protocol as p
 from casty.wire.messages import MessageCodec
 from casty.wire.types import CommonTypes, TypeRegistry
 from casty.wire.value_codec import ValueCodec
@@ -85,7 +87,11 @@ class Parts:
         messages = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, stored=True)
         executor, host = Executor(states, messages, values, registry.tracing), self.raft_host
         self.replicas = replicas = Replicas(node, host, self.remote, executor)
-        self.log_client = LogClient(node, self.leader, host, replicas.runner.submit, checked, values)
+        sender = RequestSender(node.wire)
+        self.mesh.handlers[p.REQUESTS] = RequestHandler(node, host, replicas.runner.submit).take
+        self.mesh.handlers[p.RESPONSES] = sender.take
+        self.mesh.observers.append(sender)
+        self.log_client = LogClient(node, self.leader, host, replicas.runner.submit, sender, checked, values)
         self.reads = Reads(node, host, self.remote, self.leader, self.log_client, executor, replicas.versions)
         self.replica_client = ReplicaClient(
             node, host, self.log_client, self.reads, executor, replicas.class_at
@@ -108,6 +114,7 @@ class Parts:
         Raises OSError, UnusableStoreError and StorageError.
         """
         node, options = self.node, self.node.options
+        self.log_client.session.start(node.loop)
         bound = await self.mesh.listen(options.listen)
         require_open()
         await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
@@ -158,7 +165,7 @@ class Parts:
         if self._watchdog is not None:
             self._watchdog.end()
         self.leader.end(SystemStoppedError("this node has shut down"))
-        self.log_client.end(SystemStoppedError("this node has shut down"))
+        self.log_client.session.end(SystemStoppedError("this node has shut down"))
         self.replicas.end(NotExecutedError("this node has shut down"))
         self.cluster_events.end()
         self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))

@@ -15,11 +15,14 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict
+from collections.abc import Callable
+from dataclasses import dataclass
 from enum import StrEnum
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from casty.raft.types import Millis
+from casty.errors import CastyError
+from casty.raft.types import Index, Millis
 from casty.replication.requests import ClientRequest, are_counts
 from casty.wire.packing import is_array, pack, unpack
 
@@ -45,6 +48,20 @@ class Response(NamedTuple):
     status: Status
     data: bytes = b""
 
+
+@dataclass(slots=True)  # created for each command, and a frozen one takes five times as long
+class Applied:
+    """What the caller of a proposal gets when its command is committed and applied."""
+
+    index: Index
+    response: Response
+    """For a request of a session; otherwise that of None."""
+    result: object = None
+    """What the state machine returned."""
+
+
+type Done = Callable[[Applied | CastyError], None]
+"""Takes the outcome of a request."""
 
 FORGET_EVERY: Final = 64
 """A session forgets responses after so many requests, and before its responses are read. To do it after each

@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextvars import ContextVar
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, cast
 
 from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import CastyError
 from casty.replication.requests import REPLICAS, ClientRequest
 from casty.replication.runs import Run
+from casty.replication.sessions import Applied, Done
 from casty.testing.history import Call, History
 
-_call: ContextVar[Call | None] = ContextVar("casty_recorded_call", default=None)
-"""The call that this task makes."""
+
+@dataclass(frozen=True, slots=True)
+class _Recorded:
+    """Reports the outcome of a call."""
+
+    history: History
+    call: Call
+    done: Done
+
+    def __call__(self, outcome: Applied | CastyError) -> None:
+        self.history.end(self.call, None if isinstance(outcome, Applied) else outcome)
+        self.done(outcome)
 
 
 class Recorder:
@@ -29,38 +41,23 @@ class Recorder:
         """Records what this node does from now on."""
         parts, name = parts_of(system), str(system.node_id)
         client: Any = parts.log_client  # its methods are replaced
-        reads: Any = parts.reads
-        respond = client.response_to
+        session, reads = client.session, cast("Any", parts.reads)
+        begin = session.begin
 
-        async def response_to(command: bytes, machine: str, *others: Any) -> object:
-            if _is_casty(machine):
-                return await respond(command, machine, *others)
-            # On a member, a call that a state machine has begun waits for it, and others may overtake it.
-            call = self.history.begin(
-                None if is_member else name, f"{command!r:.100} from {name} to {machine!r}"
-            )
-            return await self._execute(call, respond(command, machine, *others))
+        def recorded(command: bytes, machine: str, seconds: float, done: Done) -> object:
+            if not _is_casty(machine):
+                # On a member, a call that a state machine has begun waits for it, and others may overtake it.
+                text = f"{command!r:.100} from {name} to {machine!r}"
+                done = _Recorded(self.history, self.history.begin(None if is_member else name, text), done)
+            return begin(command, machine, seconds, done)
 
-        client.response_to, client.on_request = response_to, self._note_request
+        session.begin, session.on_request = recorded, self._note_request
         if is_member:
             client.read_barrier = self._checked(client.read_barrier, system)
             reads.answer = self._checked(reads.answer, system)
             machines = parts.raft_host.applier.machines
             machines.on_command = lambda index, request: self._note_command(index, request, name)
             machines.actors.on_effect = lambda run: self._note_run(run, name)
-
-    async def _execute(self, call: Call, execution: Awaitable[object]) -> object:
-        before = _call.get()
-        _call.set(call)
-        try:
-            response = await execution
-        except Exception as error:
-            self.history.end(call, error)
-            raise
-        finally:
-            _call.set(before)  # `reset` would fail when the node is killed, because that has another context
-        self.history.end(call, None)
-        return response
 
     def _checked(
         self, read: Callable[..., Awaitable[object]], system: DistributedActorSystem
@@ -76,9 +73,9 @@ class Recorder:
 
         return checked
 
-    def _note_request(self, request: ClientRequest) -> None:
-        if (call := _call.get()) is not None and not _is_casty(request.machine):
-            self._calls[request.session, request.serial] = call
+    def _note_request(self, done: Done, request: ClientRequest) -> None:
+        if isinstance(done, _Recorded):
+            self._calls[request.session, request.serial] = done.call
 
     def _note_command(self, index: int, request: ClientRequest, member: str) -> None:
         self._places[member] = index, 0

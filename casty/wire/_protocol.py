@@ -38,6 +38,8 @@ PRE_VOTE_REQUEST: Final = 18
 PRE_VOTE_RESPONSE: Final = 19
 TIMEOUT_NOW: Final = 20
 CONTEXT: Final = 21
+REQUESTS: Final = 22
+RESPONSES: Final = 23
 RESERVED_TYPES: Final = frozenset({10, 11})
 
 # Limits.
@@ -129,6 +131,8 @@ TYPE_NAMES: Final[Mapping[int, str]] = MappingProxyType(
         19: "PRE_VOTE_RESPONSE",
         20: "TIMEOUT_NOW",
         21: "CONTEXT",
+        22: "REQUESTS",
+        23: "RESPONSES",
     }
 )
 """What the specification calls a type of frame."""
@@ -261,6 +265,8 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
         ),
         "TIMEOUT_NOW": (Field("term", "u63"),),
         "CONTEXT": (Field("values", "bin"),),
+        "REQUESTS": (Field("requests", "bin"),),
+        "RESPONSES": (Field("responses", "bin"),),
     }
 )
 """The fields of each payload that has any, in the order of the specification."""

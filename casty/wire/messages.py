@@ -146,6 +146,18 @@ class SenderContext(NamedTuple):
     """A map from names to user values."""
 
 
+class Requests(NamedTuple):
+    """Commands of a client for the leader (SESSION-8)."""
+
+    requests: bytes
+
+
+class Responses(NamedTuple):
+    """The outcomes of such commands."""
+
+    responses: bytes
+
+
 class AskRequest(NamedTuple):
     """A message for an actor. The sender waits for the reply."""
 
@@ -188,6 +200,8 @@ class Heartbeat(NamedTuple):
 type NodeMessage = (
     ActorMessage
     | SenderContext
+    | Requests
+    | Responses
     | AskRequest
     | AskResponse
     | LookupRequest
@@ -206,7 +220,7 @@ class MessageCodec:
 
     def __init__(self, values: ValueCodec, frame_bytes_max: int = p.FRAME_BYTES_MAX) -> None:
         self.values = values
-        self._frame_bytes_max = frame_bytes_max
+        self.frame_bytes_max = frame_bytes_max
 
     def encode(self, message: NodeMessage) -> bytes:
         """The message's frame. Raises `SerializationError` or `MessageTooLargeError`, the sender's fault."""
@@ -222,6 +236,9 @@ class MessageCodec:
                 return self._frame(p.ACTOR_MSG, actor, self.values.encode(value))
             case SenderContext(values):
                 return self._frame(p.CONTEXT, "", pack({"values": values}))
+            case Requests() | Responses():
+                kind = p.REQUESTS if isinstance(message, Requests) else p.RESPONSES
+                return self._frame(kind, "", pack(message._asdict()))
             case LookupRequest(actor, id):
                 return self._frame(p.LOOKUP_REQ, actor, pack({"id": id}))
             case LookupResponse(actor, id, found, actor_class, replicated):
@@ -241,7 +258,7 @@ class MessageCodec:
                 assert_never(message)
 
     def _frame(self, type: int, name: str, payload: bytes) -> bytes:
-        return encode_frame(type, name, payload, self._frame_bytes_max)
+        return encode_frame(type, name, payload, self.frame_bytes_max)
 
     # Almost all frames of most nodes are asks and replies. So these two need neither an `AskRequest` or
     # `AskResponse` nor a call of `_frame`.
@@ -251,17 +268,17 @@ class MessageCodec:
         fields = {"id": id, "timeout_ms": timeout_ms, "message": message}
         if timeout_ms is None:
             del fields["timeout_ms"]
-        return encode_frame(p.ASK_REQ, actor, self.values.encode(message, fields), self._frame_bytes_max)
+        return encode_frame(p.ASK_REQ, actor, self.values.encode(message, fields), self.frame_bytes_max)
 
     def encode_reply(self, id: int, value: object) -> bytes:
         """Like `encode` for an `AskResponse` with a value."""
         payload = self.values.encode(value, {"id": id, "value": value})
-        return encode_frame(p.ASK_RES, "", payload, self._frame_bytes_max)
+        return encode_frame(p.ASK_RES, "", payload, self.frame_bytes_max)
 
     def encode_raft(self, sender: str, message: RaftMessage) -> bytes:
         """The frame of a Raft message from the node `sender`. Raises `MessageTooLargeError`."""
         kind, payload = encode_raft(message)
-        return encode_frame(kind, sender, payload, self._frame_bytes_max)
+        return encode_frame(kind, sender, payload, self.frame_bytes_max)
 
     def encode_error(self, fault: ProtocolError) -> bytes:
         """The ERROR frame that reports a peer's fault to it."""
@@ -281,6 +298,10 @@ class MessageCodec:
                 return self._ask_response(data)
             case p.ACTOR_MSG:
                 return ActorMessage(name, self._message(data))
+            case p.REQUESTS:
+                return Requests(*_REQUESTS.read(data))
+            case p.RESPONSES:
+                return Responses(*_RESPONSES.read(data))
             case p.CONTEXT:
                 return SenderContext(*_CONTEXT.read(data))
             case p.LOOKUP_REQ:
@@ -407,6 +428,8 @@ class MessageCodec:
 
 _U64_BYTES_MAX: Final = 9
 _CONTEXT: Final = Shape("CONTEXT")
+_REQUESTS: Final = Shape("REQUESTS")
+_RESPONSES: Final = Shape("RESPONSES")
 _LOOKUP_REQ: Final = Shape("LOOKUP_REQ")
 _LOOKUP_RES: Final = Shape("LOOKUP_RES")
 _HELLO: Final = Shape("PEER_LIST.hello")

@@ -106,6 +106,8 @@ const TYPES = [
   [19, 'PRE_VOTE_RESPONSE', ballotAnswer],
   [20, 'TIMEOUT_NOW', { term: u63 }],
   [21, 'CONTEXT', { values: bin }],
+  [22, 'REQUESTS', { requests: bin }],
+  [23, 'RESPONSES', { responses: bin }],
 ].map(([id, name, fields, user = null]) => ({ id, name, fields, user }));
 
 export const TYPE_BY_ID = new Map(TYPES.map((type) => [type.id, type]));

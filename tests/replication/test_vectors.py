@@ -9,10 +9,11 @@ from typing import Any, cast
 import pytest
 
 from casty.cli.node.services import Replica
-from casty.cluster.raft_host.applier import Applied, Applier
+from casty.cluster.raft_host.applier import Applier
 from casty.errors import StorageError
 from casty.raft.events import Committed, Restored
 from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
+from casty.replication.sessions import Applied
 from casty.replication.snapshot_data import SnapshotData
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, Vector, id_of, plain

@@ -17,9 +17,8 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
 )
-from casty.cluster.raft_host.applier import Applied
 from casty.raft.types import Index
-from casty.replication.sessions import Response, Status
+from casty.replication.sessions import Applied, Done, Response, Status
 from casty.testing import run_with_faults
 from casty.wire.packing import pack
 from tests.support import seeds
@@ -56,10 +55,10 @@ def test_members_with_different_states_are_found() -> None:
 
 
 def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def lie(*call: object) -> Applied:
-        return Applied(Index(1), Response(Status.OK, pack(1)))
+    def lie(client: object, request: object, seconds: object, done: Done) -> None:
+        done(Applied(Index(1), Response(Status.OK, pack(1))))
 
-    monkeypatch.setattr("casty.cluster.services.log_client.LogClient._forward", lie)
+    monkeypatch.setattr("casty.cluster.services.log_client.LogClient.send", lie)
     with pytest.raises(AssertionError, match="an acknowledged command is not lost"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
 
@@ -77,7 +76,7 @@ def test_a_false_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hurry(system: DistributedActorSystem, random: Random) -> None:
         await system.execute(1, to="total", timeout=0.005)
 
-    monkeypatch.setattr("casty.cluster.services.log_client.CommitUncertainError", NotExecutedError)
+    monkeypatch.setattr("casty.cluster.services.session.CommitUncertainError", NotExecutedError)
     with pytest.raises(AssertionError, match="a refused command has no effect"):
         run_with_faults(prepare, hurry, seeds=range(5), seconds=2)
 

@@ -29,6 +29,8 @@ local TYPES = {
   [19] = "PRE_VOTE_RESPONSE",
   [20] = "TIMEOUT_NOW",
   [21] = "CONTEXT",
+  [22] = "REQUESTS",
+  [23] = "RESPONSES",
 }
 local FRAME_NAMES = {
   [1] = "actor",
@@ -50,6 +52,8 @@ local FRAME_NAMES = {
   [19] = "node",
   [20] = "node",
   [21] = "empty",
+  [22] = "empty",
+  [23] = "empty",
 }
 local PLAIN_PAYLOADS = {
   [1] = "value",
@@ -74,6 +78,8 @@ local SHAPES = {
   ["PRE_VOTE_RESPONSE"] = { { "term", "u63" }, { "request_term", "u63" }, { "seq", "u64" }, { "vote_granted", "bool" } },
   ["TIMEOUT_NOW"] = { { "term", "u63" } },
   ["CONTEXT"] = { { "values", "bin" } },
+  ["REQUESTS"] = { { "requests", "bin" } },
+  ["RESPONSES"] = { { "responses", "bin" } },
 }
 local STRUCTS = {
   ["server"] = { form = "array", fields = { { "node_id", "str" }, { "store_id", "bin16" } } },
@@ -156,6 +162,8 @@ local FIELDS = {
   ["prev_log_term"] = { "uint64", "Term of that entry; 0 if prev_log_index is 0" },
   ["replicated"] = { "bool", "True for a replicated actor (REPLICA-2)" },
   ["request_term"] = { "uint64", "The request's term" },
+  ["requests"] = { "bytes", "msgpack of an array of [id, timeout_ms, machine, session, serial, first_open, after, command]" },
+  ["responses"] = { "bytes", "msgpack of an array of [id, index, status, data]" },
   ["results"] = { "bytes", "In a report: how far the results agree with the checks in the log (PEER-21)" },
   ["revision"] = { "uint64", "The revision of the data directory (HELLO-10); absent if there is none" },
   ["rule"] = { "string", "The rule that was broken" },

@@ -18,7 +18,7 @@ from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
-from casty.cluster.services.leader import PAUSE_SECONDS
+from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
 from casty_console import complain

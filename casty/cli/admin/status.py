@@ -12,7 +12,7 @@ from typing import Any
 
 from casty.cli.admin.report import Report, Status, conclusions, several_clusters, table
 from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
-from casty.cluster.services.leader import PAUSE_SECONDS
+from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, ChangeRefusedError, NodeUnreachableError
 from casty_console import is_coloured, is_live

@@ -12,7 +12,6 @@ import inspect
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Any, Final
@@ -51,7 +50,7 @@ from casty.replication.machines import (
 )
 from casty.replication.requests import REPLICAS, ClientRequest, original
 from casty.replication.runs import decode_batch
-from casty.replication.sessions import LOST, NOTHING, Response, Status
+from casty.replication.sessions import LOST, NOTHING, Applied, Response, Status
 from casty.replication.snapshot_data import SnapshotData, read_contents
 from casty.wire._protocol import FRAME_BYTES_MAX
 
@@ -117,17 +116,6 @@ YIELD_EVERY = 512
 YIELD_SECONDS = 0.005
 """Limits of commands, and of time, after which other tasks run. Callbacks that never await must not block the
 loop."""
-
-
-@dataclass(slots=True)  # created for each command, and a frozen one takes five times as long
-class Applied:
-    """What the caller of a proposal gets when its command is committed and applied."""
-
-    index: Index
-    response: Response
-    """For a request of a session; otherwise that of None."""
-    result: object = None
-    """What the state machine returned."""
 
 
 class Applier:

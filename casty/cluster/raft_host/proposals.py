@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
-from typing import Any, cast
+from functools import partial
+from typing import cast
 
 from casty.base.futures import fail, settle
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.node.timer import Timer
-from casty.cluster.raft_host.applier import Applied, Applier
+from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import (
@@ -28,7 +28,7 @@ from casty.replication.compatibility import Compatibility, UnknownMachineError
 from casty.replication.lease_table import LEASES
 from casty.replication.requests import REPLICAS, RESULTS, SESSIONS, ClientRequest, encode_request
 from casty.replication.runs import Batch
-from casty.replication.sessions import Limits
+from casty.replication.sessions import Applied, Done, Limits
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
 
@@ -37,6 +37,29 @@ START_TICKS = 2
 
 COMMAND_OVERHEAD = 1024
 """Bytes that an AppendEntries request with one entry needs besides the command, its header included."""
+
+
+class _Proposal:
+    """Takes the place of a future in `settle`. Its callback runs at once, which saves a loop iteration."""
+
+    __slots__ = ("_applier", "_done")
+
+    def __init__(self, applier: Applier, done: Done) -> None:
+        self._applier = applier
+        self._done = done
+
+    def done(self) -> bool:
+        return self not in self._applier.proposed
+
+    def set_result(self, outcome: Applied | CastyError) -> None:
+        del self._applier.proposed[self]
+        self._applier.renewals.pop(self, None)
+        self._done(outcome)
+
+    set_exception = set_result
+
+    def exception(self) -> None:
+        """Does nothing: only a future must be told that its error was seen."""
 
 
 class Proposals:
@@ -97,19 +120,12 @@ class Proposals:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
             raise CommitUncertainError(text) from None
 
-    def propose(
-        self,
-        proposal: asyncio.Future[Applied],
-        request: ClientRequest,
-        seconds: float | None,
-        *,
-        is_remote: bool,
-    ) -> None:
+    def propose(self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool) -> None:
         """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
 
         `seconds` is how long the client still waits; None if the request must not be refused for that.
 
-        The call or the proposal fails with NotExecutedError if this node does not lead, or if a member lacks
+        The call raises, or `done` gets, NotExecutedError if this node does not lead, or if a member lacks
         the state machine; and with SerializationError, OverloadedError, MessageTooLargeError and
         CommitUncertainError.
         """
@@ -117,7 +133,7 @@ class Proposals:
         if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
-        self._post(proposal, request.at(self._health.now()), is_awaited=is_remote)
+        self._post(request.at(self._health.now()), done, is_awaited=is_remote)
 
     def require_runs(self) -> None:
         """Raises like `propose` if this node may append no runs of replicated actors now."""
@@ -127,11 +143,9 @@ class Proposals:
             self._admitted(ClientRequest(pack(None), machine=REPLICAS))
         self._refuse_load(None)
 
-    def propose_runs(self, batch: Batch, time: Millis) -> asyncio.Future[Applied]:
+    def propose_runs(self, batch: Batch, time: Millis, done: Done) -> None:
         """Appends runs of replicated actors. Call `require_runs` first."""
-        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
-        self._post(proposal, ClientRequest(batch, time, REPLICAS), is_awaited=True)
-        return proposal
+        self._post(ClientRequest(batch, time, REPLICAS), done, is_awaited=True)
 
     async def renew(self, name: str, token: int, deadline: float | None) -> int:
         """Renews a lease without a session (spec LEASE-4). Returns the index, or 0 if the token is no longer
@@ -227,40 +241,34 @@ class Proposals:
         self._compatibility.check_machine(machine, self._node.loop.time())
         self._compatibility.check_types(command)
 
-    def _append(
+    async def _append(
         self,
         request: ClientRequest,
         deadline: float | None,
         *,
         is_awaited: bool = False,
         lease: tuple[str, int] | None = None,
-    ) -> Coroutine[Any, Any, Applied]:
-        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
+    ) -> Applied:
+        loop, calls = self._node.loop, self._applier.calls.open
+        outcome: asyncio.Future[Applied] = loop.create_future()
+        number = self._open.open(None, outcome, deadline)
+        calls[outcome] = asyncio.current_task()
+        if deadline is not None and deadline < self._timer.when:
+            self._timer.set(loop, deadline)
+        proposal = self._post(request, partial(settle, outcome), is_awaited=is_awaited)
         if lease is not None:
             self._applier.renewals[proposal] = lease
-        self._post(proposal, request, is_awaited=is_awaited)
-        return self.outcome(proposal, deadline)
-
-    def _post(self, proposal: asyncio.Future[Applied], request: ClientRequest, *, is_awaited: bool) -> None:
-        self._applier.proposed[proposal] = request
-        proposal.add_done_callback(self._forget)
-        self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
-
-    def _forget(self, proposal: asyncio.Future[Applied]) -> None:
-        del self._applier.proposed[proposal]
-        self._applier.renewals.pop(proposal, None)
-
-    async def outcome(self, proposal: asyncio.Future[Applied], deadline: float | None) -> Applied:
-        """Waits for a proposal. Raises TimeoutError at the deadline, by the clock of the event loop."""
-        calls, number = self._applier.calls.open, self._open.open(None, proposal, deadline)
-        calls[proposal] = asyncio.current_task()
-        if deadline is not None and deadline < self._timer.when:
-            self._timer.set(self._node.loop, deadline)
         try:
-            return await proposal
+            return await outcome
         finally:
-            del calls[proposal]
+            del calls[outcome]
             self._open.close(None, number)
+
+    def _post(self, request: ClientRequest, done: Done, *, is_awaited: bool) -> object:
+        proposal = _Proposal(self._applier, done)
+        self._applier.proposed[proposal] = request
+        self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
+        return proposal
 
     def _refuse_load(self, seconds: float | None) -> None:
         raft, applier = self._loop.raft, self._applier
@@ -284,7 +292,7 @@ class Proposals:
     def end(self, error: CastyError) -> None:
         """Ends all calls with this error."""
         self._timer.cancel()
-        for proposal in [*self._open.drain(), *self._applier.proposed]:
+        for proposal in list(self._applier.proposed):
             settle(proposal, error)
 
     def _end_overdue(self) -> None:

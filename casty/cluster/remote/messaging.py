@@ -248,7 +248,7 @@ class RemoteMessaging(MeshObserver):
             return
         if self.context is not None:
             frame = self.context.frame(node_id) + frame
-        connection = self._connection_to(node_id)
+        connection = self.connection_to(node_id)
         if connection is None or self.reaching:
             connection = await self._reached(node_id, REACH_SECONDS)
         if connection is None:
@@ -277,7 +277,7 @@ class RemoteMessaging(MeshObserver):
         deadline = None if timeout is None else self.node.loop.time() + timeout
         connection = self.chosen.get(node_id)
         if connection is None or not connection.is_open:
-            connection = self._connection_to(node_id)
+            connection = self.connection_to(node_id)
         if connection is None or self.reaching:
             seconds = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
             connection = await self._reached(node_id, seconds)
@@ -370,9 +370,9 @@ class RemoteMessaging(MeshObserver):
 
     def reaches(self, node_id: NodeId) -> bool:
         """Whether that node can be asked now."""
-        return self._connection_to(node_id) is not None
+        return self.connection_to(node_id) is not None
 
-    def _connection_to(self, node_id: NodeId) -> Connection | None:
+    def connection_to(self, node_id: NodeId) -> Connection | None:
         """The open connection for messages to that node; None if there is none."""
         connection = self.chosen.get(node_id)
         if connection is None or not connection.is_open:
@@ -382,7 +382,7 @@ class RemoteMessaging(MeshObserver):
         return connection
 
     def _is_being_reached(self, node_id: NodeId) -> bool:
-        if self._connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
+        if self.connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
             return False
         return self.mesh.address_book.is_being_reached(node_id)
 
@@ -394,7 +394,7 @@ class RemoteMessaging(MeshObserver):
         A caller that comes while others wait continues after them, to keep the order of messages.
         """
         if node_id not in self.reaching and not self._is_being_reached(node_id):
-            return self._connection_to(node_id)
+            return self.connection_to(node_id)
         self.reaching[node_id] = self.reaching.get(node_id, 0) + 1
         try:
             if not self._is_being_reached(node_id):
@@ -409,7 +409,7 @@ class RemoteMessaging(MeshObserver):
             self.reaching[node_id] -= 1
             if not self.reaching[node_id]:
                 del self.reaching[node_id]
-        return self._connection_to(node_id)
+        return self.connection_to(node_id)
 
     def _look_again(self) -> None:
         """Wakes the callers that wait for a connection, because an attempt has ended."""

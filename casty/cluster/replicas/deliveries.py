@@ -17,7 +17,6 @@ from typing import Final
 from casty.base.containers import OrderedSet
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
-from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.watches import ACTOR
@@ -27,6 +26,7 @@ from casty.cluster.replicas.versions import Versions
 from casty.errors import ActorNotFoundError, ActorUnavailableError, CastyError
 from casty.raft.types import NodeId
 from casty.replication.layout import Channel, Letter
+from casty.replication.sessions import Applied
 
 logger = logging.getLogger(__name__)
 

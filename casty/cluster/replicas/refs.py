@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Any
 
 from casty.actor import Asker, Envelope, Terminated
@@ -36,7 +37,7 @@ from casty.errors import (
 )
 from casty.replication.layout import Call, address_of
 from casty.replication.requests import REPLICAS
-from casty.replication.sessions import Response, Status
+from casty.replication.sessions import Applied, Response, Status
 
 SEND_SECONDS = 30.0
 """How long a message that was sent may take until it is a dead letter."""
@@ -182,7 +183,9 @@ class ReplicaClient:
             self._dead_letter(address, message, "this node has not started")
             return
         await self._room.acquire()
-        self._node.create_task(self._deliver(address, message, command), eager=True)
+        is_over = asyncio.Event()
+        self._sent[is_over] = address
+        self._client.session.begin(command, REPLICAS, SEND_SECONDS, partial(self._end_send, is_over, message))
 
     async def drain(self) -> None:
         """Waits until the messages that were sent are handled, but not for long."""
@@ -191,24 +194,18 @@ class ReplicaClient:
                 for is_over in list(self._sent):
                     await is_over.wait()
 
-    async def _deliver(self, address: str, message: object, command: bytes) -> None:
-        is_over = asyncio.Event()
-        self._sent[is_over] = address
-        try:
-            response = await self._client.response_to(command, REPLICAS, SEND_SECONDS)
-            if response.status is not Status.OK:
-                self._dead_letter(address, message, response.data.decode(errors="replace").removeprefix("$"))
-        except CastyError as error:
-            is_unknown = isinstance(error, CommitUncertainError)
-            if not isinstance(error, ResultLostError):
-                self._dead_letter(address, message, str(error), may_be_handled=is_unknown)
-        except asyncio.CancelledError:
-            self._dead_letter(address, message, "this node has shut down", may_be_handled=True)
-            raise
-        finally:
-            self._room.release()
-            del self._sent[is_over]
-            is_over.set()
+    def _end_send(self, is_over: asyncio.Event, message: object, outcome: Applied | CastyError) -> None:
+        address = self._sent.pop(is_over)
+        self._room.release()
+        is_over.set()
+        if not isinstance(outcome, Applied | ResultLostError):
+            self._dead_letter(
+                address, message, str(outcome), may_be_handled=isinstance(outcome, CommitUncertainError)
+            )
+        elif isinstance(outcome, Applied) and outcome.response.status is not Status.OK:
+            self._dead_letter(
+                address, message, outcome.response.data.decode(errors="replace").removeprefix("$")
+            )
 
     def _dead_letter(self, address: str, message: object, why: str, *, may_be_handled: bool = False) -> None:
         self._node.registry.dead_letters.add(DeadLetter(message, address, None, why, may_be_handled))

@@ -19,21 +19,21 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, cast
 
-from casty.base.futures import fail, resolve, settle
+from casty.base.futures import settle
 from casty.cluster.node.node import Node
 from casty.cluster.node.timer import Timer
-from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.replicas.ahead import Ahead
 from casty.cluster.replicas.versions import Versions
 from casty.entities.executor import Executor, failure
 from casty.entities.transaction import UnreadableError
 from casty.errors import CastyError, NotExecutedError, OverloadedError
-from casty.raft.types import Millis
+from casty.raft.types import Index, Millis
 from casty.replication import layout
 from casty.replication.layout import Call, Channel
 from casty.replication.requests import REPLICAS, SESSIONS, ClientRequest
 from casty.replication.runs import Batch, Outcome, Run
+from casty.replication.sessions import EARLY, Applied, Done
 
 RUNS_MAX = 1024
 RUN_SECONDS: Final = 0.01
@@ -48,10 +48,7 @@ RETRIES: Final = 64
 type Job = Callable[[Ahead], bool]
 """Adds one run and returns True, or adds none."""
 
-type Work = (
-    tuple[asyncio.Future[Applied], ClientRequest, Call | Callable[[], None]]
-    | tuple[asyncio.Future[Applied], None, Job]
-)
+type Work = tuple[Done, ClientRequest, Call | Callable[[], None]] | tuple[Done, None, Job]
 """A message for a replicated actor, a command with the function that appends it, or the leader's own work."""
 
 
@@ -69,14 +66,15 @@ class Runner:
         self._versions = versions
         self._machines = host.applier.machines
         self._queue: deque[Work] = deque()
-        self._callers: list[asyncio.Future[Applied] | None] = []
-        """For the runs that are in no batch yet."""
+        self._callers: list[tuple[int, Done]] = []
+        """Those of the runs that are in no batch yet, each with the place of its run."""
         self._serials: dict[int, int] = {}
         """The last serial of each session that will be executed."""
         self._term = 0
         self._stamps: Iterator[bytes] = iter(())
         self._now = Millis(0)
-        self._barrier: asyncio.Future[Applied] | None = None
+        self._barrier: object = None
+        """Stands for the empty batch that the runner waits for."""
         self._open = 0
         self._is_due = False
         self._timer = Timer(self.wake)
@@ -84,30 +82,27 @@ class Runner:
         node.on_tick(self._tick)
 
     def submit(
-        self, request: ClientRequest, seconds: float | None, *, is_remote: bool = False
-    ) -> asyncio.Future[Applied]:
+        self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool = False
+    ) -> None:
         """Executes a request after those that came before. See `Proposals.propose` for the errors."""
-        proposals = self._host.proposals
-        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
+        propose = self._host.proposals.propose
         if request.machine == REPLICAS:
-            self._queue.append((proposal, request, Call.decode(request.command)))
+            self._queue.append((done, request, Call.decode(request.command)))
         elif self._queue:
-            propose = partial(proposals.propose, proposal, request, seconds, is_remote=is_remote)
-            self._queue.append((proposal, request, propose))
+            self._queue.append((done, request, partial(propose, request, seconds, done, is_remote=is_remote)))
         else:
-            proposals.propose(proposal, request, seconds, is_remote=is_remote)
+            propose(request, seconds, done, is_remote=is_remote)
             if self.ahead is not None or self._barrier is not None:
                 self._follow(request)
-            return proposal
+            return
         self.wake()
-        return proposal
 
     def change(self, job: Job) -> asyncio.Future[Applied]:
-        """Does work of the leader itself. The future fails with LookupError if the job adds no run."""
-        proposal: asyncio.Future[Applied] = self._node.loop.create_future()
-        self._queue.append((proposal, None, job))
+        """Does work of the leader itself. The response is EARLY if it has no effect."""
+        outcome: asyncio.Future[Applied] = self._node.loop.create_future()
+        self._queue.append((partial(settle, outcome), None, job))
         self.wake()
-        return proposal
+        return outcome
 
     def wake(self) -> None:
         """Looks for work in the next loop iteration."""
@@ -173,25 +168,22 @@ class Runner:
         queue, time = self._queue, self._node.loop.time
         end = time() + RUN_SECONDS
         for _ in range(min(len(queue), RUNS_MAX)):
-            proposal, request, work = queue.popleft()
-            if proposal.done():
-                continue
+            done, request, work = queue.popleft()
             try:
-                if request is None:
-                    if not cast("Job", work)(ahead):
-                        raise LookupError
-                elif isinstance(work, Call):
+                if isinstance(work, Call) and request is not None:
                     self._run_request(ahead, request, work)
-                else:
+                elif request is not None:
                     self._flush(ahead)
                     cast("Callable[[], None]", work)()
                     self._follow(request)
                     continue
-            except (CastyError, LookupError) as error:
-                fail(proposal, error)
+                elif not cast("Job", work)(ahead):
+                    done(Applied(Index(0), EARLY))
+                    continue
+            except CastyError as error:
+                done(error)
             else:
-                self._callers += [None] * (ahead.size - 1 - len(self._callers))
-                self._callers.append(proposal)
+                self._callers.append((ahead.size - 1, done))
             if time() > end:
                 return
 
@@ -237,30 +229,27 @@ class Runner:
             return
         callers, self._callers = self._callers, []
         self._open += 1
-        proposal = self._host.proposals.propose_runs(batch, self._now)
-        proposal.add_done_callback(partial(self._finish, ahead, callers, channels))
+        self._host.proposals.propose_runs(batch, self._now, partial(self._finish, ahead, callers, channels))
 
     def _finish(
         self,
         ahead: Ahead,
-        callers: list[asyncio.Future[Applied] | None],
+        callers: list[tuple[int, Done]],
         channels: list[Channel],
-        proposal: asyncio.Future[Applied],
+        outcome: Applied | CastyError,
     ) -> None:
         """Answers the callers of a batch."""
         self._open -= 1
-        if (error := proposal.exception()) is not None:
-            has_conflict = True
-            for caller in callers:
-                settle(caller, error)
-        else:
-            applied = proposal.result()
-            responses, has_conflict = cast("Outcome", applied.result)
-            for caller, response in zip(callers, responses, strict=False):
-                if caller is not None:
-                    resolve(caller, Applied(applied.index, response))
+        if isinstance(outcome, Applied):
+            responses, has_conflict = cast("Outcome", outcome.result)
+            for place, done in callers:
+                done(Applied(outcome.index, responses[place]))
             for channel in channels:
                 self.on_committed(channel)
+        else:
+            has_conflict = True
+            for _, done in callers:
+                done(outcome)
         if ahead is not self.ahead:
             return
         if has_conflict:
@@ -273,15 +262,17 @@ class Runner:
         self.ahead = None
         if self._barrier is None:
             self._serials.clear()
-            self._barrier = self._host.proposals.propose_runs(Batch.of([], []), self._host.health.now())
-            self._barrier.add_done_callback(self._resume)
+            self._barrier = barrier = object()
+            self._host.proposals.propose_runs(
+                Batch.of([], []), self._host.health.now(), partial(self._resume, barrier)
+            )
 
-    def _resume(self, barrier: asyncio.Future[Applied]) -> None:
+    def _resume(self, barrier: object, outcome: Applied | CastyError) -> None:
         if barrier is not self._barrier:
             return
         self._barrier = None
-        if (error := barrier.exception()) is not None:
-            self._refuse(error if isinstance(error, OverloadedError) else NotExecutedError(str(error)))
+        if not isinstance(outcome, Applied):
+            self._refuse(outcome if isinstance(outcome, OverloadedError) else NotExecutedError(str(outcome)))
             return
         data, bytes_max = self._machines.actors.data.copy(), self._host.proposals.bytes_max
         self.ahead = ahead = Ahead(data, self._stamps, self._executor, bytes_max, self._versions.is_replicated)
@@ -290,9 +281,9 @@ class Runner:
         self._now = max(self._now, self._machines.time)
         self.wake()
 
-    def _refuse(self, error: BaseException) -> None:
+    def _refuse(self, error: CastyError) -> None:
         """Fails the requests in the queue. None of them was appended."""
         queue, self._queue = self._queue, deque()
-        for proposal, _, work in queue:
+        for done, _, work in queue:
             is_final = isinstance(work, Call) or isinstance(error, OverloadedError)
-            fail(proposal, error if is_final else NotExecutedError(str(error)))
+            done(error if is_final else NotExecutedError(str(error)))

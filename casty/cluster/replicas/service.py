@@ -124,15 +124,12 @@ class ReplicaService(Service):
         await self._reads.barrier()
         if (key := await self._find(name, (DEAD,) if is_retry else (DEAD, OUTBOX, TIMERS))) is None:
             return False
-        try:
-            applied = await self._runner.change(
-                lambda ahead: ahead.send_again(key) if is_retry else ahead.remove(key)
-            )
-        except LookupError:
-            return False
-        if applied.response.status is not Status.OK:
+        applied = await self._runner.change(
+            lambda ahead: ahead.send_again(key) if is_retry else ahead.remove(key)
+        )
+        if applied.index and applied.response.status is not Status.OK:
             raise NotExecutedError("the leader has changed meanwhile")
-        return True
+        return applied.response.status is Status.OK
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
         if (stamp := layout.stamp_of(name)) is None:

@@ -19,7 +19,8 @@ from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.service import Service
 from casty.cluster.services.backups import Backups
-from casty.cluster.services.leader import PAUSE_SECONDS, Leader
+from casty.cluster.services.leader import Leader
+from casty.cluster.services.session import PAUSE_SECONDS
 from casty.errors import (
     ActorNotFoundError,
     ActorUnavailableError,

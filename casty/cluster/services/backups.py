@@ -8,7 +8,7 @@ from typing import Any, Final
 from casty.base import platform
 from casty.base.threads import run_in_thread
 from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.services.leader import PAUSE_SECONDS
+from casty.cluster.services.session import PAUSE_SECONDS
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
 

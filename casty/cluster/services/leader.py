@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from casty.base.futures import resolve
+from casty.cluster.network.connection import Connection
 from casty.cluster.node.node import Node
 from casty.cluster.node.timer import Timer
 from casty.cluster.raft_host.peers import RaftPeers
 from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.services.session import PAUSE_SECONDS
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
 from casty.raft.types import NodeId
-
-PAUSE_SECONDS = 0.05
-"""A call waits so long before its next attempt, unless another leader becomes known."""
 
 
 class Leader:
@@ -39,6 +38,16 @@ class Leader:
         if leader != self._node.identity.node_id and not self._remote.reaches(leader):
             raise NotExecutedError(f"the leader, {leader}, is not connected")
         return leader
+
+    def connection(self) -> Connection:
+        """The connection to the leader, which is another node. Raises NotExecutedError if there is none."""
+        leader = self._peers.leader_id
+        connection = None if leader is None else self._remote.connection_to(leader)
+        if connection is None:
+            raise NotExecutedError(
+                "no leader is known" if leader is None else f"the leader, {leader}, is not connected"
+            )
+        return connection
 
     async def ask(self, actor: str, message: object, deadline: float | None = None) -> object:
         """Asks an actor of the present leader once.

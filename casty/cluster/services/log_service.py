@@ -4,11 +4,12 @@ SESSION-7)."""
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Any, Final, Protocol
 
 from casty.actor import Context
+from casty.base.futures import settle
 from casty.base.text import shown
-from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.service import Service
 from casty.errors import (
@@ -23,7 +24,7 @@ from casty.errors import (
 from casty.raft.types import Index, Millis
 from casty.replication.compatibility import UnknownMachineError
 from casty.replication.requests import SESSIONS, ClientRequest, are_counts
-from casty.replication.sessions import Response, Status
+from casty.replication.sessions import Applied, Done, Response, Status
 
 ACTOR: Final = "$log"
 
@@ -43,8 +44,8 @@ class Submit(Protocol):
     """Executes a request on the leader: `Runner.submit`."""
 
     def __call__(
-        self, request: ClientRequest, seconds: float | None, *, is_remote: bool = False
-    ) -> asyncio.Future[Applied]: ...
+        self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool = False
+    ) -> None: ...
 
 
 class LogService(Service):
@@ -66,10 +67,15 @@ class LogService(Service):
                 case {"op": "renew", "name": str(name), "token": token} if are_counts([token]):
                     return {"index": await self._host.proposals.renew(name, token, None)}
                 case {"op": "execute"}:
-                    request, seconds = _request_in(message), _seconds_in(message)
-                    self._host.proposals.check(request.machine, request.command)
-                    self._host.proposals.require_leading()
-                    applied = await self._submit(request, seconds, is_remote=True)
+                    outcome: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
+                    take(
+                        self._host,
+                        self._submit,
+                        _request_in(message),
+                        _seconds_in(message),
+                        partial(settle, outcome),
+                    )
+                    applied = await outcome
                     status, data = applied.response
                     return {"index": applied.index, "status": str(status), "data": data}
                 case _:
@@ -78,6 +84,15 @@ class LogService(Service):
                     )
         except CastyError as error:
             return refusal_of(error)
+
+
+def take(host: RaftHost, submit: Submit, request: ClientRequest, seconds: float | None, done: Done) -> None:
+    """Executes the request of another node. Raises the error of one that is refused at once."""
+    if (request.session == 0) != (request.machine == SESSIONS):
+        raise SerializationError(f"execute needs an open session, except for {SESSIONS}, not {request.session}")
+    host.proposals.check(request.machine, request.command)
+    host.proposals.require_leading()
+    submit(request, seconds, done, is_remote=True)
 
 
 def refusal_of(error: CastyError) -> dict[str, Any]:
@@ -114,7 +129,7 @@ def _request_in(message: dict[str, Any]) -> ClientRequest:
             "serial": serial,
             "first_open": first_open,
             "after": after,
-        } if are_counts([session, serial, first_open, after]) and (session == 0) == (machine == SESSIONS):
+        } if are_counts([session, serial, first_open, after]):
             return ClientRequest(command, Millis(0), machine, session, serial, first_open, after)
         case _:
             expected = "command (bin), machine (str), an open session, serial, first_open and after"

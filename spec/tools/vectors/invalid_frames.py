@@ -91,7 +91,7 @@ FRAMES = Group(
         unknown(0, "Type 0 does not exist"),
         unknown(10, "Reserved, and never sent"),
         unknown(11, "Reserved, and never sent"),
-        unknown(22, "An unknown type, perhaps of a later version"),
+        unknown(63, "An unknown type, perhaps of a later version"),
         unknown(255, "The highest possible type"),
     ),
 )

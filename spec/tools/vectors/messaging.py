@@ -1,4 +1,4 @@
-"""Vectors of ACTOR_MSG, ASK_REQ, ASK_RES and CONTEXT."""
+"""Vectors of ACTOR_MSG, ASK_REQ, ASK_RES, CONTEXT, REQUESTS and RESPONSES."""
 
 from __future__ import annotations
 
@@ -25,6 +25,15 @@ def dataclass(name: str, /, **values: Value) -> Value:
     return extension(1, array(text(f"shop.orders:{name}"), fields(**values)))
 
 
+def request(number: int, timeout: Value, serial: int) -> Value:
+    """A request of session 12 with the command nil."""
+    return array(uint(number), timeout, text("orders"), *map(uint, (12, serial, 1, serial - 1)), binary(b"\xc0"))
+
+
+def response(number: int, index: int, status: str, data: bytes) -> Value:
+    return array(uint(number), uint(index), text(status), binary(data))
+
+
 FAILURES = (
     ("ACTOR_NOT_FOUND", "", "no actor is called counter"),
     ("ACTOR_STOPPED", "", "counter stopped before it answered"),
@@ -38,7 +47,7 @@ FAILURES = (
 
 ASKS = Group(
     "valid/asking.json",
-    "ACTOR_MSG, ASK_REQ, ASK_RES and CONTEXT",
+    "ACTOR_MSG, ASK_REQ, ASK_RES, CONTEXT, REQUESTS and RESPONSES",
     (
         valid(
             "MESSAGE-DATACLASS",
@@ -136,6 +145,22 @@ ASKS = Group(
             fields(values=binary(fields(request_id=text("4bf92f35")).wire)),
             "What travels with the next message",
             "MSG-13",
+        ),
+        valid(
+            "REQUESTS-TWO",
+            22,
+            "",
+            fields(requests=binary(array(request(7, uint(5000), 1), request(8, NIL, 2)).wire)),
+            "The first two commands of session 12. The second has no timeout",
+            "SESSION-8",
+        ),
+        valid(
+            "RESPONSES-TWO",
+            23,
+            "",
+            fields(responses=binary(array(response(8, 0, "overloaded", b"later"), response(7, 41, "ok", b"\xc0")).wire)),
+            "A refusal, and the response to an earlier request",
+            "SESSION-8",
         ),
     ),
 )

@@ -169,7 +169,9 @@ async def test_mistakes_of_the_other_side_are_reported() -> None:
             ctx.reply(["done"])
 
     async with pair() as (a, b):
-        with pytest.raises(ActorFailedError, match=r"\$actors takes the ops watch, group, spawn and deliver with their"):
+        with pytest.raises(
+            ActorFailedError, match=r"\$actors takes the ops watch, group, spawn and deliver with their"
+        ):
             await a.ref("b", ACTOR).ask({"op": "move"}, timeout=BOUND)
         service = b._parts.node.registry.find(ACTOR)
         assert service is not None

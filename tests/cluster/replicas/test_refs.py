@@ -25,7 +25,6 @@ from casty import (
     SerializationError,
 )
 from casty.cluster.services.log_client import LogClient
-from casty.replication.sessions import Response
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
 
@@ -223,14 +222,12 @@ async def test_the_state_survives_a_restart(tmp_path: Path) -> None:
 
 async def test_a_query_follows_the_messages_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-44], MSG-2: `send` does not wait until the message is in the log."""
-    respond = LogClient.response_to
+    send = LogClient.send
 
-    async def slowly(self: LogClient, command: bytes, machine: str, seconds: float) -> Response:
-        for _ in range(1000):
-            await asyncio.sleep(0)
-        return await respond(self, command, machine, seconds)
+    def slowly(self: LogClient, *request: Any) -> None:
+        asyncio.get_running_loop().call_later(0.05, send, self, *request)
 
-    monkeypatch.setattr(LogClient, "response_to", slowly)
+    monkeypatch.setattr(LogClient, "send", slowly)
     async with cluster(1) as (alone,), client(alone, node_id="c") as outside:
         alone.replicate("account", Account)
         await meshed(alone, outside)

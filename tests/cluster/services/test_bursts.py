@@ -16,9 +16,9 @@ from casty import (
     ReplicatedContext,
     testing,
 )
-from casty.cluster.raft_host.applier import Applied
 from casty.cluster.raft_host.proposals import Proposals
 from casty.replication.requests import ClientRequest
+from casty.replication.sessions import Done
 
 pytestmark = pytest.mark.slow
 
@@ -113,9 +113,9 @@ def test_a_burst_that_is_too_long_says_what_took_effect(where: str, monkeypatch:
     requests: list[ClientRequest] = []
     propose = Proposals.propose
 
-    def count(self: Proposals, proposal: Any, request: ClientRequest, *rest: Any, **named: Any) -> None:
+    def count(self: Proposals, request: ClientRequest, *rest: Any, **named: Any) -> None:
         requests.append(request)
-        propose(self, proposal, request, *rest, **named)
+        propose(self, request, *rest, **named)
 
     async def load(system: DistributedActorSystem) -> None:
         await teach(system, 60, 0.04)
@@ -143,14 +143,15 @@ def test_a_repeat_is_not_checked_against_the_estimate(where: str, monkeypatch: p
             for _ in range(5):
                 await leader.append(0.25, None)
 
-        def lose_answer(self: Proposals, proposal: asyncio.Future[Applied], *rest: Any, **named: Any) -> None:
+        def lose_answer(
+            self: Proposals, request: ClientRequest, seconds: Any, done: Done, **named: Any
+        ) -> None:
             def lose(_: object) -> None:
                 others.extend(asyncio.ensure_future(keep_busy(self)) for _ in range(6))
-                proposal.set_exception(CommitUncertainError("the answer is lost"))
+                done(CommitUncertainError("the answer is lost"))
 
             monkeypatch.undo()
-            propose(self, real := proposal.get_loop().create_future(), *rest, **named)
-            real.add_done_callback(lose)
+            propose(self, request, seconds, lose, **named)
 
         await teach(system, 20, 2.0)
         monkeypatch.setattr(Proposals, "propose", lose_answer)

@@ -452,7 +452,7 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind() -> None:
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
-        session = alone._parts.log_client._session
+        session = alone._parts.log_client.session._session
         assert session is not None
         assert not session._open
         assert await alone.execute(Add(1), to="total") in (2, 3)
@@ -463,7 +463,7 @@ async def test_a_command_that_was_given_up_does_not_delay_the_others() -> None:
     async with cluster(1) as (alone,):
         (total,) = with_totals([alone])
         await alone.execute(Add(1), to="total")
-        session = alone._parts.log_client._session
+        session = alone._parts.log_client.session._session
         assert session is not None
         slow = session.begin(b"", "total", alone._parts.node.loop.time())  # never sent
         assert slow is not None
@@ -506,7 +506,7 @@ async def test_commands_keep_their_order_when_a_session_begins(monkeypatch: pyte
         first = await one_in_each_iteration(alone)
         assert first == sorted(first)
         alone._parts.raft_host.applier.machines.sessions._sessions.clear()
-        monkeypatch.setattr(log_client, "IDLE_SECONDS", 0.0)
+        monkeypatch.setattr("casty.cluster.services.session.IDLE_SECONDS", 0.0)
         later = await one_in_each_iteration(alone)
         assert later == sorted(later)
 
@@ -518,7 +518,7 @@ async def test_a_node_sends_no_more_than_its_session_can_store() -> None:
     class Watched(Total):
         def apply(self, command: Add | str, at: LogPosition) -> Any:
             nonlocal most
-            most = max(most, len(alone._parts.raft_host.proposals._open))
+            most = max(most, len(alone._parts.raft_host.applier.proposed))
             return super().apply(command, at)
 
     async with cluster(1) as (alone,):
