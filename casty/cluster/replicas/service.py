@@ -30,6 +30,9 @@ VALUE_BYTES_MAX: Final = 16_384
 """An answer for an operator has so many rows, timers, channels or dead letters. Of a larger value it has only
 the size."""
 
+DEAD_MARK: Final = "d"
+"""Begins the id of a dead letter. A timer that repeats has the same stamp as its dead letter."""
+
 CHANNELS_MAX: Final = 10_000
 """So many channels are searched for those with a problem."""
 
@@ -122,7 +125,8 @@ class ReplicaService(Service):
         """Sends a dead letter again, or drops it, a waiting message or a timer."""
         self._host.proposals.require_leading()
         await self._reads.barrier()
-        if (key := await self._find(name, (DEAD,) if is_retry else (DEAD, OUTBOX, TIMERS))) is None:
+        spaces = (DEAD,) if name.startswith(DEAD_MARK) else () if is_retry else (OUTBOX, TIMERS)
+        if (key := await self._find(name.removeprefix(DEAD_MARK), spaces)) is None:
             return False
         applied = await self._runner.change(
             lambda ahead: ahead.send_again(key) if is_retry else ahead.remove(key)
@@ -155,7 +159,7 @@ def _item(key: bytes, value: bytes, detail: str = "") -> dict[str, Any]:
     letter, owner = Letter.decode(value), layout.owner_of(key)
     channel = Channel(owner, "", owner) if key.startswith(TIMERS) else Channel.of(key)
     item = {
-        "id": layout.id_of(key),
+        "id": (DEAD_MARK if key.startswith(DEAD) else "") + layout.id_of(key),
         "time": letter.time,
         "message": _short(letter.message),
         **channel._asdict(),
