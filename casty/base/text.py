@@ -28,6 +28,11 @@ def packable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()
 
 
+def printable(text: str) -> str:
+    """The text on one line, with escapes for the characters that a terminal would not show."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else repr(c)[1:-1] for c in text)
+
+
 def shown(value: object) -> str:
     """The value as JSON names it; for a large value only its kind and size."""
     content: Any = value

@@ -31,6 +31,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_node(commands.add_parser("node", help="run one node, with a replicated key-value store"))
     _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
     _add_operations(commands.add_parser)
+    _add_actors(commands.add_parser("actors", help="look at replicated actors and their outbox"))
     _add_disaster_recovery(commands.add_parser)
     return parser
 
@@ -121,6 +122,23 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     for parser in (add, replace, remove, promote, demote, transfer):
         parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait (30)")
     for parser in (status, add, replace, remove, promote, demote, transfer, backup):
+        _add_connection(parser)
+
+
+def _add_actors(actors: argparse.ArgumentParser) -> None:
+    actions = actors.add_subparsers(dest="action", required=True)
+    listing = actions.add_parser("list", help="print the names of the actors of one class")
+    listing.add_argument("name", metavar="NAME", help="the name that `replicate` got")
+    listing.add_argument("--prefix", default="", help="only the keys that begin with this")
+    show = actions.add_parser("show", help="print the stored attributes, rows and timers of an actor")
+    show.add_argument("actor", metavar="NAME/KEY")
+    outbox = actions.add_parser("outbox", help="print the messages that wait and why, and the dead letters")
+    change = outbox.add_mutually_exclusive_group()
+    change.add_argument("--retry", metavar="ID", help="send this dead letter again")
+    change.add_argument("--drop", metavar="ID", help="delete this dead letter, waiting message or timer")
+    for parser in (listing, show, outbox):
+        parser.add_argument("--json", action="store_true", help="print JSON")
+        parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for a leader (10)")
         _add_connection(parser)
 
 

@@ -19,6 +19,8 @@ STUCK_SECONDS: Final = 5.0
 """A member that has applied nothing for so long does not catch up."""
 SKEW_SECONDS: Final = 2.0
 """A clock that is off by more is reported."""
+OUTBOX_SECONDS: Final = 60.0
+"""The outbox needs attention if a message has waited so long."""
 
 
 class State(StrEnum):
@@ -126,10 +128,17 @@ class Report:
         status = self.nodes[node_id] or {}
         return max(0, self.committed - status.get("applied", self.committed))
 
-    def lacking(self, node_id: str) -> list[str]:
-        """The state machines that other members have, and this one has not."""
-        machines = {each: (self.nodes[each] or {}).get("machines", ()) for each in self.members}
-        return sorted({name for names in machines.values() for name in names}.difference(machines[node_id]))
+    def lacking(self, node_id: str, what: str) -> list[str]:
+        """The names of the "machines" or "classes" that other members have, and this one has not."""
+        given = {each: (self.nodes[each] or {}).get(what, ()) for each in self.members}
+        return sorted({name for names in given.values() for name in names}.difference(given[node_id]))
+
+    @property
+    def outbox(self) -> dict[str, Any] | None:
+        """The figures of the outbox, and whether it needs attention; None if no node tells them."""
+        if (outbox := (self.newest or {}).get("outbox")) is None:
+            return None
+        return {**outbox, "needs_attention": outbox["dead"] > 0 or outbox["age"] >= OUTBOX_SECONDS}
 
     def twins_of(self, node_id: str) -> list[str]:
         """The addresses of the processes that some node has refused, because another one has this node id."""
@@ -150,7 +159,9 @@ class Report:
         causes = {
             State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
             State.CUT_OFF: self._is_cut_off(member, status),
-            State.LACKS: "machines" in status and self.lacking(member.node_id),
+            State.LACKS: any(
+                what in status and self.lacking(member.node_id, what) for what in ("machines", "classes")
+            ),
             State.IMPAIRED: status.get("impaired"),
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
@@ -244,7 +255,7 @@ class Report:
     def summary(self) -> dict[str, Any]:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
-        conclusion = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
+        conclusion = {"leader": self.leader, "spare": self.spare, "troubles": troubles, "outbox": self.outbox}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -329,6 +340,10 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
             advice = _finding(report, node_id, state) or _advice(report, node_id, state, others, options)
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
+    if (outbox := report.outbox) is not None and outbox["needs_attention"]:
+        yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
+    elif outbox is not None and outbox["waiting"]:
+        yield f"\n{outbox_summary(outbox)}"
     if report.spare >= 0:
         for node_id in others:
             yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
@@ -348,6 +363,18 @@ def _notes(report: Report) -> Iterator[str]:
     ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
     if ahead > SKEW_SECONDS:
         yield f"The time of the log is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+
+
+def outbox_summary(outbox: Mapping[str, Any]) -> str:
+    """The size of the outbox, the age of its oldest message, and the number of dead letters."""
+    age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["waiting"] else ""
+    waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
+    return f"The outbox has {waiting}{age} and {dead}."
+
+
+def counted(number: int, thing: str) -> str:
+    """For example "1 row" or "2 rows"."""
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"
 
 
 def several_clusters(report: Report) -> str | None:
@@ -386,7 +413,11 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.HANGS:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
         case State.LACKS:
-            names = ", ".join(repr(name) if name else "the apply callback" for name in report.lacking(node_id))
+            machines = [
+                repr(name) if name else "the apply callback" for name in report.lacking(node_id, "machines")
+            ]
+            classes = [f"the replicated actors {name!r}" for name in report.lacking(node_id, "classes")]
+            names = ", ".join(machines + classes)
             return f"Other members have {names}. Start the same version of your program on all members."
         case State.IMPAIRED:
             return f"{_sentence(status['impaired'])} It stores the log, but serves no reads."

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from casty.base import platform
+from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.report import Report, Status, several_clusters
@@ -29,7 +30,13 @@ FIND_ATTEMPTS = 5
 NOWHERE = "127.0.0.1:1"
 """The address that all commands announce. Nodes remember it for a while, and would otherwise dial each one."""
 
-COMMANDS = {"status": show_status, "members": change_members, "transfer": transfer, "backup": back_up}
+COMMANDS = {
+    "status": show_status,
+    "members": change_members,
+    "transfer": transfer,
+    "backup": back_up,
+    "actors": run_actors,
+}
 
 
 def run_operation(arguments: argparse.Namespace) -> int:

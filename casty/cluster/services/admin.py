@@ -299,6 +299,7 @@ def status(host: RaftHost) -> dict[str, Any]:
             "snapshot": now.snapshot_index,
             "snapshot_failure": machine.snapshotter.failure,
             "machines": sorted(name for name in machine.machines.names if not name.startswith("$")),
+            "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
             "outbox": outbox_status(host),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,

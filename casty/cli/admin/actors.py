@@ -1,0 +1,164 @@
+"""`casty actors`: lists replicated actors, shows their stored state, and works on the outbox."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from typing import Any, Final
+
+from casty.base.text import clipped, printable
+from casty.cli.admin.report import counted, outbox_summary
+from casty.cli.admin.values import value_text
+from casty.cluster.replicas.reads import Message, checked
+from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
+from casty.replication.layout import KEPT, address_of
+from casty.replication.requests import REPLICAS
+from casty_console import complain
+
+LAST_MILLIS: Final = 253_402_300_799_000
+"""The end of the year 9999. A later time is shown as this one."""
+
+
+async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
+    """Runs one of the commands. Raises ActorNotFoundError, ChangeRefusedError, NotExecutedError if no leader
+    answers, and CommitUncertainError."""
+    if arguments.action == "list":
+        await _list(system, arguments)
+    elif arguments.action == "show":
+        actor = await _ask(system, {"op": "show", "actor": arguments.actor}, arguments.timeout)
+        if actor["version"] is None:
+            raise ActorNotFoundError(f"no replicated actor {arguments.actor!r} is stored")
+        _print({"actor": arguments.actor, **_decoded_actor(actor)}, _actor_lines, arguments)
+    elif arguments.retry is None and arguments.drop is None:
+        outbox = await _ask(system, {"op": "outbox"}, arguments.timeout)
+        lists = {name: list(map(_decoded, outbox[name])) for name in ("channels", "letters")}
+        _print(outbox | lists, lambda answer: _outbox_lines(answer, arguments.options), arguments)
+    else:
+        op, name = ("drop", arguments.drop) if arguments.retry is None else ("retry", arguments.retry)
+        await _change(system, op, name, arguments.timeout)
+        done = "is dropped" if op == "drop" else "is in the outbox again"
+        _print({"op": op, "id": name}, lambda _: iter([f"{name} {done}"]), arguments)
+    return 0
+
+
+def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments: argparse.Namespace) -> None:
+    print(json.dumps(answer) if arguments.json else "\n".join(map(printable, lines(answer))))
+
+
+async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    """Prints each name as it arrives, so a long list needs no memory."""
+    count = 0
+    async for key in system.keys(arguments.name, prefix=arguments.prefix, timeout=arguments.timeout):
+        address, count = address_of(arguments.name, key), count + 1
+        print(json.dumps(address) if arguments.json else printable(address))
+    if not count:
+        complain(f"casty actors: no stored actor begins with {f'{arguments.name}/{arguments.prefix}'!r}")
+
+
+async def _ask(system: DistributedActorSystem, request: Message, seconds: float) -> Message:
+    leader = parts_of(system).leader
+
+    async def attempt() -> Message:
+        return checked(await leader.ask(REPLICAS, request))
+
+    return await leader.retry(attempt, seconds)
+
+
+async def _change(system: DistributedActorSystem, op: str, name: str, seconds: float) -> None:
+    """Repeats the request until a leader answers. An attempt without an answer may have had its effect."""
+    leader, unanswered = parts_of(system).leader, 0
+
+    async def attempt() -> bool:
+        nonlocal unanswered
+        unanswered += 1
+        try:
+            is_found = bool(checked(await leader.ask(REPLICAS, {"op": op, "id": name}))["found"])
+        except NotExecutedError:
+            unanswered -= 1
+            raise
+        unanswered -= 1
+        return is_found
+
+    try:
+        if await leader.retry(attempt, seconds):
+            return
+        why = f"no {'dead letter' if op == 'retry' else 'message, timer or dead letter'} has the id {name!r}"
+    except NotExecutedError as error:
+        why = str(error)
+    if unanswered:
+        raise CommitUncertainError(f"an attempt got no answer, and may have done it; now {why}")
+    raise ChangeRefusedError(why)
+
+
+# ------------------------------------------------------------------------------------- the answers as JSON
+
+
+def _decoded(item: Message) -> Message:
+    """A message, a timer or a dead letter, with its value and its time as text."""
+    time = datetime.fromtimestamp(min(item["time"], LAST_MILLIS) // 1000, UTC)
+    return item | {"message": value_text(item["message"]), "time": f"{time:%Y-%m-%dT%H:%M:%SZ}"}
+
+
+def _decoded_actor(actor: Message) -> Message:
+    attributes = {name: _decoded_attribute(stored) for name, stored in actor["attributes"].items()}
+    return actor | {"attributes": attributes, "timers": list(map(_decoded, actor["timers"]))}
+
+
+def _decoded_attribute(stored: Any) -> str | Message:
+    if isinstance(stored, bytes | int):
+        return value_text(stored)
+    return {"size": stored["size"], "rows": [list(map(value_text, row)) for row in stored["rows"]]}
+
+
+# ------------------------------------------------------------------------------------- the answers as lines
+
+
+def _actor_lines(actor: Message) -> Iterator[str]:
+    yield f"{actor['actor']}, version {actor['version']}"
+    for name, value in actor["attributes"].items():
+        note = "  # kept for another version of the class" if name.endswith(KEPT) else ""
+        text = value if isinstance(value, str) else f"Table with {counted(value['size'], 'row')}"
+        yield f"  {name.removesuffix(KEPT)} = {text}{note}"
+        if not isinstance(value, str):
+            yield from (f"    {key}: {row}" for key, row in value["rows"])
+            yield from _more("    ", value["size"] - len(value["rows"]))
+    if actor["timers"]:
+        yield from ("", f"{counted(actor['timer_count'], 'timer')}:")
+    for timer in actor["timers"]:
+        again = f", then every {timer['interval'] / 1000:,g} s" if timer["interval"] else ""
+        yield f"  {timer['id']}  at {timer['time']}{again}: {clipped(timer['message'])}"
+    yield from _more("  ", actor["timer_count"] - len(actor["timers"]))
+
+
+def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
+    yield outbox_summary(outbox)
+    if outbox["channels"]:
+        yield from ("", "Waiting, the first from each sender to each receiver:")
+    for item in outbox["channels"]:
+        what = f"timer of {item['receiver']}, due" if item["timer"] else f"{_route(item)}, sent"
+        behind = f", {item['size'] - 1:,} more behind it" if item["size"] > 1 else ""
+        yield f"  {item['id']}  {what} {item['time']}{behind}"
+        yield f"    {clipped(item['message'])}"
+        yield f"    {item['problem'] or 'no error so far: it is on its way, or `receive` has not returned'}"
+    listed = sum(item["size"] for item in outbox["channels"] if not item["timer"])
+    yield from _more("  ", outbox["waiting"] - listed)
+    if outbox["letters"]:
+        yield from ("", "Dead letters:")
+    for item in outbox["letters"]:
+        yield f"  {item['id']}  {_route(item)}, failed {item['time']}"
+        yield from (f"    {clipped(item['message'])}", f"    {item['error']}")
+    yield from _more("  ", outbox["dead"] - len(outbox["letters"]))
+    if outbox["letters"]:
+        yield from ("", "Remove the cause, and send a dead letter again. Or drop it:")
+        yield from (f"  casty actors outbox --{op} ID{options}" for op in ("retry", "drop"))
+
+
+def _route(item: Message) -> str:
+    return f"from {item['sender']} to {item['receiver']}" + (f" on {item['node']}" if item["node"] else "")
+
+
+def _more(indent: str, count: int) -> list[str]:
+    return [f"{indent}… and {count:,} more"] if count > 0 else []

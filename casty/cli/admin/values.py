@@ -1,0 +1,80 @@
+"""Stored values as text, without the classes of the application. Pure.
+
+All stored text is untrusted: a key or a name in a message may contain escape sequences of a terminal.
+"""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+from casty.base.text import printable
+from casty.replication.layout import id_of
+from casty.replication.schema import TIMER_TYPE
+from casty.wire import _protocol as p
+from casty.wire.dataclass_codec import OPTIONAL
+from casty.wire.extensions import DECODERS
+from casty.wire.packing import is_array, is_map, unpack
+from casty.wire.records import UNSET
+
+
+def value_text(stored: bytes | int) -> str:
+    """A value as Python would write it, such as `Hold(who='ann', seats=2)`. An int is the size of a value that
+    was too large for the answer. Never raises."""
+    if isinstance(stored, int):
+        return f"<{stored:,} bytes>"
+    try:
+        return printable(_text(unpack(stored)))
+    except Exception:  # another implementation may have stored any bytes
+        return f"<{len(stored):,} bytes that are no value>"
+
+
+def _text(value: Any) -> str:
+    if is_map(value):
+        return "{" + ", ".join(f"{_text(key)}: {_text(item)}" for key, item in value.items()) + "}"
+    if is_array(value):
+        return f"[{', '.join(map(_text, value))}]"
+    if isinstance(value, tuple):
+        code, body = cast("tuple[int, bytes]", value)
+        return _extension(code, body if code in p.EXT_RAW else unpack(body))
+    return repr(value)
+
+
+def _extension(code: int, body: Any) -> str:
+    match code:
+        case p.EXT_DATACLASS:
+            return _record(*body)
+        case p.EXT_ENUM:
+            return f"{_class_name(body[0])}({_text(body[1])})"
+        case p.EXT_REF:
+            return f"<ref {body[1]}>"
+        case p.EXT_TUPLE:
+            return f"({_text(body)[1:-1]}{',' * (len(body) == 1)})"
+        case p.EXT_SET | p.EXT_FROZENSET:
+            items = "{" + _text(body)[1:-1] + "}" if body else ""
+            return f"frozenset({items})" if code == p.EXT_FROZENSET else items or "set()"
+        case p.EXT_DEQUE:
+            return f"deque({_text(body[0])}{'' if body[1] is None else f', maxlen={body[1]}'})"
+        case p.EXT_DEFAULTDICT:
+            return f"defaultdict({body[0]}, {_text(body[1])})"
+        case p.EXT_COUNTER:
+            return f"Counter({_text(body)})"
+        case p.EXT_DATETIME | p.EXT_DATE | p.EXT_TIME:
+            text, _, zone = (body, 0, None) if code == p.EXT_DATE else body
+            return f"{text.replace('.000000', '', 1)}{f'[{zone}]' if zone else ''}"
+        case _:
+            return repr(DECODERS[code](body)).removeprefix("datetime.")
+
+
+def _record(name: str, fields: dict[str, Any]) -> str:
+    if name == TIMER_TYPE:
+        return f"<timer {id_of(fields['key'])}>"
+    texts = (
+        f"{key.removesuffix(OPTIONAL)}={_text(unpack(value) if key.endswith(OPTIONAL) else value)}"
+        for key, value in fields.items()
+        if key != UNSET
+    )
+    return f"{_class_name(name)}({', '.join(texts)})"
+
+
+def _class_name(name: str) -> str:
+    return name.rpartition(":")[2].rpartition("<locals>.")[2]

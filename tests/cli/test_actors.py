@@ -1,0 +1,267 @@
+"""`casty actors`, and what `casty status` says about replicated actors: whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import re
+import shlex
+from collections import Counter, defaultdict, deque
+from collections.abc import Awaitable, Callable
+from contextlib import redirect_stdout
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, Timer
+from casty.cli.admin.actors import run_actors
+from casty.cli.admin.report import OUTBOX_SECONDS, State
+from casty.cli.admin.status import look, shown
+from casty.cli.admin.values import value_text
+from casty.cli.arguments import parse
+from casty.cluster.replicas.service import ITEMS_MAX, ReplicaService
+from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
+from casty.testing import Cluster, run
+from casty.wire.packing import extension, pack
+from casty.wire.types import TypeRegistry
+from casty.wire.value_codec import ValueCodec
+from tests.cli.page import COMMAND, PAGE
+
+EVIL = "\x1b[2J\x9b\x7f\r\u202e"
+VARYING = re.compile(r"\S+Z|\d+ s|(?<=here or on ).*")
+"""Times, and the nodes that the leader has asked."""
+
+
+@dataclass(frozen=True)
+class Hold:
+    who: str
+    seats: int = 1
+
+
+@dataclass(frozen=True)
+class Expire:
+    hold: int
+
+
+@dataclass(frozen=True)
+class Pay:
+    hold: int
+
+
+@dataclass(frozen=True)
+class Charge:
+    who: str
+    cents: int
+
+
+class Seat(Enum):
+    FRONT = 1
+
+
+type Message = Hold | Expire | Pay | str | float
+
+
+class Event(ReplicatedActor[Message]):
+    """A str makes it fail, and a float starts a timer that repeats such a str."""
+
+    def __init__(self) -> None:
+        self.free = 100
+        self.holds = Table[int, Hold]()
+        self.last: Timer | None = None
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Hold():
+                self.free -= msg.seats
+                self.holds[hold := len(self.holds) + 1] = msg
+                self.last = ctx.send_after(600, Expire(hold))
+            case Pay(hold):
+                await ctx.ref("payments").send(Charge(self.holds[hold].who, 2500))
+            case Expire(hold):
+                self.free += self.holds.pop(hold).seats
+            case str():
+                raise ValueError(msg)
+            case _:
+                ctx.send_every(msg, EVIL)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.register_type(Charge)
+    system.replicate("event", Event)
+
+
+async def casty(system: DistributedActorSystem, line: str) -> str:
+    """The output of a command."""
+    arguments = parse(shlex.split(line)[1:])
+    arguments.options = ""
+    with redirect_stdout(io.StringIO()) as out:
+        assert await run_actors(system, arguments) == 0
+    return out.getvalue()
+
+
+async def outbox(system: DistributedActorSystem) -> Any:
+    return json.loads(await casty(system, "casty actors outbox --json"))
+
+
+async def tell(system: DistributedActorSystem, name: str, *messages: Message) -> None:
+    event = await system.lookup(name, Event)
+    for message in messages:
+        await event.ask(message)
+
+
+def with_events(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> None:
+    async def main() -> None:
+        cluster = Cluster()
+        await test(cluster, await cluster.start(3, setup))
+
+    run(main)
+
+
+def test_the_commands_print_what_the_page_says() -> None:
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/2027-jazz", Hold("bob"), Expire(1))
+        await tell(system, "event/2026-gala", Hold("bob"))
+        await asyncio.sleep(300)
+        await tell(system, "event/2027-opera", Hold("ann", 2), Hold("bob"), Pay(1), Pay(2))
+        await asyncio.sleep(310)
+        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", PAGE.read_text(), re.S)))
+        assert len(commands) == 4
+        for _, line, expected in commands:
+            output = await casty(system, line)
+            assert VARYING.sub("", output) == VARYING.sub("", expected)
+
+    with_events(test)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        *(None, True, 1.5, 2**80, EVIL, b"\x1b", (), (1,), (1, [2]), set[int](), {1}, frozenset({1}), 1j),
+        *({(1, 2): {"a": UUID(int=1)}}, Decimal("1.10"), deque([1]), deque([1], 2), Counter("a")),
+    ],
+    ids=repr,
+)
+def test_a_built_in_value_is_shown_as_python_shows_it(value: object) -> None:
+    assert value_text(ValueCodec(TypeRegistry(), stored=True).encode(value)) == repr(value)
+
+
+def test_other_values_are_shown_without_their_classes() -> None:
+    value = [
+        *(Hold("ann"), Seat.FRONT, defaultdict(list, a=[1]), timedelta(1)),
+        *(date(2027, 1, 2), datetime(2027, 1, 2, 3, tzinfo=UTC)),
+    ]
+    assert value_text(ValueCodec(TypeRegistry(), stored=True).encode(value)) == (
+        "[Hold(who='ann', seats=1), Seat(1), defaultdict(list, {'a': [1]}), timedelta(days=1), "
+        "2027-01-02, 2027-01-02T03:00:00+00:00]"
+    )
+    assert value_text(pack(extension(1, pack([f"m:{EVIL}", {EVIL: 1}])))).isprintable()
+    assert value_text(b"\xc1") == "<1 bytes that are no value>"
+    assert value_text(pack(extension(99, b"\0"))) == "<3 bytes that are no value>"
+
+
+def test_stored_text_never_reaches_the_terminal() -> None:
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/\u202e", Hold(EVIL), 1.0)
+        await asyncio.sleep(2)
+        for command in ("list event", "show event/\u202e", "outbox"):
+            for option in ("", "--json"):
+                output = await casty(system, f"casty actors {command} {option}")
+                assert "\\u202e" in output
+                assert output.replace("\n", "").isprintable()
+
+    with_events(test)
+
+
+def test_a_long_list_says_how_much_is_left_out() -> None:
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/a", Hold("a" * 20_000), *[Hold("ann")] * (ITEMS_MAX + 1))
+        output = await casty(system, "casty actors show event/a")
+        assert output.count("… and 2 more") == 2
+        assert re.search(r"1: <20,0\d\d bytes>", output)
+        with pytest.raises(ActorNotFoundError, match="'event/b'"):
+            await casty(system, "casty actors show event/b")
+
+    with_events(test)
+
+
+def test_dropping_a_dead_letter_twice_leaves_its_timer() -> None:
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/a", 60.0)
+        await asyncio.sleep(61)
+        (letter,) = (await outbox(system))["letters"]
+        await cluster.kill(await cluster.leader())
+        await cluster.leader()
+        assert "is dropped" in await casty(system, f"casty actors outbox --drop {letter['id']}")
+        for op in ("drop", "retry"):
+            with pytest.raises(ChangeRefusedError, match="has the id"):
+                await casty(system, f"casty actors outbox --{op} {letter['id']}")
+        after = await outbox(system)
+        assert (after["dead"], after["timers"]) == (0, 1)
+
+    with_events(test)
+
+
+def test_a_change_without_an_answer_is_not_called_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    change = ReplicaService._change
+
+    async def lose_answer(service: ReplicaService, name: str, *, is_retry: bool) -> bool:
+        if await change(service, name, is_retry=is_retry):
+            raise CommitUncertainError("the leader has changed")
+        return False
+
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/a", Hold("ann"), Pay(1))
+        (waiting,) = (await outbox(system))["channels"]
+        with pytest.raises(CommitUncertainError, match="may have done it"):
+            await casty(system, f"casty actors outbox --drop {waiting['id']}")
+        assert (await outbox(system))["waiting"] == 0
+
+    monkeypatch.setattr(ReplicaService, "_change", lose_answer)
+    with_events(test)
+
+
+def test_the_status_says_when_the_outbox_needs_attention() -> None:
+    """Its exit status stays 0, because a deploy that waits for it may be the remedy."""
+
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        async def status() -> str:
+            report = await look(system)
+            text = shown(report, "")
+            assert (report.exit_status, report.summary()["outbox"]["needs_attention"]) == (
+                0,
+                "attention" in text,
+            )
+            return text
+
+        assert "outbox" not in await status()
+        await tell(system, "event/a", Hold("ann"), Pay(1))
+        assert (await status()).endswith("has 1 waiting message (the oldest for 0 s) and 0 dead letters.")
+        await asyncio.sleep(OUTBOX_SECONDS)
+        assert (await status()).endswith("It needs attention:\n  casty actors outbox")
+        await casty(system, f"casty actors outbox --drop {(await outbox(system))['channels'][0]['id']}")
+        await tell(system, "event/a", 1.0)
+        await asyncio.sleep(2)
+        assert "0 waiting messages and 1 dead letter. It needs attention" in await status()
+
+    with_events(test)
+
+
+def test_the_status_names_a_member_that_lacks_a_class() -> None:
+    async def add(node: DistributedActorSystem) -> None:
+        node.replicate("fair", Event)
+
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        assert (await look(system)).exit_status == 0
+        for node in ("n1", "n2"):
+            await cluster.run_on(node, add)
+        report = await look(system)
+        assert report.troubles == {"n3": State.LACKS}
+        assert "Other members have the replicated actors 'fair'." in shown(report, "")
+
+    with_events(test)
