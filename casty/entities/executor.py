@@ -143,6 +143,19 @@ class Executor:
             transaction.fire_timer(*timer)
         return self.in_context(call.context, self._run, transaction, call.message)
 
+    def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
+        """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does
+        not run. Raises UnreadableError, and the errors of `Transaction.check`."""
+        transaction = Transaction(self.environment, data, address, Millis(0), None)
+        token = current.set(transaction)
+        try:
+            if message is None:
+                transaction.check(self.entity_types[transaction.name])
+            else:
+                self._decode(transaction, message)
+        finally:
+            current.reset(token)
+
     def _run(self, transaction: Transaction, data: bytes) -> Result:
         current.set(transaction)
         entity_type, message = self._decode(transaction, data)

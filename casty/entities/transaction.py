@@ -23,7 +23,7 @@ from casty.base.arguments import checked_seconds
 from casty.base.sorted_map import SortedMap
 from casty.entities.actor import Recipient, ReplicatedActor, ReplicatedContext
 from casty.entities.entity_type import EntityType, ShapeError
-from casty.entities.table import Rows, Table
+from casty.entities.table import Rows, Table, split_row
 from casty.errors import SerializationError
 from casty.raft.types import Millis
 from casty.replication import layout
@@ -160,6 +160,23 @@ class Transaction(ReplicatedContext[Any]):
             raise UnreadableError("UnreadableState", text) from error
         self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
         return entity_type.create(values)
+
+    def check(self, entity_type: EntityType) -> None:
+        """Loads the actor, and reads each row of its tables without keeping it.
+
+        Raises like `load`, and like `save` if the attributes that `migrate` has returned cannot be saved.
+        """
+        actor = self.load(entity_type)
+        used = set(map(id, entity_type.values_of(actor).values()))
+        for number, table in self._tables.items():
+            if id(table) in used:
+                for _, row in self._data.with_prefix(layout.table_prefix(self.address, number)):
+                    for part in split_row(row):
+                        self._decode_row(part)
+        if self.unreadable is not None:
+            raise self.unreadable
+        if self._stored.keys() != entity_type.attributes:
+            self._encode(entity_type, actor)
 
     def _attribute(self, name: str) -> object:
         stored = self._stored[name]

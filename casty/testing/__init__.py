@@ -1,8 +1,9 @@
 """Tests of actors and clusters in virtual time."""
 
+from casty.testing.backups import check_backup
 from casty.testing.cluster import Cluster
 from casty.testing.fault_runs import run_with_faults
 from casty.testing.probe import Probe
 from casty.testing.virtual_time import run
 
-__all__ = ["Cluster", "Probe", "run", "run_with_faults"]
+__all__ = ["Cluster", "Probe", "check_backup", "run", "run_with_faults"]

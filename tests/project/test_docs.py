@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
+from contextlib import chdir, closing
 from dataclasses import dataclass
 from datetime import date
 from io import BytesIO
@@ -30,6 +30,7 @@ from casty.raft.types import Index
 from tests.cli.page import PAGE, SECONDS, settled, with_output
 from tests.cluster.harness import client, cluster, leader_of, others, pair, until
 from tests.support import DOCS, ROOT, run
+from tests.testing.test_backups import make_backup, version
 
 README = (ROOT / "README.md").read_text()
 GUIDE = (DOCS / "guides" / "guide.md").read_text() + PAGE.read_text()
@@ -404,6 +405,14 @@ def guide_faults() -> None:
 
 README_TESTS = {"run", "check", "cluster", "replicated"}
 """The checker's complaint is in `test_typing.py`."""
+
+
+def guide_check_backup() -> None:
+    with tempfile.TemporaryDirectory() as directory, chdir(directory):
+        make_backup(Path(directory, "monday.casty"))
+        namespace(blocks(GUIDE)["check_backup"][0], setup=version())["test_the_new_version_reads_the_backup"]()
+
+
 GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "actors": guide_actors,
     "supervision": guide_supervision,
@@ -427,6 +436,7 @@ VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "virtual_time": guide_virtual_time,
     "test_cluster": guide_test_cluster,
     "faults": guide_faults,
+    "check_backup": guide_check_backup,
 }
 """They run in virtual time, without an event loop around them."""
 
