@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,7 +15,7 @@ import pytest
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_the_demonstration_loses_nothing() -> None:
-    """COMMIT-4, SNAP-8, MEMBERS-8: leaders die under load, and other machines take the place of all three."""
+    """COMMIT-4, SNAP-8, MEMBERS-8, ACTOR-57, ACTOR-58: leaders die under load, and all nodes are replaced."""
     done = subprocess.run(
         [sys.executable, "-m", "casty", "demo"],
         stdin=subprocess.DEVNULL,
@@ -25,7 +26,8 @@ def test_the_demonstration_loses_nothing() -> None:
         env=os.environ | {"PYTHONIOENCODING": "ascii:strict", "LC_ALL": "C", "PYTHONUTF8": "0"},
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "every one is there" in done.stdout
+    assert "each arrived exactly once.\nThe accounts have 50000 coins" in done.stdout
+    assert len(re.findall(r"killed .* with [1-9]\d* transfers under way", done.stdout)) == 2
     assert "catches up from the log" in done.stdout
     assert "catches up through a snapshot" in done.stdout
     assert "the cluster has grown to 5" in done.stdout
@@ -48,7 +50,7 @@ def test_an_interrupted_demonstration_says_nothing_more() -> None:
         encoding="utf-8",
     ) as demo:
         assert demo.stdout is not None
-        assert any("killed (SIGKILL" in line for line in demo.stdout)  # commands are under way
+        assert any("killed (SIGKILL" in line for line in demo.stdout)  # transfers are under way
         demo.send_signal(signal.SIGINT)
         _, errors = demo.communicate(timeout=30)
         assert (demo.returncode, errors) == (130, "")

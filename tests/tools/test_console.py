@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from casty.cli.demo.view import LiveView, PlainView, Row, Tally, open_view
+from casty.cli.demo.view import LiveView, PlainView, Row, open_view
 from casty_console import PLAIN, argument, complain, is_coloured, json_text
 from tests.support import ROOT, syntax_tree
 
@@ -195,7 +195,7 @@ def test_the_demonstration_draws_as_the_terminal_can(
     assert isinstance(open_view(plain=True), PlainView)
     assert is_coloured() is coloured
     view.event("something " * 30, "good")
-    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], Tally(1, 2, 3))
+    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], 1)
     assert ("\x1b[1;32m" in out.getvalue()) is (live and coloured)
     if live:
         shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]|\r", "", out.getvalue()).splitlines()

@@ -1,2 +1,2 @@
-"""`casty demo`: kills leaders, replaces every machine of a cluster, and proves that no acknowledged command was
-lost."""
+"""`casty demo`: kills leaders, replaces every machine of a cluster, and proves that no transfer between
+replicated actors was lost or repeated."""

@@ -1,12 +1,11 @@
-"""Runs one node of the demonstration; one of the nodes also hosts the chat room."""
+"""Runs one node of the demonstration."""
 
 from __future__ import annotations
 
-import os
 import sys
 
 from casty.cli.arguments import parse
-from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
+from casty.cli.demo.bank import Account, Auditor
 from casty.cli.node import signals
 from casty.cli.node.run import run_node
 from casty.cluster.system import DistributedActorSystem
@@ -14,10 +13,8 @@ from casty_console import program
 
 
 async def _prepare(system: DistributedActorSystem) -> None:
-    for kind in (Join, Message, GetUsers, GetHistory):
-        system.register_type(kind)
-    if os.environ.get("CASTY_DEMO_ROOM"):
-        await system.spawn(ChatRoom, name="general", room_name="General")
+    system.replicate("account", Account)
+    await system.spawn(Auditor, name="auditor")
 
 
 @program

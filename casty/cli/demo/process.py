@@ -17,13 +17,12 @@ STOP_SECONDS = 5.0
 class NodeProcess:
     """One node process. It can be killed, and started again with the same data directory."""
 
-    def __init__(self, node_id: str, folder: Path, *, size: int, hosts_room: bool) -> None:
+    def __init__(self, node_id: str, folder: Path, *, size: int) -> None:
         self.node_id = node_id
         self.listen = ""
         self._data = folder / node_id
         self._log = folder / f"{node_id}.log"
         self._size = size
-        self._hosts_room = hosts_room
         self._process: asyncio.subprocess.Process | None = None
 
     @property
@@ -41,8 +40,6 @@ class NodeProcess:
         command += ["--data-dir", str(self._data), "--size", str(self._size), "--seeds", ",".join(seeds)]
         command += ["--heartbeat-ms", "100", "--election-ms", "400", "--kept-entries", "0"]
         environment = os.environ | {"CF_EXIT_ON_EOF": "1"}
-        if self._hosts_room:
-            environment["CASTY_DEMO_ROOM"] = "1"
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *command,

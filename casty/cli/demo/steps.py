@@ -5,22 +5,23 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import itertools
+import hashlib
 import logging
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from casty.base.platform import absolute
-from casty.cli.demo.chat import ChatRoom, GetHistory, GetUsers, Join, Message
+from casty.cli.demo.bank import ACCOUNTS, DELAY_SECONDS, OPENING_BALANCE, Statement
 from casty.cli.demo.load import Load
 from casty.cli.demo.process import NodeProcess
-from casty.cli.demo.view import LiveView, Row, Tally, View, open_view
+from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import ActorUnavailableError, AskTimeoutError
+from casty.errors import ActorUnavailableError, AskTimeoutError, CastyError
 from casty_console import complain
 
 FIRST = ("n1", "n2", "n3")
@@ -57,7 +58,7 @@ def run_demo(arguments: argparse.Namespace) -> int:
                 return EXIT_USAGE
         try:
             summary = asyncio.run(_run(folder, view))
-        except (DemoFailedError, RuntimeError, TimeoutError) as error:
+        except (DemoFailedError, CastyError, RuntimeError, TimeoutError) as error:
             view.close()
             complain(f"\nThe demonstration failed: {error}")
             return 1
@@ -84,7 +85,7 @@ async def _run(folder: Path, view: View) -> str:
 async def _start(nodes: dict[str, NodeProcess], names: Sequence[str], folder: Path, view: View) -> None:
     """Starts new nodes at the same time. They know those that run already."""
     seeds = [node.listen for node in nodes.values() if node.is_running]
-    new = {who: NodeProcess(who, folder, size=len(FIRST), hosts_room=who == FIRST[0]) for who in names}
+    new = {who: NodeProcess(who, folder, size=len(FIRST)) for who in names}
     nodes |= new
     await asyncio.gather(*(node.start(seeds) for node in new.values()))
     for who, node in new.items():
@@ -110,9 +111,7 @@ class _Show:
         looking = asyncio.create_task(self._look())
         try:
             await self._form()
-            await self._chat()
-            self._load.start()
-            await self._until(lambda: len(self._load.acknowledged) >= 300, "300 commands")
+            await self._begin_transfers()
             for step in (
                 partial(self._fail_over, "catches up from the log", compact=False),
                 partial(self._fail_over, "catches up through a snapshot", compact=True),
@@ -134,15 +133,13 @@ class _Show:
         await self._until(lambda: self._leader() is not None, "a leader")
         self._view.event(f"a cluster of {len(FIRST)} has formed; {self._leader()} leads", "good")
 
-    async def _chat(self) -> None:
-        """Uses the chat room, an actor on one node, from this process."""
-        room = await self._system.lookup("general", ChatRoom, timeout=5.0)
-        await room.send(Join("demo"))
-        await room.send(Message("demo", "Hello from another process!"))
-        users, history = await room.ask(GetUsers()), await room.ask(GetHistory())
+    async def _begin_transfers(self) -> None:
+        await self._load.start()
+        self._view.event(f"{len(ACCOUNTS)} accounts are replicated actors, with {OPENING_BALANCE} coins each")
         self._view.event(
-            f"chat room 'general' found on {room.node_id}: users {users}, {len(history)} message(s)"
+            f"a transfer takes coins from one, and a timer sends them on after {DELAY_SECONDS:g} s"
         )
+        await self._until(lambda: len(self._load.acknowledged) >= 300, "300 transfers")
 
     async def _fail_over(self, how: str, *, compact: bool) -> None:
         """Kills the leader under load, checks that the others continue, and starts it again."""
@@ -150,16 +147,18 @@ class _Show:
         if victim is None:
             raise DemoFailedError("there was no leader to kill")
         node = self._nodes[victim]
-        pid = node.pid
+        pid, under_way = node.pid, await self._under_way(victim)
         await node.kill()
         self._statuses.pop(victim, None)
         before = len(self._load.acknowledged)
-        self._view.event(f"leader {victim} killed (SIGKILL, process {pid})", "bad")
+        self._view.event(
+            f"leader {victim} killed (SIGKILL, process {pid}) with {under_way} transfers under way", "bad"
+        )
         await self._until(lambda: self._leader() not in (None, victim), "another leader")
         self._view.event(f"{self._leader()} leads now, in term {self._term()}", "good")
         await asyncio.sleep(self._pause)
-        await self._until(lambda: len(self._load.acknowledged) >= before + 300, "300 more commands")
-        self._view.event("the work went on: 300 more commands acknowledged without it")
+        await self._until(lambda: len(self._load.acknowledged) >= before + 300, "300 more transfers")
+        self._view.event("the work went on: 300 more transfers acknowledged without it")
         if compact:
             await self._compact()
         await node.start([other.listen for other in self._nodes.values() if other.is_running])
@@ -204,37 +203,35 @@ class _Show:
         await self._until(lambda: self._leader() is not None, "a leader")
 
     async def _prove(self) -> str:
-        """Checks that all states are equal and contain every acknowledged command."""
-        keys = sorted(self._load.acknowledged)
-        there = [await self._are_there(keys[i : i + 200]) for i in range(0, len(keys), 200)]
-        lost = [key for key, is_there in zip(keys, itertools.chain(*there), strict=True) if not is_there]
-        if lost:
-            raise DemoFailedError(f"{len(lost)} acknowledged commands were lost, such as {', '.join(lost[:5])}")
-        await self._until(self._is_settled, "all nodes to apply everything")
-        digests = {who: (await self._ask(who, {"op": "digest"}))["sha256"] for who in self._nodes}
-        if len(set(digests.values())) != 1:
-            found = ", ".join(f"{who} has {digest}" for who, digest in digests.items())
-            raise DemoFailedError(f"the states differ: {found}")
+        """Checks that all nodes have the same accounts, and that each transfer has arrived once."""
+        end = asyncio.get_running_loop().time() + STEP_SECONDS
+        while (left := sum([await self._under_way(who) for who in self._nodes])) > 0:
+            if asyncio.get_running_loop().time() > end:
+                raise DemoFailedError(f"{left} timers and messages still wait after {STEP_SECONDS:g} s")
+            await asyncio.sleep(PERIOD)
+        statements, *others = [await self._statements(who) for who in self._nodes]
+        if any(other != statements for other in others):
+            raise DemoFailedError(f"the accounts on {', '.join(self._nodes)} differ")
+        arrivals = sum((Counter(arrived) for _, arrived in statements), Counter[int]())
+        done, total = Counter(self._load.acknowledged), sum(balance for balance, _ in statements)
+        if arrivals != done or total != OPENING_BALANCE * len(ACCOUNTS):
+            lost, extra = (done - arrivals).total(), (arrivals - done).total()
+            raise DemoFailedError(f"{lost} transfers were lost and {extra} repeated; the total is {total}")
         return (
-            f"\n{len(self._load.acknowledged)} commands were acknowledged, and every one is there.\n"
-            f"{len(self._load.uncertain)} more were under way when a node died, and may or may not be.\n"
+            f"\n{len(done)} transfers were acknowledged, and each arrived exactly once.\n"
+            f"The accounts have {total} coins, as at the start.\n"
             f"2 leaders were killed, and a disk was deleted; {', '.join(self._leaders)} led in turn.\n"
-            f"None of the first {len(FIRST)} machines is left. "
-            f"{', '.join(self._nodes)} have the same state: {digests.popitem()[1][:16]}…"
+            f"None of the first {len(FIRST)} machines is left. {', '.join(self._nodes)} have the same state: "
+            f"{hashlib.sha256(repr(statements).encode()).hexdigest()[:16]}…"
         )
 
-    async def _are_there(self, keys: list[str]) -> list[bool]:
-        """Whether each key has its value. The read goes through the log, so it comes after all acknowledged
-        commands."""
-        return await asyncio.gather(*map(self._is_there, keys))
+    async def _statements(self, who: str) -> list[Statement]:
+        return [await self._system.ref(who, "auditor").ask(name) for name in ACCOUNTS]
 
-    async def _is_there(self, key: str) -> bool:
-        while True:
-            leader = self._system.ref(self._leader() or next(iter(self._nodes)), "$kv")
-            answer = await leader.ask({"op": "get", "key": key})
-            if answer["ok"]:
-                return bool(answer["value"] == key[::-1])
-            await asyncio.sleep(PERIOD)  # another node leads now
+    async def _under_way(self, who: str) -> int:
+        """The timers and the messages between accounts that a node stores."""
+        outbox = (await self._system.ref(who, "$cluster").ask({"op": "status"}))["outbox"]
+        return int(outbox["timers"] + outbox["waiting"])
 
     # ------------------------------------------------------------------------------------ node status
 
@@ -248,9 +245,7 @@ class _Show:
             leader = self._leader()
             if leader is not None and self._leaders[-1:] != [leader]:
                 self._leaders.append(leader)
-            load = self._load
-            tally = Tally(len(load.acknowledged), load.refused, len(load.uncertain))
-            self._view.update([self._row(who) for who in self._nodes], tally)
+            self._view.update([self._row(who) for who in self._nodes], len(self._load.acknowledged))
             await asyncio.sleep(PERIOD)
 
     async def _ask(self, who: str, request: dict[str, Any]) -> dict[str, Any]:
@@ -282,10 +277,6 @@ class _Show:
             return False
         mine, leader = self._statuses[who], self._statuses[self._leader() or who]
         return bool(mine["last_applied"] > 0 and leader["commit_index"] - mine["last_applied"] <= 200)
-
-    def _is_settled(self) -> bool:
-        ends = {(s["last_log_index"], s["last_applied"]) for s in self._statuses.values()}
-        return self._statuses.keys() == self._nodes.keys() and len(ends) == 1 and all(a == b for a, b in ends)
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:

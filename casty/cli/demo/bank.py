@@ -1,0 +1,69 @@
+"""The actors of the demonstration: replicated accounts that pay each other, and an auditor on each node."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from casty import Actor, Context, Query, ReplicatedActor, ReplicatedContext, Request, Table
+
+ACCOUNTS = [f"account/{number}" for number in range(50)]
+OPENING_BALANCE = 1000
+DELAY_SECONDS = 1.0
+"""The money of a transfer is in no account for so long. A lost timer or message would change the total."""
+
+type Statement = tuple[int, dict[int, int]]
+"""The balance of an account, and how often each transfer to it has arrived."""
+
+
+@dataclass(frozen=True)
+class Transfer(Request[None]):
+    number: int
+    to: str
+    amount: int
+
+
+@dataclass(frozen=True)
+class Due:
+    transfer: Transfer
+
+
+@dataclass(frozen=True)
+class Deposit:
+    transfer: Transfer
+
+
+@dataclass(frozen=True)
+class GetStatement(Query[Statement]):
+    pass
+
+
+type Message = Transfer | Due | Deposit | GetStatement
+
+
+class Account(ReplicatedActor[Message]):
+    """Pays at once, and sends the money when a timer fires. It has no code for failures."""
+
+    def __init__(self) -> None:
+        self.balance = OPENING_BALANCE
+        self.arrivals = Table[int, int]()
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Transfer():
+                self.balance -= msg.amount
+                ctx.send_after(DELAY_SECONDS, Due(msg))
+            case Due(transfer):
+                await ctx.ref(transfer.to, Account).send(Deposit(transfer))
+            case Deposit(transfer):
+                self.balance += transfer.amount
+                self.arrivals[transfer.number] = self.arrivals.get(transfer.number, 0) + 1
+            case GetStatement():
+                ctx.reply((self.balance, dict(self.arrivals)), to=msg)
+
+
+class Auditor(Actor[str]):
+    """Replies with the statement of the account with that name, as its own node stores it."""
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        account = await ctx.system.lookup(msg, Account)
+        ctx.reply(await account.ask(GetStatement()))
