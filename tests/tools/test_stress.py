@@ -6,6 +6,7 @@ import os
 import shlex
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice
 from pathlib import Path
@@ -23,11 +24,15 @@ from stress.members.node import Banks
 from stress.members.plan import draw_plan
 from stress.nodes import CheckError
 from stress.rounds import Rounds
+from stress.transfers import run as transfers
+from stress.transfers.checks import Books
+from stress.transfers.node import Transfer
 from tests.support import ROOT
 
 PLANS: dict[str, Callable[[int], Iterator[object]]] = {
     "members": draw_plan,
     "actors": actors.draw_plan,
+    "transfers": transfers.draw_plan,
     "load": lambda seed: load.draw_plan(seed, 30)[1],
 }
 
@@ -61,6 +66,14 @@ def test_a_short_run_of_members_passes(tmp_path: Path) -> None:
 def test_a_short_run_of_actors_passes(tmp_path: Path) -> None:
     printed = short_run(tmp_path, "actors --seed 1 --pause 2", actors.draw_plan(1, 2), rounds=2)
     assert "'unreachable': " in printed
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_short_run_of_transfers_passes(tmp_path: Path) -> None:
+    """ACTOR-57, ACTOR-58, ACTOR-62. Four rounds have each kind of fault."""
+    printed = short_run(tmp_path, "transfers --seed 1 --pause 0.5", transfers.draw_plan(1, 0.5), rounds=4)
+    assert all(fault in printed for fault in transfers.Fault)
 
 
 @pytest.mark.slow
@@ -173,6 +186,35 @@ def test_a_bank_reports_lost_money() -> None:
     assert copy.get("a") == 1
     copy.restore(banks.snapshot().replace(b"70", b"60"))
     assert copy.get("a") == "a total of 490 after 1 transfers"
+
+
+@pytest.mark.parametrize(
+    ("answer", "balances", "steps", "charges", "difference"),
+    [
+        (True, (70, 130), "debit timer credit", "a a", None),
+        (None, (70, 130), "debit timer credit", "a", None),
+        (None, (100, 100), "", "", None),
+        (True, (100, 100), "", "", "the debit of transfer 7 happened 0 times"),
+        (False, (70, 130), "debit timer credit", "a", "the debit of transfer 7 happened 1 times"),
+        (None, (70, 100), "debit timer", "a", "the total is 170"),
+        (True, (80, 120), "debit timer credit", "a", "account 0 has 80"),
+        (True, (70, 130), "debit timer timer credit", "a", "the timer of transfer 7 happened 2 times"),
+        (True, (70, 130), "debit credit", "a", "the timer of transfer 7 happened 0 times"),
+        (True, (70, 130), "debit timer credit", "", "charged with 0 ids"),
+        (True, (70, 130), "debit timer credit", "a b", "charged with 2 ids"),
+        (None, (100, 100), "", "a", "charged with 1 ids"),
+    ],
+)
+def test_a_wrong_step_of_a_transfer_is_found(
+    answer: bool | None, balances: tuple[int, int], steps: str, charges: str, difference: str | None
+) -> None:
+    books = Books()
+    books.answers[Transfer(7, source=0, target=1, amount=30, delay=1.0)] = answer
+    source = Counter((step, 7) for step in steps.split() if step != "credit")
+    target = Counter((step, 7) for step in steps.split() if step == "credit")
+    lines = [f"7 {delivery}" for delivery in charges.split()]
+    found = books.differences([(balances[0], source), (balances[1], target)], lines)
+    assert found == [] if difference is None else difference in found[0]
 
 
 def test_more_tasks_or_memory_are_found() -> None:

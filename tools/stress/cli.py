@@ -29,8 +29,9 @@ from stress.load import run as load
 from stress.members import run as members
 from stress.nodes import CheckError
 from stress.rounds import Rounds
+from stress.transfers import run as transfers
 
-WORKLOADS = {"members": members, "actors": actors, "load": load}
+WORKLOADS = {"members": members, "actors": actors, "transfers": transfers, "load": load}
 """Each module has `SECONDS`, `add_options(parser)` and `stress(options, folder, rounds)`."""
 
 

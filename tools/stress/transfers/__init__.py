@@ -1,0 +1,1 @@
+"""The workload `transfers`: replicated actors move money while their nodes fail."""
