@@ -83,6 +83,7 @@ def test_the_chart_shows_the_fastest_first() -> None:
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
+        (["replicated", "--tls"], "the group replicated has no --tls"),
         (["--json", "nowhere/a.json"], "there is no folder nowhere"),
     ],
 )
@@ -131,6 +132,19 @@ def test_a_short_run_measures_everything(
         roles = {"local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
     ElementTree.parse(tmp_path / "a.svg")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
+    """For the leader and for a follower, where they differ."""
+    file = tmp_path / "a.json"
+    command = [*COMMAND, "replicated", "--actors", "1500", "--rounds", "1", "--json", str(file)]
+    ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+    assert (ended.returncode, ended.stderr) == (0, "")
+    figures = json.loads(file.read_text(encoding="utf-8"))["replicated"]
+    assert [each["unit"] for each in figures] == ["MB", "MB", "ms", "×", "%", "%"]
+    assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
 
 
 @pytest.mark.slow

@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
+from bench import replicated
 from bench.chart import chart_of
 from bench.compare import GROUPS, Comparison
 from bench.results import Result
@@ -25,12 +26,16 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
+NAMES: Final = (*GROUPS, "replicated")
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside the least work that each operation needs and other projects (--peers).
 
   local    send, ask and spawn in one process
   remote   ask between two processes
   log      append_command, execute and read_barrier on the leader of a cluster
+
+The group `replicated` runs only if you name it, and takes some minutes. It measures the memory, snapshots,
+tables and timers of replicated actors, and compares them with their targets.
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
 rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.
@@ -43,7 +48,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "tools/bench", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(GROUPS)}; default: all")
+    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last")
     add(
         "--peers",
         nargs="?",
@@ -57,13 +62,22 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     add("--rounds", type=positive, default=10, metavar="N", help="how often to measure each (default: 10)")
     add("--nodes", type=int, choices=NODES, default=3, help="the size of the cluster (default: 3)")
     add("--command", type=positive, default=16, metavar="BYTES", help="the size of a command (default: 16)")
+    add(
+        "--actors",
+        type=positive,
+        default=replicated.ACTORS,
+        metavar="N",
+        help="how many replicated actors; a tenth as many rows and timers (default: %(default)s)",
+    )
     add("--tls", action="store_true", help="encrypt the connections; not with --peers")
     add("--uvloop", action="store_true", help="run Casty and the least work on uvloop")
     add("--json", type=Path, metavar="FILE", help="write all samples to this file")
     add("--svg", type=Path, metavar="FILE", help="draw the results into this file")
     parsed = parser.parse_args(arguments)
-    if unknown := [group for group in parsed.groups if group not in GROUPS]:
-        parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(GROUPS)}")
+    if unknown := [group for group in parsed.groups if group not in NAMES]:
+        parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
+    if "replicated" in parsed.groups and (parsed.tls or parsed.uvloop or parsed.svg):
+        parser.error("the group replicated has no --tls, --uvloop or --svg")
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
@@ -98,13 +112,21 @@ class Run:
         self.parsed = parsed
         self.systems = (CASTY, LEAST, *parsed.peers)
         self.results: list[Result] = []
+        self.figures: list[replicated.Figure] = []
 
     async def measure(self) -> None:
         folder = str(ROOT / "conformance" / "certificates") if self.parsed.tls else ""
         command = {"op": "put", "key": "key-000001", "value": "x" * self.parsed.command}
         options = Options(nodes=self.parsed.nodes, command=command, tls=folder, uvloop=self.parsed.uvloop)
         for group in self.parsed.groups or GROUPS:
-            await Comparison(group, self.parsed.rounds, complain).run(self.systems, options, self.show)
+            if group in GROUPS:
+                await Comparison(group, self.parsed.rounds, complain).run(self.systems, options, self.show)
+            else:
+                await replicated.measure(self.parsed.actors, self.parsed.nodes, self.parsed.rounds, self.note)
+
+    def note(self, figure: replicated.Figure) -> None:
+        self.figures.append(figure)
+        print(figure, flush=True)
 
     def show(self, result: Result) -> None:
         self.results.append(result)
@@ -142,6 +164,7 @@ class Run:
                 system.name: {"version": version_of(system), "note": system.note} for system in self._measured()
             },
             "results": [result.as_json() for result in self.results],
+            "replicated": [figure._asdict() for figure in self.figures],
         }
 
 
@@ -162,7 +185,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             status = EXIT_INTERRUPTED
         finally:
             reaper.dismiss()
-    if run.results:
+    if run.results or run.figures:
         print("", *run.notes(), sep="\n")
         if run.parsed.json:
             run.parsed.json.write_text(json.dumps(run.as_json(), indent=1), encoding="utf-8")

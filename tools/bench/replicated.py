@@ -1,0 +1,218 @@
+"""The group `replicated`: what many replicated actors, rows and timers cost, beside the target of each figure.
+
+Each measurement has a new cluster with default options. `python -m bench.replicated` is one of its members.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import resource
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import batched
+from random import Random
+from typing import Any, Final, NamedTuple
+
+from child import Child, read_line, start
+
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table
+
+ACTORS: Final = 1_000_000
+"""The targets are for this many actors, and for a tenth as many rows and timers."""
+
+BATCH_SIZE: Final = 1000
+"""One message creates at most this many actors or rows."""
+
+MESSAGES: Final = 200
+"""In one round with a table."""
+
+TIMEOUT_SECONDS: Final = 120.0
+
+
+class Figure(NamedTuple):
+    """One result, and the highest value that meets its target."""
+
+    title: str
+    value: float
+    target: float
+    unit: str
+
+    def __str__(self) -> str:
+        verdict = "met" if self.value <= self.target else "MISSED"
+        return f"{self.title:<72}{self.value:>9,.2f} {self.unit:<4}target {self.target:g}: {verdict}"
+
+
+class Device(ReplicatedActor[float]):
+    """A small actor. It counts its messages, and a positive number starts a timer of that many seconds."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.seen = 0.0
+
+    async def receive(self, msg: float, ctx: ReplicatedContext[float]) -> None:
+        self.count, self.seen = self.count + 1, ctx.time
+        if msg > 0:
+            ctx.send_after(msg, 0.0)
+
+
+class Factory(ReplicatedActor[tuple[int, float]]):
+    """Sends one message to each of so many new devices. Their keys begin with its own."""
+
+    async def receive(self, msg: tuple[int, float], ctx: ReplicatedContext[tuple[int, float]]) -> None:
+        count, message = msg
+        for number in range(count):
+            await ctx.ref(f"device/{ctx.key}-{number}", Device).send(message)
+
+
+class Ledger(ReplicatedActor[tuple[int, ...]]):
+    """Adds one to each of these rows."""
+
+    def __init__(self) -> None:
+        self.rows = Table[int, int]()
+
+    async def receive(self, msg: tuple[int, ...], ctx: ReplicatedContext[tuple[int, ...]]) -> None:
+        for row in msg:
+            self.rows[row] = self.rows.get(row, 0) + 1
+
+
+class Cluster(NamedTuple):
+    """Members in processes of their own, and a node in this process that is no member."""
+
+    members: list[Child]
+    client: DistributedActorSystem
+
+    async def ask(self, name: str, message: object) -> None:
+        actor = await self.client.lookup(name, timeout=TIMEOUT_SECONDS)
+        await actor.ask(message, timeout=TIMEOUT_SECONDS)
+
+    async def create(self, count: int, message: float) -> None:
+        """Returns when this many devices have handled the message."""
+        for key, batch in enumerate(batched(range(count), BATCH_SIZE)):
+            await self.ask(f"factory/{key}", (len(batch), message))
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                while await self._count(f"{key}-") < len(batch):
+                    await asyncio.sleep(0.02)
+
+    async def _count(self, prefix: str) -> int:
+        return len([key async for key in self.client.keys("device", prefix=prefix, timeout=TIMEOUT_SECONDS)])
+
+    async def reports(self) -> list[dict[str, Any]]:
+        return [await member.command("report") for member in self.members]
+
+    async def cpu_seconds(self) -> float:
+        """Of all members together."""
+        return float(sum(report["cpu"] for report in await self.reports()))
+
+
+@asynccontextmanager
+async def cluster_of(nodes: int) -> AsyncIterator[Cluster]:
+    async with AsyncExitStack() as stack:
+        members: list[Child] = []
+        for _ in range(nodes):
+            child = await start("-m", __name__, str(nodes), *(each.listen for each in members))
+            members.append(await stack.enter_async_context(child))
+        client = DistributedActorSystem("127.0.0.1", 0, [each.listen for each in members], member=False)
+        yield Cluster(members, await stack.enter_async_context(client))
+
+
+async def many_actors(cluster: Cluster, count: int) -> list[Figure]:
+    """One member after the other takes a snapshot, while messages follow each other without a pause."""
+    await cluster.create(count, 0.0)
+    longest = 0.0
+    for member in cluster.members:
+        await cluster.ask("device/0-0", 0.0)
+        snapshot = asyncio.create_task(member.command("snapshot"))
+        while not snapshot.done():
+            began = time.perf_counter()
+            await cluster.ask("device/0-0", 0.0)
+            longest = max(longest, time.perf_counter() - began)
+        if not snapshot.result():
+            raise RuntimeError("a member has taken no snapshot")
+    peaks = by_role(await cluster.reports(), "peak")
+    return [
+        *(Figure(f"{count:,} actors: peak memory of {role}", peak / 1e6, 500, "MB") for role, peak in peaks),
+        Figure(f"{count:,} actors: longest delay of a message during a snapshot", longest * 1e3, 250, "ms"),
+    ]
+
+
+async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
+    """The two actors take turns. Each message changes one random row."""
+    rng, sizes = Random(0), {"ledger/small": 10, "ledger/large": count}
+    for name, size in sizes.items():
+        for rows in batched(range(size), BATCH_SIZE):
+            await cluster.ask(name, rows)
+
+    async def cost(name: str) -> float:
+        before = await cluster.cpu_seconds()
+        for _ in range(MESSAGES):
+            await cluster.ask(name, (rng.randrange(sizes[name]),))
+        return await cluster.cpu_seconds() - before
+
+    ratio = statistics.median([await cost("ledger/large") / await cost("ledger/small") for _ in range(rounds)])
+    return [Figure(f"a Table of {count:,} rows: CPU time of a message, against 10 rows", ratio, 2, "×")]
+
+
+async def waiting_timers(cluster: Cluster, count: int, seconds: float) -> list[Figure]:
+    """Each timer belongs to another actor, and is due in a day."""
+    await cluster.create(count, 86_400.0)
+    await asyncio.sleep(seconds / 5)  # the followers apply the last entries
+    before = await cluster.reports()
+    await asyncio.sleep(seconds)
+    shares = [
+        last | {"share": (last["cpu"] - first["cpu"]) / (last["time"] - first["time"])}
+        for first, last in zip(before, await cluster.reports(), strict=True)
+    ]
+    title = f"{count:,} waiting timers: share of a core for"
+    return [Figure(f"{title} {role}", 100 * share, 1, "%") for role, share in by_role(shares, "share")]
+
+
+def by_role(reports: list[dict[str, Any]], name: str) -> list[tuple[str, float]]:
+    """The value of the leader, and the highest one of a follower."""
+    roles = sorted({report["role"] for report in reports}, reverse=True)
+    return [(role, max(report[name] for report in reports if report["role"] == role)) for role in roles]
+
+
+async def measure(actors: int, nodes: int, rounds: int, show: Callable[[Figure], None]) -> None:
+    """Calls `show` with each figure. The quiet members are measured for one second a round."""
+    tenth = max(1, actors // 10)
+    parts: list[Callable[[Cluster], Awaitable[list[Figure]]]] = [
+        lambda cluster: many_actors(cluster, actors),
+        lambda cluster: large_table(cluster, tenth, rounds),
+        lambda cluster: waiting_timers(cluster, tenth, rounds),
+    ]
+    for part in parts:
+        async with cluster_of(nodes) as cluster:
+            for figure in await part(cluster):
+                show(figure)
+
+
+async def serve(nodes: str, *seeds: str) -> None:
+    """Runs a member. It answers the lines `snapshot` and `report` until its standard input ends."""
+    with tempfile.TemporaryDirectory() as folder:
+        system = DistributedActorSystem("127.0.0.1", 0, seeds, int(nodes), persistence_dir=folder)
+        for kind in (Device, Factory, Ledger):
+            system.replicate(kind.__name__.lower(), kind)
+        async with system:
+            print(system.listen, flush=True)
+            while line := await read_line():
+                if line == "snapshot\n":
+                    await system.read_barrier()
+                    print(json.dumps(await system.create_snapshot()), flush=True)
+                else:
+                    print(json.dumps(report_of(system)), flush=True)
+
+
+def report_of(system: DistributedActorSystem) -> dict[str, object]:
+    """The peak of the resident memory is in bytes, and the times are in seconds."""
+    peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    role = "the leader" if system.is_leader else "a follower"
+    return {"role": role, "peak": peak, "cpu": time.process_time(), "time": time.monotonic()}
+
+
+if __name__ == "__main__":
+    asyncio.run(serve(*sys.argv[1:]))
