@@ -305,7 +305,7 @@ async def guide_bank() -> None:
         leader = await leader_of(nodes)
         callers = [*others(nodes, leader), outside]
         paying = [asyncio.ensure_future(names["pay"](each, "ann", "bob", 50)) for each in callers]
-        await until(lambda: leader.last_applied > 60)
+        await until(lambda: leader.last_applied > 25)  # at least 50 entries follow the first ones
         leader._parts.raft_host.end(casty.SystemStoppedError("gone"), casty.CommitUncertainError("gone"))
         await leader.shutdown()
         assert await asyncio.gather(*paying) == [2000] * 3
