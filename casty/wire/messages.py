@@ -129,7 +129,7 @@ class LookupResponse(NamedTuple):
     actor_class: str | None = None
     """`module:qualname` of its class, if it was found."""
     replicated: bool | None = None
-    """Whether it is a replicated actor, which every member has (REPLICA-2)."""
+    """Whether it is a replicated actor, which every member has (REPLICA-13)."""
 
 
 class ActorMessage(NamedTuple):

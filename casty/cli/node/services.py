@@ -31,6 +31,7 @@ CAPABILITIES = (
     "checkquorum",
     "reads",
     "sessions",
+    "replicas",
     "skip",
     "members",
     "actors",

@@ -112,7 +112,7 @@ def listen_address(host: str, port: int) -> Address:
 
 
 EVERY_MEMBER: Final = ":"
-"""The id of no node. It stands for the node in a ref to a replicated actor (spec REPLICA-2)."""
+"""The id of no node. It stands for the node in a ref to a replicated actor (spec REPLICA-13)."""
 
 
 def checked_node_id(text: str) -> NodeId:

@@ -1,7 +1,7 @@
 """`Ahead`: the state of the replicated actors with all runs of this leader, committed or not.
 
-It decides what each message, timer and request of an operator appends, and which stored message is next. It
-waits for nothing and sends nothing; `Runner` does that.
+It decides what each message, timer and request of an operator appends, and which stored message is next
+(spec REPLICA-14). It waits for nothing and sends nothing; `Runner` does that.
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ MISTAKES: dict[str, tuple[Script, str]] = {
 
 @in_world
 async def test_a_message_that_fails_changes_nothing(world: World) -> None:
-    """[ACTOR-42], [ACTOR-43]: no state, row, send or timer of it remains."""
+    """[ACTOR-42], [ACTOR-43], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
     await world.start()
     await world.ask("it/a", note(0))
     for script, text in MISTAKES.values():
@@ -199,7 +199,7 @@ async def test_an_ordinary_actor_gets_a_message_until_it_succeeds(
 
 @in_world
 async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
-    """[ACTOR-58]: also if the whole cluster was down at their time."""
+    """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
     await world.start()
 
     def start(self: Scripted, ctx: Context) -> None:

@@ -101,7 +101,7 @@ async def test_a_replicated_actor_is_one_actor_for_all_nodes() -> None:
 
 
 async def test_no_deposit_is_lost_or_made_twice_when_the_leader_ends() -> None:
-    """[ACTOR-40]: the asks go on while the leader shuts down."""
+    """[ACTOR-40], REPLICA-8: the asks go on while the leader shuts down."""
     async with cluster(3) as nodes, client(*nodes) as outside:
         await meshed(outside, *nodes)
         for each in nodes:
@@ -198,7 +198,7 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
 
 
 async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> None:
-    """REPLICA-2: a node that knows nothing of replicated actors can ask them, too."""
+    """REPLICA-13: a node that knows nothing of replicated actors can ask them, too."""
     async with member_and_client() as (_, outside):
         account = outside.ref("n1", "account/1")
         await account.send(Deposit(1))
