@@ -19,6 +19,7 @@ from spec.tools.vectors import (
     kv,
     messaging,
     raft,
+    replicas,
     requests,
     values,
 )
@@ -44,6 +45,7 @@ GROUPS: Final[tuple[Group, ...]] = (
     invalid_semantics.VALUES,
     kv.KV,
     requests.REQUESTS,
+    replicas.REPLICAS,
 )
 
 RETIRED: Final = frozenset(
