@@ -40,6 +40,8 @@ class Compatibility:
         self._renewed_at = -math.inf
         self._schemas: dict[ServerId, Schema | None] = {}
         """The last schema of each other server; None if it sends none, because it is of an older version."""
+        self._checksums: dict[ServerId, int] = {}
+        """Of the bytes that each one has sent. Another implementation may encode an equal schema otherwise."""
         self._configuration: Configuration | None = None
         self._members: dict[NodeId, Schema | None] = {}
         """The schemas of the other servers in the configuration."""
@@ -80,6 +82,7 @@ class Compatibility:
     def learn(self, server: ServerId, data: bytes | None) -> None:
         """Notes the schema of another server; None if it sends none. Raises ValueError if it is invalid."""
         self._schemas[server] = Schema.decode(data) if data is not None else None
+        self._checksums[server] = crc32(data or b"")
         self._find_members()
 
     def follow(self, configuration: Configuration | None) -> None:
@@ -92,7 +95,7 @@ class Compatibility:
         """Forgets the servers that are neither members nor connected."""
         servers = self._configuration.servers if self._configuration is not None else frozenset["ServerId"]()
         for server in self._schemas.keys() - servers - set(connected):
-            del self._schemas[server]
+            del self._schemas[server], self._checksums[server]
 
     def _find_members(self) -> None:
         servers = self._configuration.servers if self._configuration is not None else frozenset["ServerId"]()
@@ -144,8 +147,7 @@ class Compatibility:
 
     def checksum_of(self, server: ServerId) -> int:
         """The `checksum` of that server; 0 if it has told nothing."""
-        schema = self._schemas.get(server)
-        return 0 if schema is None else crc32(schema.encode())
+        return self._checksums.get(server, 0)
 
     def has_class(self, name: str) -> bool:
         """Whether another member has told a class of replicated actors with this name."""

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID, uuid4
+from zlib import crc32
 
 import pytest
 
@@ -138,3 +139,10 @@ def test_servers_that_are_gone_are_forgotten() -> None:
     made.follow(CLUSTER)
     with pytest.raises(SerializationError, match=r"\(n3: no such type\)"):
         check(Rights.READ)
+
+
+def test_the_checksum_of_a_member_is_that_of_the_bytes_that_it_has_told() -> None:
+    """REPLICA-6, REPLICA-10: PEER-16 does not ask for sorted lists, and the member writes its own checksum."""
+    made, told = Compatibility(registry(), StateMachines()), pack([["b", "a"], None])
+    made.learn(N2, told)
+    assert (made.checksum_of(N2), made.checksum_of(N3)) == (crc32(told), 0)
