@@ -4,20 +4,34 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.examine import configuration
 from conformance.wire.extension import Dataclass, EnumMember, Ref
-from conformance.wire.header import split_header
+from conformance.wire.header import split_header, value_of
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import Message
+from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError, shown
 from conformance.wire.structs import Entry
 from conformance.wire.tree import Line, tree
 
-__all__ = ["Line", "details", "hexdump", "members_text", "said", "summary", "tree"]
+__all__ = [
+    "Line",
+    "batch_in",
+    "details",
+    "encoded_text",
+    "escaped",
+    "hexdump",
+    "members_text",
+    "said",
+    "summary",
+    "tree",
+]
 
 _ITEMS_MAX = 6
 _DEPTH_MAX = 4
@@ -34,9 +48,9 @@ def details(message: Message) -> str:
     make = _DETAILS.get(message.kind)
     try:
         parts = list(make(message) if make else _all(message))
-    except (KeyError, TypeError, ValueError, AttributeError):
+    except (KeyError, TypeError, ValueError, AttributeError, PackedError):
         parts = list(_all(message))  # a message with wrong or missing fields, built on purpose
-    return _escaped(" ".join(filter(None, parts)))
+    return escaped(" ".join(filter(None, parts)))
 
 
 def said(value: object, depth: int = 0) -> str:
@@ -45,14 +59,14 @@ def said(value: object, depth: int = 0) -> str:
         return "…"
     match value:
         case Dataclass(tag, fields):
-            named = (f"{_escaped(name)}={said(item, depth + 1)}" for name, item in fields.items())
-            text = f"{_escaped(tag)}({_listed(named, len(fields))})"
+            named = (_field(name, item, depth + 1) for name, item in fields.items())
+            text = f"{escaped(tag)}({_listed(named, len(fields))})"
         case EnumMember(tag, member):
-            text = f"{_escaped(tag)}({said(member, depth + 1)})"
+            text = f"{escaped(tag)}({said(member, depth + 1)})"
         case Ref(node_id, name):
-            text = f"ref {_escaped(node_id)}/{_escaped(name)}"
+            text = f"ref {escaped(node_id)}/{escaped(name)}"
         case DateTime() | Time():
-            text = " ".join(filter(None, (_escaped(value.text), value.zone, "fold" * value.fold)))
+            text = " ".join(filter(None, (escaped(value.text), value.zone, "fold" * value.fold)))
         case _ if is_list(value) or is_tuple(value) or is_set(value):
             brackets = "[]" if is_list(value) else "()" if is_tuple(value) else "{}"
             items = _listed((said(item, depth + 1) for item in value), len(value))
@@ -65,8 +79,22 @@ def said(value: object, depth: int = 0) -> str:
         case None | bool() | int() | float() | str():
             text = shown(value)
         case _:
-            text = _escaped(str(value))
+            text = escaped(str(value))
     return text if len(text) <= _SAID_CHARACTERS_MAX else text[:_SAID_CHARACTERS_MAX] + "…"
+
+
+def encoded_text(data: bytes, depth: int = 0) -> str:
+    """The value in these bytes, as `said` shows it; the bytes themselves if they hold none."""
+    try:
+        return said(value_of(data), depth)
+    except PackedError:
+        return said(data, depth)
+
+
+def _field(name: str, value: object, depth: int) -> str:
+    """An optional field holds its value encoded (COMMIT-8)."""
+    text = encoded_text(value, depth) if name.endswith("?") and isinstance(value, bytes) else said(value, depth)
+    return f"{escaped(name)}={text}"
 
 
 def _listed(items: Iterable[str], count: int) -> str:
@@ -75,7 +103,8 @@ def _listed(items: Iterable[str], count: int) -> str:
     return ", ".join(shown_items + more)
 
 
-def _escaped(text: str) -> str:
+def escaped(text: str) -> str:
+    """The text without control characters."""
     return text if text.isprintable() else repr(text)[1:-1]
 
 
@@ -85,7 +114,7 @@ def _all(message: Message) -> Iterable[str]:
 
 def _hello(message: Message) -> Iterable[str]:
     yield f"lane={message['lane']} cluster={said(message['cluster'])} size={message['expected_size']}"
-    yield f"address={_escaped(message['address'])}"
+    yield f"address={escaped(message['address'])}"
     yield "client" * (message.get("member") is False)
     for name in ("store_id", "boot_id", "cluster_id"):
         if name in message.fields:
@@ -103,9 +132,9 @@ def _id(id: bytes) -> str:
 def _peers(message: Message) -> Iterable[str]:
     peers = message["peers"]
     yield f"+{_counted(len(peers), 'peer')}"
-    yield _listed((f"{_escaped(peer.node_id)}={_escaped(peer.address)}" for peer in peers), len(peers))
+    yield _listed((f"{escaped(peer.node_id)}={escaped(peer.address)}" for peer in peers), len(peers))
     yield f"cluster={_id(message['cluster_id'])}" if "cluster_id" in message.fields else ""
-    yield f"leader={_escaped(message['leader'])}" if "leader" in message.fields else ""
+    yield f"leader={escaped(message['leader'])}" if "leader" in message.fields else ""
     yield _revision(message)
 
 
@@ -118,7 +147,7 @@ def _counted(count: int, noun: str, plural: str = "") -> str:
 
 
 def _actor(message: Message) -> str:
-    return f"actor={_escaped(message.name)}"
+    return f"actor={escaped(message.name)}"
 
 
 def _actor_message(message: Message) -> Iterable[str]:
@@ -129,7 +158,7 @@ def _lookup(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     if "found" in message.fields:
         yield f"found={_bool(message['found'])}"
-        yield f"class={_escaped(message['actor_class'])}" if "actor_class" in message.fields else ""
+        yield f"class={escaped(message['actor_class'])}" if "actor_class" in message.fields else ""
 
 
 def _bool(value: object) -> str:
@@ -139,7 +168,44 @@ def _bool(value: object) -> str:
 def _ask(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     yield f"timeout={message['timeout_ms']}ms" if "timeout_ms" in message.fields else ""
-    yield said(message["message"])
+    match message.name, message["message"]:
+        case "$log", {"machine": "$replicas", "session": session, "serial": serial, "command": bytes(command)}:
+            yield f"execute session={said(session)} serial={said(serial)} {_call(command)}"
+        case "$replicas", {"op": "query", "command": bytes(command)}:
+            yield f"query {_call(command)}"
+        case _:
+            yield said(message["message"])
+
+
+def _call(command: bytes) -> str:
+    """The command of a client for a replicated actor: ``event/x ← shop:Reserve(seats=2)`` (REPLICA-1)."""
+    with suppress(PackedError):
+        match value_of(command):
+            case [str(address), bytes(data), bytes() | None as context]:
+                variables = f" context={encoded_text(context)}" if context else ""
+                return f"{escaped(address)} ← {encoded_text(data)}{variables}"
+            case _:
+                pass
+    return f"(invalid) {encoded_text(command)}"
+
+
+def _requests_of_client(message: Message) -> Iterable[str]:
+    """Each request of SESSION-8 with its command."""
+    texts = [
+        f"id={said(id)} session={said(session)} serial={said(serial)} "
+        + (_call(data) if machine == "$replicas" else f"machine={said(machine)} {encoded_text(data)}")
+        for id, _, machine, session, serial, _, _, data in value_of(message["requests"])
+    ]
+    yield _listed(texts, len(texts))
+
+
+def _responses(message: Message) -> Iterable[str]:
+    texts = [
+        f"id={said(id)} index={said(index)} {escaped(status)} "
+        + (encoded_text(data) if status == "ok" else said(data.decode(errors="replace")))
+        for id, index, status, data in value_of(message["responses"])
+    ]
+    yield _listed(texts, len(texts))
 
 
 def _answer(message: Message) -> Iterable[str]:
@@ -147,7 +213,7 @@ def _answer(message: Message) -> Iterable[str]:
     if "value" in message.fields:
         yield f"value={said(message['value'])}"
     for name in ("code", "error_type"):
-        yield _escaped(message.get(name, ""))
+        yield escaped(message.get(name, ""))
     yield said(message["text"]) if "text" in message.fields else ""
 
 
@@ -158,7 +224,7 @@ def _vote_request(message: Message) -> Iterable[str]:
 
 
 def _names(message: Message) -> str:
-    return ",".join(_escaped(server.node_id) for server in message["members"])
+    return ",".join(escaped(server.node_id) for server in message["members"])
 
 
 def _vote_response(message: Message) -> Iterable[str]:
@@ -206,8 +272,21 @@ def _requests(entries: Sequence[Entry], first: int) -> Iterable[str]:
                 yield f"{index} ({name}session {said(session)}, serial {said(serial)})"
             case [_, "$sessions", *_]:
                 yield f"{index} (opens a session)"
+            case [_, "$replicas", *_]:
+                runs = batch_in(entry)
+                yield f"{index} ({'invalid' if runs is None else _counted(len(runs), 'run')})"
             case _:
                 pass
+
+
+def batch_in(entry: Entry) -> list[Any] | None:
+    """The runs of an entry for `$replicas`, unchecked (REPLICA-2); None if it holds no array of them."""
+    with suppress(ValueError, PackedError):
+        header, data = split_header(entry.data)
+        if entry.kind == "command" and header and header[1:2] == ["$replicas"]:
+            runs = value_of(data)
+            return runs if is_list(runs) else None
+    return None
 
 
 def members_text(data: bytes) -> str:
@@ -250,7 +329,7 @@ def _snapshot_response(message: Message) -> Iterable[str]:
 
 
 def _error(message: Message) -> Iterable[str]:
-    yield f"{_escaped(message['code'])} {_escaped(message['rule'])} {said(message['text'])}"
+    yield f"{escaped(message['code'])} {escaped(message['rule'])} {said(message['text'])}"
 
 
 def _ping(message: Message) -> Iterable[str]:
@@ -265,6 +344,8 @@ _DETAILS: Mapping[str, Callable[[Message], Iterable[str]]] = {
     "PEER_LIST.peers": _peers,
     "ASK_REQ": _ask,
     "ASK_RES": _answer,
+    "REQUESTS": _requests_of_client,
+    "RESPONSES": _responses,
     "VOTE_REQUEST": _vote_request,
     "VOTE_RESPONSE": _vote_response,
     "APPEND_ENTRIES_REQ": _append,

@@ -2,7 +2,8 @@
 
 The option is ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. A reply does not
 name the actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
-contain earlier messages in the application's format, so any --redact hides their data.
+contain earlier messages in the application's format, so any --redact hides their data. It also hides the
+encoded commands in asks to `$log` and `$replicas`, and the content of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ def _without(event: Seen, marks: Sequence[tuple[str, str]]) -> Frame:
     match content.kind:
         case "ACTOR_MSG" | "ASK_REQ":
             hide = {field for actor, field in marks if actor in ("*", content.name)}
+            hide |= {"command"} if content.name in ("$log", "$replicas") else set()
             fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]
         case "ASK_RES":
             hide = {field for _, field in marks}
@@ -64,6 +66,9 @@ def _without(event: Seen, marks: Sequence[tuple[str, str]]) -> Frame:
             fields["entries"] = [_entry(entry) for entry in fields["entries"]]
         case "INSTALL_SNAPSHOT_REQ":
             fields["data"] = b"\0" * len(fields["data"])
+        case "REQUESTS" | "RESPONSES":
+            name = content.kind.lower()
+            fields[name] = b"\0" * len(fields[name])
         case "HEARTBEAT":
             fields["payload"] = b"\xc0"
         case _:
