@@ -19,9 +19,10 @@ from conformance.cases.requests import (
 from conformance.cases.snapshot import install
 from conformance.cases.steps import alone, follow_n2, state_bytes
 from conformance.harness.env import CaseEnv
+from conformance.harness.peer.scripted_cluster import command
 from conformance.outcome import ExpectationFailed
-from conformance.wire.header import split_header, with_header
-from conformance.wire.message import Entry
+from conformance.wire.header import split_header, value_of, with_header
+from conformance.wire.message import Entry, message
 from conformance.wire.value import pack
 
 REPLICAS: Final = "$replicas"
@@ -179,9 +180,9 @@ async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
     session = (await open_session(client)).number
     for wrong in ([run([], b"", record(1))], ["event/", pack(1), None], ["event/\0", pack(1), None]):
         await expect_code(client, "invalid", log_request(session, 1, pack(wrong), machine=REPLICAS))
-    command = pack(["event/x", pack(1), None])
-    answers = [await ask_log(client, log_request(session, 1, command, machine=REPLICAS)) for _ in range(2)]
-    query = await client.value(REPLICAS, {"op": "query", "command": command})
+    call = pack(["event/x", pack(1), None])
+    answers = [await ask_log(client, log_request(session, 1, call, machine=REPLICAS)) for _ in range(2)]
+    query = await client.value(REPLICAS, {"op": "query", "command": call})
     for answer in (*answers, query):
         match answer:
             case {"status": "failed", "data": bytes(data)} if data.split(b": ")[0] == b"$ActorNotFoundError":
@@ -191,3 +192,29 @@ async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
     found = await client.value(REPLICAS, {"op": "keys", "name": "event", "prefix": "", "after": None})
     if query.get("version") != b"" or found != {"keys": []}:
         raise ExpectationFailed("an empty version and no keys (REPLICA-11)", f"{query!r} and {found!r}")
+
+
+@case("Q-45", "SESSION-8", harm=Harm.PROTOCOL, capabilities=("replicas",))
+async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
+    """The requests of a REQUESTS frame are executed in their order, and each gets its response.
+
+    given: n1 leads a cluster of one, and a client has a session
+    when: one frame has a command that adds 1 to a number, its copy, one that adds 2, and one without a session
+    expect: ok with 1, 1 and 3, and invalid, each with the id of its request
+    why: a client sends all commands of one moment together, and relies on their order
+    """
+    _, client = await alone(env)
+    session = (await open_session(client)).number
+    requests = [
+        [id, None, "", number, serial, 1, serial - 1, command("incr", "n", value=serial)]
+        for id, number, serial in ((7, session, 1), (9, session, 1), (5, session, 2), (6, 0, 3))
+    ]
+    client.connection.send(message("REQUESTS", "", requests=pack(requests)))
+    got: list[tuple[int, str, object]] = []
+    while len(got) < len(requests):
+        responses = value_of((await client.connection.receive("RESPONSES"))["responses"])
+        got += [
+            (id, status, value_of(data) if status == "ok" else index) for id, index, status, data in responses
+        ]
+    if sorted(got) != (wanted := [(5, "ok", 3), (6, "invalid", 0), (7, "ok", 1), (9, "ok", 1)]):
+        raise ExpectationFailed(f"the ids, statuses and results {wanted}", repr(got))
