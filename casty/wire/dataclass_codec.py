@@ -11,10 +11,12 @@ import dataclasses
 import inspect
 import typing
 from abc import ABCMeta
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from enum import EnumType
+from copy import deepcopy
+from enum import Enum, EnumType
+from functools import cached_property
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
 from typing import Any, Final, TypeGuard
@@ -28,7 +30,6 @@ OPTIONAL: Final = "?"
 """Follows the name of a field that has its default, in a command (COMMIT-8)."""
 
 _BUILTINS = (str, bytes, bytearray, int, float, complex, list, tuple, dict, set, frozenset, deque)
-_MUTABLE: Final = frozenset({list, dict, set, deque, defaultdict, Counter})
 _UNSET: Final = object()
 _SAME_EACH_TIME: Final = frozenset({*_BUILTINS, bool, Counter})
 """Default factories with the same result on every node and at any time."""
@@ -113,16 +114,31 @@ class DataclassCodec:
         try:
             if self.round_trips:
                 return self.cls(**fields)
-            copies = {key: field.copy() for key, field in fields.items() if type(field) in _MUTABLE}
+            copies = {key: _deep_copy(field) for key, field in fields.items()}
             value = self._build_again(fields)
             for key, copy in copies.items():
-                if copy != fields[key]:  # `__post_init__` has changed it in place
+                if copy is not fields[key] and copy != fields[key]:  # `__post_init__` has changed it in place
                     object.__setattr__(value, key, copy)
             return value
         except KeyboardInterrupt:
             raise
         except BaseException as error:
             raise unmade(self.name, error) from error
+
+    def reject_other_attributes(self, value: object, fields: dict[str, object]) -> None:
+        """Raises `SerializationError` for an attribute that is no field, unless `restore` gives it back."""
+        attributes: dict[str, object] = getattr(value, "__dict__", {})
+        if attributes.keys() <= self.names or type(self) is not DataclassCodec:
+            return
+        again = self.restore({key: _deep_copy(field) for key, field in fields.items()})
+        for key in sorted(attributes.keys() - self.names - {"__orig_class__"}):
+            here, there = attributes[key], getattr(again, key, _UNSET)
+            has_identity = (
+                type(here) is type(there) and type(here).__eq__ is object.__eq__ and not isinstance(here, Enum)
+            )
+            is_cached = isinstance(inspect.getattr_static(self.cls, key, None), cached_property)
+            if here != there and not has_identity and not is_cached:
+                raise SerializationError(f"the attribute {key!r} of {self.name} would be lost: make it a field")
 
     def mark_unset(self, value: Any, unset: object) -> None:
         """Records in a new instance which fields the sender has not set. Only pydantic models keep that."""
@@ -214,6 +230,13 @@ class EnumCodec:
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
             raise SerializationError(f"{unmade(self.name, error)}; it has {listed(here)}") from error
+
+
+def _deep_copy(value: object) -> object:
+    try:
+        return deepcopy(value)
+    except Exception:  # a registered class need not allow it
+        return value
 
 
 def unmade(name: str, error: BaseException) -> SerializationError:

@@ -78,6 +78,7 @@ class ValueCodec:
         self._registry = registry
         self._ref_parts = ref_parts
         self._replicated = replicated
+        self._stored = stored
         self._marks_defaults = marks_defaults or stored
         self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
         if stored or not buffers:
@@ -152,7 +153,9 @@ class ValueCodec:
             codec = self._registry.codec_for(sent)
             defaults = codec.constants if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
             encode = (
-                _member_encoder(codec) if isinstance(codec, EnumCodec) else _record_encoder(codec, defaults)
+                _member_encoder(codec)
+                if isinstance(codec, EnumCodec)
+                else _record_encoder(codec, defaults, stored=self._stored)
             )
         else:
             raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
@@ -294,9 +297,11 @@ def _member_encoder(codec: EnumCodec) -> Encode:
     return encode
 
 
-def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object]) -> Encode:
+def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, stored: bool) -> Encode:
     def encode(value: object, level: _Level) -> Extension:
         fields = codec.fields_of(value)
+        if stored:
+            codec.reject_other_attributes(value, fields)
         body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
         if not PLAIN.issuperset(map(type, fields.values())):
             level.check_values(fields.values())

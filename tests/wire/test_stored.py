@@ -106,3 +106,15 @@ def test_named_zones_are_stored_and_buffers_are_not() -> None:
     for buffer in (bytearray(1), [memoryview(b"a")]):
         with pytest.raises(SerializationError, match="use bytes"):
             codec.encode(buffer)
+
+
+def test_a_new_constructor_changes_no_nested_value() -> None:
+    @dataclass
+    class New:
+        items: list[list[int]]
+
+        def __post_init__(self) -> None:
+            self.items[0].clear()
+
+    nested: Any = [[1]]
+    assert read_as(New, Old(nested)).items == [[1]]
