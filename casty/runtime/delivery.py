@@ -10,7 +10,7 @@ from typing import Any
 from uuid import UUID
 
 from casty.actor import Context, Progress
-from casty.base.exceptions import for_asker, for_log, line_of
+from casty.base.exceptions import for_asker, for_log, is_cancelled, line_of, safe_exception
 from casty.base.futures import fail, resolve
 from casty.errors import CastyError
 from casty.runtime.context import MessageContext, Owner
@@ -55,7 +55,10 @@ class Delivery:
         """Calls `receive`. The actor continues after an error, because the message will be repeated."""
         try:
             await receive(message, _DeliveryContext(cell, self._id))
-        except Exception as error:
+        except BaseException as raised:  # also SystemExit: the repetitions would end one node after the other
+            error = safe_exception(raised)
+            if isinstance(error, KeyboardInterrupt | GeneratorExit) or is_cancelled(error):
+                raise
             kind, text = (
                 type(message).__qualname__,
                 "actor %s failed in receive of %s, which will be repeated: %s",
