@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import inspect
 from collections import deque
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sized
+from functools import partial
 from types import MemberDescriptorType
 from typing import Any, cast, get_origin
 
@@ -53,7 +54,9 @@ class EntityType:
         _check_class(self.kind)
         first = self.initial()
         self.attributes = frozenset(first)
-        self._tables = [name for name, value in first.items() if isinstance(value, Table)]
+        self._mappings: dict[str, Any] = {
+            name: type(value) for name, value in first.items() if type(value) in (Table, dict)
+        }
 
     def describe(self, types: Mapping[str, type]) -> ActorClass:
         """The class as other members learn it. `types` are this node's types by their names on the wire."""
@@ -73,11 +76,16 @@ class EntityType:
     def initial(self) -> Values:
         """What the constructor sets, as if it had been saved. Raises like the constructor of this class."""
         try:
-            values = self.values_of(self.kind(**self._arguments))
+            actor = self.kind(**self._arguments)
         except Exception as error:
             has_used_context = isinstance(error, AttributeError) and error.name == "context"
             hint = ": only `receive` has a context" if has_used_context else ""
             raise ActorStartError(f"{self.kind.__qualname__} raised {text_of(error, repr)}{hint}") from error
+        if hasattr(actor, "context"):
+            raise TypeError(
+                f"{self.kind.__qualname__} sets `context`, which belongs to Casty: choose another name"
+            )
+        values = self.values_of(actor)
         for name, value in values.items():
             if isinstance(value, Table):
                 rows = cast("Table[object, object]", value).items()
@@ -99,14 +107,24 @@ class EntityType:
             raise SerializationError(text) from None
 
     def create(self, values: Values) -> ReplicatedActor[Any]:
-        """An object with these attributes. The constructor does not run."""
-        for name in self._tables:
-            if type(values[name]) is dict:  # an earlier version had a dict
-                values[name] = Table(values[name])
+        """An object with these attributes. The constructor does not run. Raises ShapeError."""
+        for name, kind in self._mappings.items():
+            if (kind is Table) != (type(values[name]) is Table) and isinstance(values[name], Mapping):
+                values[name] = self._converted(name, values[name], kind)
         actor = object.__new__(self.kind)
         for name, value in values.items():
             object.__setattr__(actor, name, value)
         return actor
+
+    def _converted(self, name: str, stored: Mapping[Any, Any], kind: Callable[[Any], Sized]) -> object:
+        """A dict as a Table, or the reverse, because another version of the class had the other one."""
+        try:
+            converted = kind(stored)
+        except TypeError as error:
+            raise ShapeError(f"attribute {name!r} cannot become a Table: {error}") from None
+        if len(converted) != len(stored):
+            raise ShapeError(f"attribute {name!r} cannot become a Table: two enums in its keys have one value")
+        return converted
 
     def values_of(self, actor: ReplicatedActor[Any]) -> Values:
         """The attributes that are set on the object itself."""
@@ -171,7 +189,9 @@ class EntityType:
 
     def _plain(self, values: Values) -> dict[str, object]:
         return {
-            name: id(cast("object", value)) if isinstance(value, Table) else self.encode(name, value)
+            name: (id(value), list(Table.writes_of(value, b"", partial(self.encode, name))))
+            if type(value) is Table
+            else self.encode(name, value)
             for name, value in values.items()
         }
 

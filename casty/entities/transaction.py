@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from typing import Any, Final, NoReturn, get_origin
 
 from casty.actor import ActorRef, Receiver, Timer
@@ -33,6 +33,9 @@ from casty.runtime.no_await import WAITS
 from casty.runtime.registry import check_name
 from casty.wire.packing import pack
 from casty.wire.value_codec import ValueCodec
+
+DUE_KEYS_MAX: Final = 100
+"""`stop` deletes so many due keys, so that it fits an entry. The leader deletes the others at their times."""
 
 current: Final[ContextVar[Transaction | None]] = ContextVar("casty_transaction", default=None)
 """The transaction whose code runs now."""
@@ -155,16 +158,16 @@ class Transaction(ReplicatedContext[Any]):
             if stored.keys() == entity_type.attributes:
                 return entity_type.create({name: self._attribute(name) for name in stored})
             values, self._others, unread = entity_type.fit(stored, self._attribute)
+            self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
+            return entity_type.create(values)
         except (SerializationError, ShapeError) as error:
             text = f"the state of {self.address} cannot be read: {error}"
             raise UnreadableError("UnreadableState", text) from error
-        self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
-        return entity_type.create(values)
 
     def check(self, entity_type: EntityType) -> None:
         """Loads the actor, and reads each row of its tables without keeping it.
 
-        Raises like `load`, and like `save` if the attributes that `migrate` has returned cannot be saved.
+        Raises like `load`, and like `save` if the attributes cannot be saved.
         """
         actor = self.load(entity_type)
         used = set(map(id, entity_type.values_of(actor).values()))
@@ -175,8 +178,7 @@ class Transaction(ReplicatedContext[Any]):
                         self._decode_row(part)
         if self.unreadable is not None:
             raise self.unreadable
-        if self._stored.keys() != entity_type.attributes:
-            self._encode(entity_type, actor)
+        self._encode(entity_type, actor)
 
     def _attribute(self, name: str) -> object:
         stored = self._stored[name]
@@ -232,6 +234,9 @@ class Transaction(ReplicatedContext[Any]):
         self._require_stamps("send")
         if ref.name is None or ref.address.startswith("$"):
             raise TypeError(f"a replicated actor sends only to your actors that have a name, not to {ref}")
+        check_name(ref.address)  # a ref in a message may hold any text
+        if isinstance(ref, OutboxRef) and ref.is_replicated and not layout.is_address(ref.address):
+            raise ValueError(f"no replicated actor can have the name {ref.address!r}")
         delivery_id = platform.current().random.randbytes(16)
         letter = Letter(self._now, self._encoded(ref, message), self._environment.encode_context(), delivery_id)
         self.sent.append((Channel(ref.address, ref.node_id or "", self.address), letter))
@@ -310,14 +315,18 @@ class Transaction(ReplicatedContext[Any]):
         stamps, timers = self._require_stamps("save"), layout.prefix_of(TIMERS, self.address)
         record: bytes | None
         if self._is_stopped:
-            self._timers = dict.fromkeys(key for key, _ in self._data.with_prefix(timers))
-            record, writes = b"", [layout.deletion(layout.prefix_of(ROWS, self.address)), *self.timer_writes()]
+            record, writes = (
+                b"",
+                [layout.deletion(layout.prefix_of(ROWS, self.address)), layout.deletion(timers)],
+            )
+            for key, timer in islice(self._data.with_prefix(timers), DUE_KEYS_MAX):
+                writes.append([layout.due_key(key, layout.time_of(timer))])
         else:
             attributes, writes = self._encode(entity_type, actor)
             if self._data.first(idle := timers + IDLE) is not None:
                 for key, _ in self._data.with_prefix(idle):
-                    if (timer := self.timer(key)) is not None:
-                        self._timers[key] = timer._replace(time=self._now + timer.detail)
+                    if (letter := self.timer(key)) is not None:
+                        self._timers[key] = letter._replace(time=self._now + letter.detail)
             if self._timers:
                 writes += self.timer_writes()
             if self.record is None or attributes != self.record[VERSION_BYTES:]:

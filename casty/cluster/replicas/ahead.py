@@ -117,8 +117,8 @@ class Ahead:
         self.add(Run(origin, actor, version_of(self.data.get(actor)), None, (), *response))
 
     def _overload(self, sent: Sequence[Channel]) -> Response | None:
-        for receiver in {channel.receiver: None for channel in sent}:
-            if (size := self.data.count(layout.prefix_of(OUTBOX, receiver))) >= OUTBOX_MAX:
+        for receiver, node in {channel[:2]: None for channel in sent}:
+            if (size := self.data.count(layout.prefix_of(OUTBOX, f"{receiver}\0{node}"))) >= OUTBOX_MAX:
                 return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
         return None
 

@@ -253,6 +253,8 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
             return AskTimeoutError(text)
         case OverloadedError():
             return MailboxFullError(text)
+        case ResultLostError():
+            return ResultLostError(text)
         case StorageError():
             return ActorStoppedError(text)
         case _:

@@ -27,7 +27,9 @@ def dataclass(name: str, /, **values: Value) -> Value:
 
 def request(number: int, timeout: Value, serial: int) -> Value:
     """A request of session 12 with the command nil."""
-    return array(uint(number), timeout, text("orders"), *map(uint, (12, serial, 1, serial - 1)), binary(b"\xc0"))
+    return array(
+        uint(number), timeout, text("orders"), *map(uint, (12, serial, 1, serial - 1)), binary(b"\xc0")
+    )
 
 
 def response(number: int, index: int, status: str, data: bytes) -> Value:
@@ -158,7 +160,11 @@ ASKS = Group(
             "RESPONSES-TWO",
             23,
             "",
-            fields(responses=binary(array(response(8, 0, "overloaded", b"later"), response(7, 41, "ok", b"\xc0")).wire)),
+            fields(
+                responses=binary(
+                    array(response(8, 0, "overloaded", b"later"), response(7, 41, "ok", b"\xc0")).wire
+                )
+            ),
             "A refusal, and the response to an earlier request",
             "SESSION-8",
         ),

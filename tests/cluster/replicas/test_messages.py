@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -13,9 +14,20 @@ import pytest
 import casty
 from casty import Actor, ActorFailedError, DistributedActorSystem, OverloadedError, Table
 from casty.cluster.replicas import ahead, reads
+from casty.entities.transaction import OutboxRef
 from tests.cluster.replicas.scripts import NOTES, Context, Script, Scripted, World, do, in_world, note, read
 
 ALL = read(lambda self, ctx: (self.notes, self.value, dict(self.rows)))
+
+
+@dataclass
+class Job:
+    def __post_init__(self) -> None:
+        self.attempts = 0
+
+    def tried(self) -> Job:
+        self.attempts += 1
+        return self
 
 
 def raise_after_reply(self: Scripted, ctx: Context) -> None:
@@ -39,6 +51,14 @@ MISTAKES: dict[str, tuple[Script, str]] = {
     "too large": (lambda self, ctx: self.notes.append(bytes(1 << 24)), "MessageTooLargeError"),
     "sleeps": (lambda self, ctx: asyncio.sleep(1), "must not wait"),
     "asks": (lambda self, ctx: ctx.self_ref.ask(NOTES), "must not wait"),
+    "invalid name": (
+        lambda self, ctx: OutboxRef[object]("it/a\0", is_replicated=True).send(NOTES),
+        "control character",
+    ),
+    "no field": (
+        lambda self, ctx: self.notes.append(Job().tried()),
+        "attribute 'attempts' of .*Job would be lost",
+    ),
     "wrong message": (lambda self, ctx: ctx.ref("it/b").send(1), "Scripted takes Do or Read, not int"),
 }
 
@@ -101,7 +121,8 @@ async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
 
     def swap(self: Scripted, ctx: Context) -> None:
         self.value, self.rows = self.rows, Table({"new": 2})
-        ctx.send_after(50, note("timer"))
+        for _ in range(80):
+            ctx.send_after(50, note("timer"))
 
     async def stop(self: Scripted, ctx: Context) -> None:
         await ctx.ref("it/b").send(note("bye"))
@@ -160,7 +181,7 @@ class Payments(Actor[int]):
         ctx.reply("a reply is no success")
         await asyncio.sleep(20)
         if self.seen.count(self.seen[-1]) < 3:
-            raise OSError("the bank is away")
+            raise {1: SystemExit, 2: asyncio.CancelledError}.get(len(self.seen), OSError)
 
 
 @in_world

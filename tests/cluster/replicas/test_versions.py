@@ -59,10 +59,12 @@ async def test_attributes_come_and_go_without_loss(world: World) -> None:
         (version(a=5), {"a": 1}),
         (version(a=5, c=3), {"a": 1, "c": 3}),
         (version(a=5, b=7, c=7, rows=Table()), {"a": 1, "b": 2, "c": 3, "rows": {1: 2}}),
+        (version(rows={}), {"rows": {1: 2}}),
     ):
         await deploy.roll(kind)
         await world.ask("it", TOUCH)
         assert await world.ask("it", STATE) == expected
+    assert await world.ask("it", read(lambda self, ctx: self.rows)) == {1: 2}, "it is a dict again"
 
 
 @in_world
@@ -99,6 +101,11 @@ async def test_a_migration_that_would_repeat_fails(world: World) -> None:
     await world.ask("it", do(lambda self, ctx: setattr(self, "b", 2)))
     with pytest.raises(ActorFailedError, match="remove the old name"):
         await world.ask("it", STATE)
+    await deploy.roll(version(a=1, rows=Table({1: 0})))
+    await world.ask("it/rows", TOUCH)
+    await deploy.roll(version(lambda stored: stored["rows"].update({1: stored["a"]}) or stored, rows=Table()))
+    with pytest.raises(ActorFailedError, match="remove the old name"):
+        await world.ask("it/rows", TOUCH)
 
 
 async def follower(world: World) -> str:
@@ -188,6 +195,7 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
     [
         ({"on_start": id}, "defines on_start"),
         ({"items": []}, "It.items belongs to the class"),
+        ({"__init__": lambda self: setattr(self, "context", 1)}, "sets `context`"),
         ({"migrate": rename}, "must be a static method"),
         ({"receive": rename}, "needs `async def receive"),
         ({"__init__": version(a=bytearray()).__init__}, "attribute 'a' of It cannot be saved"),
