@@ -4,6 +4,9 @@
 and the actors, `node` the program of each computer, and `work` its users. `events` is what the operator does
 or suffers, and `health` checks the cluster after each event. `run` does all of this for one seed.
 
+Half of the seeds also run replicated actors. `accounts` has them, `tellers` their users, `books` the truth
+about them, and `bank` their events and final checks.
+
 `casty.testing.history` checks the commands and reads, as it does for `run_with_faults`. Three losses are no
 violations: a restore loses what came after its backup; a cluster without disks loses everything when all
 members end, and its tokens begin again; and a client that never met its cluster may meet another one first.

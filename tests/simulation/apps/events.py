@@ -13,12 +13,8 @@ from collections.abc import Callable
 
 from casty import NotExecutedError
 from casty.cli.admin.status import look
-from casty.cluster.system import parts_of
-from casty.replication.requests import SESSIONS, ClientRequest
-from casty.replication.sessions import Limits
 from casty.testing.sim.process import Host
-from casty.wire.packing import pack
-from tests.simulation.apps import health, new_clusters
+from tests.simulation.apps import bank, health, new_clusters
 from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, POISON, NewPut, Put
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import Node
@@ -77,15 +73,10 @@ def clock(world: World) -> None:
 def evict(world: World) -> None:
     """All sessions end, as if a thousand other clients had come."""
     world.forgets_until = math.inf
-    request = ClientRequest(pack(Limits(sessions=1)), machine=SESSIONS)
-
-    async def open_session(leader: Node) -> None:
-        await parts_of(leader.started).raft_host.proposals._append(request, world.clock.now + 1.0)
-
     for _ in range(3):
         _start_burst(world, world.hosts)
         if world.leader is not None:
-            world.attempt(world.leader, open_session)
+            world.attempt(world.leader, bank.end_sessions)
         world.wait(1.0)
 
 
@@ -201,22 +192,15 @@ def deploy(world: World) -> None:
         world.used_features.add(feature)
         # A leader appends anything if it has not heard of an old member since its own start (spec REQUEST-6).
         world.may_lack_types = world.faults is not None
-    _roll_out(world, old | {feature}, world.hosts)
+    world.roll_out(old | {feature}, world.hosts)
     world.may_lack_types = False
     require_service(world)
     if not is_used:
         _take_snapshots(world)
         require_service(world)  # so that the log has commands of the new version, too
-        _roll_out(world, old, world.hosts)
+        world.roll_out(old, world.hosts)
     elif feature == "machine" and world.plan.size > 1:
         _roll_back_by_mistake(world, old)
-
-
-def _roll_out(world: World, features: frozenset[str], hosts: list[Host]) -> None:
-    for host in world.rng.sample(hosts, len(hosts)):
-        world.features[host] = features
-        world.restart(host)
-        world.wait(world.rng.uniform(0.5, 1.5))
 
 
 def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
@@ -225,11 +209,11 @@ def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
     world.insist(
         "a healed cluster serves", host, lambda node: node.execute("audit", [0], timeout=2.0, to="audit")
     )
-    _roll_out(world, old, [host])
+    world.roll_out(old, [host])
     others = [each for each in world.hosts if each is not host]
     world.attempt(others[0], lambda node: node.started.transfer_leadership(world.name_of(host), timeout=2.0))
     require_service(world, others)
-    _roll_out(world, new, [host])
+    world.roll_out(new, [host])
 
 
 # ---------------------------------------------------------------------------------------- members that are away
@@ -299,5 +283,6 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *(idle, clock, evict, slow_apply, slow_snapshot, wrong_machine, local_error, poison, diverge, deploy),
         *(failover, fall_behind, remove, outage),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
+        *(bank.conflicts, bank.rush, bank.upgrade),
     )
 }

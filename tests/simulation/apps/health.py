@@ -51,7 +51,7 @@ def become_healthy(world: World) -> None:
 def log_time(world: World) -> float:
     """The time that a new command gets."""
     world.insist("a healthy cluster serves", world.clients[0], Node.probe)
-    return world.positions[world.history.last_index][0].time
+    return world.positions[world.last_command][0].time
 
 
 def require_time_passes(world: World) -> None:
@@ -80,14 +80,19 @@ def require_status(world: World, down: list[Host]) -> None:
 def require_calls_end(world: World) -> None:
     world.is_working = False
     nodes = world.running(world.hosts)
-    if not world.wait(PATIENCE_SECONDS, lambda: not any(node.users for node in nodes)):
-        left = [f"{task.get_name()} on {node.name}" for node in nodes for task in node.users]
+    if not world.wait(PATIENCE_SECONDS, lambda: all(node.users == node.observers for node in nodes)):
+        left = [
+            f"{task.get_name()} on {node.name}"
+            for node in nodes
+            for task in node.users
+            if task not in node.observers
+        ]
         world.fail("calls end", f"in a healthy cluster, these still wait: {left}")
 
 
 def require_equal_states(world: World) -> None:
     """Each member has each command that took effect, once."""
-    expected = [call.number for call in world.history.applied.values()]
+    expected = [world.history.applied[index, 0].number for index in world.positions]
     for node in world.running(world.members):
         world.insist("a healthy cluster serves", node.host, lambda node: node.read(5.0))
         found = [number for machine in node.machines.values() for number in machine.numbers]
@@ -125,8 +130,9 @@ def sizes(world: World) -> Counter[str]:
 
 
 def require_no_leaks(world: World, before: Counter[str]) -> None:
-    """Tasks and tables return to their size. A group costs a task and an ask for each other node."""
-    allowed = SLACK + 3 * len(world.hosts) * ("groups" in world.plan.work)
+    """Tasks and tables return to their size. A group costs a task and an ask for each other node. An observer
+    costs the same."""
+    allowed = SLACK + 3 * len(world.hosts) * len({"groups", "accounts"} & set(world.plan.work))
     deadline = world.clock.now + PATIENCE_SECONDS
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
         if world.clock.now > deadline:

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
+from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from casty import CastyError, DistributedActorSystem
+from casty.cluster.system import parts_of
+from casty.replication.requests import REPLICAS, ClientRequest
+from casty.replication.runs import Run
 from casty.testing.history import NO_EFFECT, Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
 from tests.simulation.apps import work
+from tests.simulation.apps.accounts import add_accounts
 from tests.simulation.apps.application import (
     ERRORS,
     DiskLedger,
@@ -32,6 +37,8 @@ ENOUGH_SECONDS = 2.0
 """A healthy cluster answers a call with this timeout."""
 LATE_SECONDS = 0.25
 """From its timeout until a call has ended."""
+FUTILE_MAX = 100
+"""No faults explain more batches in a row without an effect."""
 
 
 class Node(Program):
@@ -50,6 +57,10 @@ class Node(Program):
         self.workers: list[str] = []
         """The names of its actors in the group."""
         self.users: list[asyncio.Task[None]] = []
+        self.observers: list[asyncio.Task[None]] = []
+        """Those users that never end."""
+        self.observed: dict[str, str] = {}
+        """Their latest answers, by account."""
         self.is_served = False
         """Whether one of its calls has succeeded. Then it knows its cluster."""
         self.may_fail = False
@@ -92,7 +103,28 @@ class Node(Program):
             system.register_type(Receipt)
         for name, machine in self.machines.items():
             system.replicate(name, machine)
+        if "accounts" in plan.work:
+            add_accounts(system, self)
+            self._report_runs(system)
         return system
+
+    def _report_runs(self, system: DistributedActorSystem) -> None:
+        machines, index, places, futile = parts_of(system).raft_host.applier.machines, 0, count(), 0
+
+        def note_entry(at: int, request: ClientRequest) -> None:
+            nonlocal index, places, futile
+            index, places, futile = at, count(), futile + (request.machine == REPLICAS)
+            if futile > FUTILE_MAX:
+                self.world.violate("the leader makes progress", f"{futile} batches up to {at} have no effect")
+
+        def note_effect(run: Run) -> None:
+            nonlocal futile
+            futile = 0
+            if self.is_stranger:
+                self.world.violate("a client keeps to its cluster", f"another cluster has applied {run}")
+            self.world.books.note_effect(run, index, next(places), self.name)
+
+        machines.on_command, machines.actors.on_effect = note_entry, note_effect
 
     @property
     def started(self) -> DistributedActorSystem:
@@ -173,16 +205,25 @@ class Node(Program):
         for call in calls:
             self.world.history.end(call, error)
 
-    def _inspect_error(
+    def inspect_delay(
         self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
-    ) -> None:
-        """Checks that a call had a reason to fail. `is_plain`: every version of the application can make it."""
+    ) -> str:
+        """Checks that a call had a reason to fail, and describes the failure. `is_plain`: every version of the
+        application can make it."""
         world, took = self.world, self.world.clock.now - began
         failure = f"{call} has raised {error!r} after {took:.3f} of {timeout:g} s"
         if took - self.process.paused_since(began) > timeout + LATE_SECONDS:
             world.violate("calls end in time", failure)
         if is_plain and timeout >= ENOUGH_SECONDS and began > world.slow_until:
             self.require_unhealthy("serves", failure, took)
+        return failure
+
+    def _inspect_error(
+        self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
+    ) -> None:
+        """Also checks that a call has not given up early."""
+        world, took = self.world, self.world.clock.now - began
+        failure = self.inspect_delay(call, error, began, timeout, is_plain=is_plain)
         is_ending = self.may_fail or self.host.disk.has_failed or self.told_to_leave.done()
         has_given_up = not isinstance(error, NO_EFFECT) and took < 0.85 * timeout
         if has_given_up and not is_ending and began > world.forgets_until:
@@ -195,7 +236,7 @@ class Node(Program):
 
     async def read(self, timeout: float) -> None:
         """Reads the state of this member."""
-        world, began, needed = self.world, self.world.clock.now, self.world.history.last_index
+        world, began, needed = self.world, self.world.clock.now, self.world.last_command
         try:
             await self.started.read_barrier(timeout=timeout)
         except NO_EFFECT as error:

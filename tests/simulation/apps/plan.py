@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
 from casty.testing.sim.faults import FAULTS
 
 USERS = ("commands", "reads", "leases", "lease races", "singleton", "groups")
-"""Each is a function in `work`."""
+"""Each is a function in `work`, as `accounts` is."""
 CALLS = ("batches", "cancels", "large results", "unreadable results", "refusals")
 """What the user of commands does besides single calls with small results."""
 
@@ -30,11 +30,13 @@ WITH_DISKS = (
     "outage",
 )
 WITHOUT_DISKS = ("restart all",)
+OF_ACCOUNTS = ("conflicts", "rush", "upgrade")
+"""Each is a function in `bank`. The last needs disks."""
 
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
 
-PARTS = (*USERS, *CALLS, *ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *FAULTS)
+PARTS = (*USERS, "accounts", *CALLS, *ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ACCOUNTS, *FAULTS)
 """What `--without` can leave out."""
 
 
@@ -71,11 +73,13 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
 
     has_disks = rng.random() < 0.85
     events = (*ANY_CLUSTER, *(2 * WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
-    rounds = [
-        Round(event, some(FAULTS if has_disks else KEEP_MEMORY, rng.choice((0.0, 0.3))))
-        for event in rng.choices(events, k=rng.randint(2, 4))
-    ]
-    return Plan(
+
+    def draw_rounds(events: Sequence[str], count: int) -> list[Round]:
+        faults = FAULTS if has_disks else KEEP_MEMORY
+        return [Round(event, some(faults, rng.choice((0.0, 0.3)))) for event in rng.choices(events, k=count)]
+
+    rounds = draw_rounds(events, rng.randint(2, 4))
+    plan = Plan(
         seed,
         size=rng.choice((1, 3, 3, 3, 3, 3, 3, 5)),
         clients=rng.choice((1, 2)),
@@ -86,5 +90,11 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         latency=rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02))),
         pause_seconds=rng.choice((0.5, 1.0, 2.0)),
         work=some(USERS[:1], 0.9) + some(USERS[1:] + CALLS, 0.5),
-        rounds=tuple(each for each in rounds if each.event not in without),
+        rounds=(),
     )
+    if accounts := some(("accounts",), 0.5):
+        del rounds[2:]
+        for each in draw_rounds(("conflicts", *OF_ACCOUNTS, "upgrade")[: 5 if has_disks else 3], 2):
+            rounds.insert(rng.randint(0, len(rounds)), each)
+    kept = tuple(each for each in rounds if each.event not in without)
+    return replace(plan, work=plan.work + accounts, rounds=kept)

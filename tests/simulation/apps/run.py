@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import Faults
-from tests.simulation.apps import health
+from tests.simulation.apps import bank, health
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
 from tests.simulation.apps.plan import HARMLESS, Round, draw_plan
@@ -48,6 +48,7 @@ def _live(world: World) -> None:
     health.require_time_passes(world)
     health.require_calls_end(world)
     health.require_equal_states(world)
+    bank.require_settled(world)
     health.require_true_groups(world)
     health.require_status(world, down=[])
     health.require_no_leaks(world, sizes)
@@ -70,6 +71,6 @@ def _live_through(world: World, round_: Round, number: int) -> None:
     world.note(f"=== {event}")
     world.counts[f"event: {event}"] += 1
     EVENTS[event](world)
-    health.require_service(world)
+    bank.require_service(world)
     world.slow_until = min(world.slow_until, world.clock.now)
     world.forgets_until = min(world.forgets_until, world.clock.now)

@@ -25,6 +25,7 @@ def test_clients_get_what_is_guaranteed(seed: int) -> None:
         replay = f"replay it with: tools/simulate.py apps {seed}"
         pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
     assert outcome.counts["commands committed"] > 0
+    assert (outcome.counts["runs with effect"] > 0) == ("accounts" in plan.draw_plan(seed).work)
 
 
 def test_plans_draw_all_users_and_events() -> None:
@@ -44,8 +45,8 @@ def test_leaving_parts_out_keeps_the_rest_of_a_plan() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_seed_has_one_history() -> None:
-    """In two processes whose hashes, and places in memory, differ."""
-    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "18"]
+    """In two processes whose hashes, and places in memory, differ. The seed has replicated actors."""
+    command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "16"]
     first, second = (
         subprocess.run(
             command, env=os.environ | {"PYTHONHASHSEED": seed}, capture_output=True, text=True, check=True
@@ -53,5 +54,6 @@ def test_a_seed_has_one_history() -> None:
         for seed in ("1", "2")
     )
     assert first.count("\n") > 100, "the output contains the trace"
+    assert "runs with effect" in first
     assert first == second
     assert first.endswith("no failure\n")

@@ -10,7 +10,9 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
-from tests.simulation.apps.application import LEASE_SECONDS, REFUSED, UNREADABLE, Scheduler, Worker
+from tests.simulation.apps import tellers
+from tests.simulation.apps.accounts import ACCOUNTS, PAYMENTS, Payments
+from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, REFUSED, UNREADABLE, Scheduler, Worker
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
@@ -30,7 +32,7 @@ async def commands(node: Node, rng: Random) -> None:
     """Begins calls without waiting for the earlier ones."""
     work = node.world.plan.work
     while await _goes_on(node, rng):
-        feature = rng.choice(("", "", *sorted(node.features & node.world.used_features)))
+        feature = rng.choice(("", "", *sorted(node.features & node.world.used_features & set(FEATURES))))
         sizes = [result_size(node, rng)]
         if "batches" in work and not feature and rng.random() < 0.2:
             sizes += [0] * rng.randint(1, 5)
@@ -53,6 +55,8 @@ async def burst(node: Node, rng: Random) -> None:
     caller: Hashable = object()
     for _ in range(12):
         node.do(node.execute(caller, [result_size(node, rng)], timeout=10.0))
+        if "accounts" in node.world.plan.work and rng.random() < 0.3:
+            tellers.start_calls(node, rng)
         await asyncio.sleep(node.world.plan.latency[1] / 2)
 
 
@@ -135,6 +139,19 @@ async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
         world.violate("a watch tells the truth", f"{node.name} was told {reason!r} of {ref}, which runs")
 
 
+# -------------------------------------------------------------------------------------------- replicated actors
+
+
+async def accounts(node: Node, rng: Random) -> None:
+    """Uses all accounts and observes one. The observer stays, for the last checks."""
+    if node.host is node.world.clients[-1]:
+        await node.started.spawn(Payments, name=PAYMENTS, node=node)
+    node.observers.append(node.do(tellers.observe(node, rng.choice(ACCOUNTS))))
+    while await _goes_on(node, rng):
+        if rng.randrange(len(node.world.hosts)) < 2:  # the load does not grow with the cluster
+            tellers.start_calls(node, rng)
+
+
 USERS = {
     "commands": commands,
     "reads": reads,
@@ -142,4 +159,5 @@ USERS = {
     "lease races": lease_races,
     "singleton": singleton,
     "groups": groups,
+    "accounts": accounts,
 }

@@ -20,6 +20,7 @@ from casty.testing.sim.computers import Computers
 from casty.testing.sim.faults import RESTART_SECONDS, Faults
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process
+from tests.simulation.apps.books import Books
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
 
@@ -68,9 +69,12 @@ class World(Computers[Node]):
         self.forgets_until = 0.0
         """Until then, sessions may end."""
         self.may_lack_types = False
+        self.unreadable_until = 0.0
+        """Until then, the version that can read an account may be missing."""
 
         # The truth.
         self.history = History()
+        self.books = Books(self.history)
         self.positions: dict[int, tuple[LogPosition, int]] = {}
         """By log index: where each command was applied, and how many commands its ledger had then."""
         self.holders: dict[str, tuple[Node, Lease]] = {}
@@ -126,6 +130,13 @@ class World(Computers[Node]):
         if (node := self.programs.get(host)) is not None:
             node.leave()
             self.until("a shutdown ends", lambda: node.process.is_over, node.name)
+
+    def roll_out(self, features: frozenset[str], hosts: list[Host]) -> None:
+        """Gives a version to one node after the other."""
+        for host in self.rng.sample(hosts, len(hosts)):
+            self.features[host] = features
+            self.restart(host)
+            self.wait(self.rng.uniform(0.5, 1.5))
 
     def running(self, hosts: Iterable[Host]) -> list[Node]:
         """The nodes there that have started."""
@@ -210,13 +221,18 @@ class World(Computers[Node]):
 
     # ----------------------------------------------------------------------------- what the application reports
 
+    @property
+    def last_command(self) -> int:
+        """The index of the last command that any ledger has applied."""
+        return next(reversed(self.positions), 0)
+
     def note_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
         """A ledger has applied a command, and now has `count` of them."""
         call = self.history.calls[number]
         if node.is_stranger:
             self.violate("a client keeps to its cluster", f"another cluster has applied {call}")
             return
-        before = self.positions.get(self.history.last_index)
+        before = self.positions.get(self.last_command)
         if at.index not in self.positions and before is not None and at.time < before[0].time:
             self.violate("the time of the log never decreases", f"{at} follows {before[0]}")
         self.history.apply(call, at.index, node.name)
@@ -226,6 +242,7 @@ class World(Computers[Node]):
     def go_back(self, index: int) -> None:
         """All members have ended. A new cluster begins with the commands up to this index."""
         self.history.go_back(index)
+        self.books.go_back(index)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.forgets_until = math.inf
 
