@@ -11,6 +11,8 @@ QUICK = (
     "a client follows any cluster at its seeds",
     "a restored cluster uses old indexes again",
     "a result that cannot be decoded denies its effect",
+    "a counter for each actor is its version",
+    "messages leave the outbox in any order",
 )
 MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 
