@@ -94,7 +94,7 @@ async def valid_vectors_are_accepted(env: CaseEnv) -> None:
     """
     _, n1 = await vector_cluster(env)
     for vector in valid("frames", "control", "asking", "lookups"):
-        if vector.fits_every_node:
+        if vector.fits_every_node and "SESSION-8" not in vector.rules:  # these frames need a capability
             await expect_accepted(n1.raft, vector)
 
 

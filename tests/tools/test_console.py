@@ -27,6 +27,7 @@ OUR_OWN = {
     "conformance/harness/node/fork_loop.py": "runs in the Python of the node, which may lack this project",
     "conformance/fake_nodes.py": "its nodes break the rules on purpose",
     "casty/__main__.py": "calls casty.cli.main",
+    "casty/docs/examples/tickets.py": "is a program of a user",
     "conformance/minimal/node.py": "uses nothing of this project",
     "conformance/minimal/disk.py": "uses nothing of this project",
     "conformance/minimal/peers.py": "uses nothing of this project",

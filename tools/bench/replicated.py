@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from child import Child, read_line, start
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table
+from casty_console import program
 
 ACTORS: Final = 1_000_000
 """The targets are for this many actors, and for a tenth as many rows and timers."""
@@ -214,5 +215,11 @@ def report_of(system: DistributedActorSystem) -> dict[str, object]:
     return {"role": role, "peak": peak, "cpu": time.process_time(), "time": time.monotonic()}
 
 
-if __name__ == "__main__":
+@program
+def main() -> int:
     asyncio.run(serve(*sys.argv[1:]))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -68,7 +68,7 @@ entry 7, run 3: timer 1.1; it/a, version 1.3 → 1.5
   delete timer 1.1
 entry 7, run 4: session 2, serial 2; it/a, version 1.5 → deleted
   delete all rows of it/a
-  delete repeating timer 1.2
+  delete all timers of it/a
   reply nil
 """
 

@@ -128,7 +128,7 @@ class Clients:
 
 def charges_in(folder: Path) -> list[str]:
     """The lines that the ordinary actors of all nodes have written."""
-    return [line for file in folder.glob("*.charges") for line in file.read_text("ascii").splitlines()]
+    return [line for file in folder.glob("*.charges") for line in file.read_text(encoding="ascii").splitlines()]
 
 
 class Cluster:
