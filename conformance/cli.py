@@ -145,6 +145,7 @@ def _add_run(run: argparse.ArgumentParser) -> None:
         "--out", type=Path, default=Path("conformance-results"), metavar="DIR", help="reports and artifacts"
     )
     run.add_argument("--keep", action="store_true", help="also keep the artifacts of passed cases")
+    run.add_argument("--fail-fast", action="store_true", help="end the run at the first case that fails it")
     run.add_argument("--strict", action="store_true", help="NONSTRICT fails the run")
     run.add_argument(
         "--expect",
@@ -310,6 +311,7 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         workers=parsed.workers,
         is_strict=parsed.strict,
         is_verbose=parsed.verbose,
+        fails_fast=parsed.fail_fast,
         may_skip=frozenset(skips) if parsed.no_unexpected_skips else None,
     )
     try:

@@ -103,9 +103,11 @@ async def run_clients(
     )
     try:
         yield done
-    finally:
         done.finish()
         await clients
+    finally:
+        clients.cancel()  # after a failure, an open operation would wait until its time limit
+        await asyncio.wait([clients])
 
 
 def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:

@@ -80,7 +80,7 @@ class Evidence:
         focus = _focus(records, outcome)
         begin = max(0, focus - _DRAWN_MAX)
         shown = [
-            *records[: focus + 1],
+            *records[max(0, begin - artifacts.DRAWN_MAX) : focus + 1],  # earlier ones only set the roles
             _remark(records[focus], outcome),
             *records[focus + 1 : focus + 1 + _AFTER * 5],
         ]

@@ -2,8 +2,8 @@
 
 case.json            the case, the settings of the run, the outcome
 repro.sh             runs the case again
-wire.jsonl           every frame and every event, in order (also wire.pcap, for Wireshark)
-picture.html         the messages between the nodes, drawn
+wire.jsonl           every frame and every event, in order, up to 64 MiB (also wire.pcap, for Wireshark)
+picture.html         the last messages between the nodes, drawn
 nodes/*/             config.json, argv.txt, stderr.txt and the data directory of each node
 timeline.html        the history of the clients, where the case has one
 """
@@ -28,6 +28,10 @@ from conformance.trace.store import Trace, TraceError, read_trace
 
 FORMAT: Final = 1
 CASE_FILE: Final = "case.json"
+TRACE_BYTES_MAX: Final = 64 << 20
+"""wire.jsonl ends with the record that exceeds this size."""
+DRAWN_MAX: Final = 2_000
+"""The most records in the picture."""
 
 
 def name_of(case_id: str, repeat: int, settings: Settings) -> str:
@@ -58,10 +62,9 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
             place.mkdir(parents=True, exist_ok=True)  # it does not exist if the start failed early
             with (place / "argv.txt").open("a", encoding="utf-8") as file:
                 file.write(f"{record.text}\n")
-    write_capture(trace, trace.header, folder / "wire.pcap")
-    (folder / "picture.html").write_text(
-        page(trace, title=f"{case.id}  {case.title}"), encoding="utf-8", errors="backslashreplace"
-    )
+    write_capture(trace[: trace.written], trace.header, folder / "wire.pcap")
+    picture = page(trace[-DRAWN_MAX:], title=f"{case.id}  {case.title}")
+    (folder / "picture.html").write_text(picture, encoding="utf-8", errors="backslashreplace")
 
 
 class ArtifactError(ValueError):

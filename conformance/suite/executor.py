@@ -41,6 +41,11 @@ class Exit(IntEnum):
     INTERRUPTED = 130
 
 
+def failing(*, strict: bool) -> set[State]:
+    """The states that fail a run."""
+    return {State.FAIL, State.XPASS, *([State.NONSTRICT] if strict else [])}
+
+
 @dataclass(slots=True)
 class Run:
     """The results of a run."""
@@ -48,6 +53,8 @@ class Run:
     outcomes: list[Outcome] = field(default_factory=list[Outcome])
     seconds: float = 0.0
     interrupted: bool = False
+    is_stopped: bool = False
+    """Whether a failure has ended the run early (`--fail-fast`)."""
     trouble: list[str] = field(default_factory=list[str])
     """Errors outside of a case, such as a crashed worker."""
 
@@ -63,9 +70,10 @@ class Run:
         states = {outcome.state for outcome in self.outcomes}
         if self.interrupted:
             return Exit.INTERRUPTED
-        if self.trouble or State.HARNESS_ERROR in states or len(self.outcomes) != selected:
+        is_whole = self.is_stopped or len(self.outcomes) == selected
+        if self.trouble or State.HARNESS_ERROR in states or not is_whole:
             return Exit.HARNESS_ERROR
-        if states & {State.FAIL, State.XPASS} or (strict and State.NONSTRICT in states):
+        if states & failing(strict=strict):
             return Exit.FAILED
         return Exit.INCONCLUSIVE if State.INCONCLUSIVE in states or self.unplayed(may_skip) else Exit.CONFORMS
 
@@ -92,11 +100,18 @@ def lacking() -> list[str]:
 
 
 def run_cases(
-    settings: Settings, cases: Sequence[Case], *, workers: int, junit: Path | None, listener: ProgressListener
+    settings: Settings,
+    cases: Sequence[Case],
+    *,
+    workers: int,
+    junit: Path | None,
+    listener: ProgressListener,
+    stop_at: Collection[State] = (),
 ) -> Run:
     """Runs the cases, `workers` at a time, and reports each to the listener. No process survives the run.
 
-    SIGTERM and SIGHUP interrupt the run like SIGINT: the outcomes so far are kept.
+    SIGTERM and SIGHUP interrupt the run like SIGINT: the outcomes so far are kept. An outcome with a state in
+    `stop_at` ends the run in the same way, but the run has a verdict.
     """
     work = settings.out / ".work"
     shutil.rmtree(work, ignore_errors=True)
@@ -109,15 +124,16 @@ def run_cases(
     reaper = ProcessReaper.start()
     try:
         with _interruptible(), _plain_environment():
-            status = pytest.main(_arguments(work, workers, junit), plugins=[_Listener(run, work, listener)])
-        run.interrupted = status == pytest.ExitCode.INTERRUPTED
+            plugin = _Listener(run, work, listener, stop_at)
+            status = pytest.main(_arguments(work, workers, junit), plugins=[plugin])
+        run.interrupted = status == pytest.ExitCode.INTERRUPTED and not run.is_stopped
         if status in (pytest.ExitCode.INTERNAL_ERROR, pytest.ExitCode.USAGE_ERROR):
             run.trouble.append(f"pytest ended with {pytest.ExitCode(status).name}")
     except KeyboardInterrupt:
         run.interrupted = True
     finally:
         strays = reaper.dismiss()
-    if not run.interrupted:
+    if not (run.interrupted or run.is_stopped):
         run.trouble += [f"had to be ended after the run: {stray.command[:200]}" for stray in strays]
     run.seconds = time.monotonic() - began
     shutil.rmtree(work, ignore_errors=True)
@@ -183,8 +199,9 @@ def _interruptible() -> Generator[None, None, None]:
 class _Listener:
     """Replaces pytest's terminal reporter in the main process."""
 
-    def __init__(self, run: Run, work: Path, listener: ProgressListener) -> None:
+    def __init__(self, run: Run, work: Path, listener: ProgressListener, stop_at: Collection[State]) -> None:
         self._run = run
+        self._stop_at = stop_at
         self._work = work
         self._listener = listener
 
@@ -202,9 +219,16 @@ class _Listener:
         if outcome is not None:
             self._run.outcomes.append(outcome)
             self._listener.show(outcome)
+            if outcome.state in self._stop_at:
+                self._run.is_stopped = True
         elif report.failed:
             lines = report.longreprtext.strip().splitlines() or ["no word of why"]
             self._run.trouble.append(f"{_case_of(report.nodeid)}: {lines[-1][:300]}")
+
+    def pytest_runtest_logfinish(self) -> None:
+        """Stops the run like SIGINT. pytest's `--exitfirst` would wait for the other workers."""
+        if self._run.is_stopped:
+            pytest.exit("a case has failed", pytest.ExitCode.INTERRUPTED)
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:

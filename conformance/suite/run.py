@@ -14,7 +14,7 @@ from conformance.report.console import Console
 from conformance.report.files import forget_reports, write_reports
 from conformance.report.text import broken, nearby, program
 from conformance.suite import probe
-from conformance.suite.executor import Exit, Run, run_cases
+from conformance.suite.executor import Exit, Run, failing, run_cases
 from conformance.suite.settings import Settings
 
 
@@ -26,6 +26,8 @@ class RunOptions:
     is_strict: bool = False
     """Whether NONSTRICT fails the run."""
     is_verbose: bool = False
+    fails_fast: bool = False
+    """Whether the first case that fails the run ends it."""
     may_skip: frozenset[str] | None = None
     """The cases that may be skipped because the node or this machine lacks something; None for all."""
 
@@ -56,7 +58,12 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     console = Console(catalogue, selected, verbose=options.is_verbose)
     console.begin(described.impl, settings.command, settings.seed, options.workers, settings.preload)
     run = run_cases(
-        settings, cases, workers=options.workers, junit=settings.out / "junit.xml", listener=console
+        settings,
+        cases,
+        workers=options.workers,
+        junit=settings.out / "junit.xml",
+        listener=console,
+        stop_at=failing(strict=options.is_strict) if options.fails_fast else (),
     )
     status = run.status(selected, strict=options.is_strict, may_skip=options.may_skip)
     reports = write_reports(settings, run, status, catalogue, selected)

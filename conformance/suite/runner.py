@@ -21,8 +21,8 @@ from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, O
 from conformance.suite import artifacts, interruption
 from conformance.suite.lag import LagMeter
 from conformance.suite.settings import Settings
+from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
-from conformance.trace.invariants import check
 from conformance.trace.record import Sent
 from conformance.trace.store import Trace
 from conformance.wire.describe import hexdump, tree
@@ -51,7 +51,8 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     artifacts.begin(folder, case, settings, repeat)
-    with contextlib.closing(Trace(folder / "wire.jsonl")) as trace, _marked(outcome) as mark:
+    trace = Trace(folder / "wire.jsonl", file_bytes_max=artifacts.TRACE_BYTES_MAX)
+    with contextlib.closing(trace), _marked(outcome) as mark:
         env = CaseEnv(settings, trace, folder, seed, fork_server if may_fork(case) else None)
         interruption.run(_play(case, env, outcome, mark))
         outcome.seconds = time.monotonic() - began
@@ -88,9 +89,9 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     bound = env.scaled(case.seconds)
     limit = asyncio.timeout(bound)
     strays: list[str] = []
-    lag = LagMeter()
+    lag, watchdog = LagMeter(), Watchdog(env, case.seconds)
     try:
-        async with lag, limit:
+        async with lag, limit, watchdog.watching():
             await case.run(env)
     except ExpectationFailed as failure:
         _fail(outcome, env, failure, lag.excuse(failure, env.timeout))
@@ -114,7 +115,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
             _blame_harness(outcome, error)
         finally:
             strays = await _end_strays(env, mark)
-    _look_back(env, outcome, strays)
+    _look_back(env, outcome, watchdog, strays)
 
 
 async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
@@ -131,9 +132,9 @@ async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
     return [f"it left a process behind: {stray.command[:120]}" for stray in reaper.end(*marks, but=but)]
 
 
-def _look_back(env: CaseEnv, outcome: Outcome, strays: list[str]) -> None:
+def _look_back(env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[str]) -> None:
     """Checks the invariants for the whole trace, and how the processes ended."""
-    found = check(env.trace)
+    found = watchdog.finish()
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
     if outcome.state in (State.PASS, State.INCONCLUSIVE) and broken:
@@ -143,6 +144,8 @@ def _look_back(env: CaseEnv, outcome: Outcome, strays: list[str]) -> None:
         expected = f"{first.invariant} ({', '.join(first.rules)}) to hold over the whole trace"
         _fail(outcome, env, ExpectationFailed(expected, first.text, frame=frame))
         broken = broken[1:]
+    elif outcome.state is State.PASS and watchdog.unfinished:
+        outcome.state, outcome.reason = State.INCONCLUSIVE, watchdog.unfinished
     elif outcome.state is State.PASS and remarks:
         expected = "a clean end of every process (LAUNCH-2, LAUNCH-4)"
         _fail(outcome, env, ExpectationFailed(expected, remarks.pop(0)))

@@ -12,7 +12,7 @@ from time import monotonic
 from typing import Any, BinaryIO, Final, Self, overload
 
 from conformance.trace.json_lines import from_line, line_parts
-from conformance.trace.record import Record
+from conformance.trace.record import Marked, Raw, Record, Sent
 
 VERSION: Final = 1
 LINE_CHARS_MAX: Final = 1 << 28
@@ -69,10 +69,23 @@ class Trace:
     """Records in the order of their arrival, indexed from 0.
 
     With a `path`, each record is in that file before `append` returns. With `keep=False` the trace writes
-    records and passes them to watchers, but does not keep them, so its memory does not grow.
+    records and passes them to watchers, but does not keep them, so its memory does not grow. When the file has
+    more than `file_bytes_max` bytes, it ends with a note, and later records are only in memory.
     """
 
-    def __init__(self, path: str | Path | None = None, *, nodes: Sequence[str] = (), keep: bool = True) -> None:
+    def __init__(
+        self,
+        path: str | Path | None = None,
+        *,
+        nodes: Sequence[str] = (),
+        keep: bool = True,
+        file_bytes_max: int | None = None,
+    ) -> None:
+        self.frame_bytes = 0
+        """The size of all frames and other bytes so far."""
+        self.written = 0
+        """How many records are in the file."""
+        self._file_bytes_max = file_bytes_max
         self.header = Header(datetime.now(UTC), tuple(nodes))
         self._zero = monotonic()
         self._keep = keep
@@ -98,8 +111,16 @@ class Trace:
         seen."""
         if self._keep:
             self._records.append(record)
+        if isinstance(record, Sent | Raw):
+            self.frame_bytes += record.frame.size if isinstance(record, Sent) else len(record.data)
         if self._file is not None:
             self._write(line_parts(record))
+            self.written += 1
+            if self._file_bytes_max is not None and self._file.tell() > self._file_bytes_max:
+                self._write(
+                    line_parts(Marked(record.time, None, "note", "the file is full; the trace goes on"))
+                )
+                self.close()
         for watcher in tuple(self._watchers):
             watcher(record)
 

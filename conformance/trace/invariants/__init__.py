@@ -8,7 +8,7 @@
 | W4 | two different entries, or two different earlier logs, for one index and term | APPEND-2, APPEND-3 |
 | W5 | a leader that changes its own log | LEADER-3 |
 | W6 | a commit index that no majority has acknowledged | COMMIT-1 |
-| W7 | a leader without an entry that was committed in an earlier term | VOTE-3, COMMIT-1 |
+| W7 | a leader without an earlier term's committed entry, or a COMMITTED_CONFLICT | VOTE-3, COMMIT-1 |
 | W8 | a vote for a log that ends before what the voter acknowledged | VOTE-3 |
 | W9 | an acknowledged entry that is gone, though no later leader removed it | PERSIST-1, APPEND-3 |
 | W10 | a commit index that falls, or a match index beyond the request | COMMIT-1, APPEND-7 |
@@ -42,7 +42,7 @@ from conformance.trace.invariants.cluster_view import ClusterView
 from conformance.trace.invariants.commits import JustifiedCommit, Monotone
 from conformance.trace.invariants.contents import Frames, SameStates
 from conformance.trace.invariants.elections import OneLeader, OneVote, RisingTerm
-from conformance.trace.invariants.logs import AppendOnly, Completeness, SameEntries
+from conformance.trace.invariants.logs import AppendOnly, Completeness, SameEntries, reported_conflict
 from conformance.trace.invariants.promises import Promises
 from conformance.trace.invariants.violation import Violation
 from conformance.trace.record import Marked, Raw, Record, Sent
@@ -100,6 +100,7 @@ class Checker:
         match record:
             case Sent():
                 yield from self._frames.check_frame(self._index, record, self._attribution.party(record))
+                yield from reported_conflict(self._view, self._index, record, self._attribution.party(record))
             case Raw():
                 yield from self._frames.check_bytes(self._index, record, self._attribution.party(record))
             case Marked(event="digest"):

@@ -4,14 +4,17 @@ entries."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from hashlib import blake2b
 from typing import NamedTuple
 
-from conformance.trace.invariants.attribution import Observed
+from conformance._protocol import ERROR
+from conformance.trace.invariants.attribution import Observed, Party
 from conformance.trace.invariants.cluster_view import ClusterView
 from conformance.trace.invariants.leader_term import LeaderTerm
 from conformance.trace.invariants.violation import Violation, trim
-from conformance.wire.message import Entry, PayloadError, decode_configuration
+from conformance.trace.record import Sent
+from conformance.wire.message import Entry, PayloadError, decode, decode_configuration
 
 ENTRIES_MAX = 200_000
 """Entries remembered, about 60 MB. For older entries only the terms are kept."""
@@ -168,3 +171,21 @@ def _differing(low: int, high: int, term: int, later: LeaderTerm) -> tuple[int, 
         if run.term != term and index <= min(high, run.high):
             return index, run.term, run.record_of(index)
     return None
+
+
+def reported_conflict(view: ClusterView, index: int, record: Sent, party: Party | None) -> Iterator[Violation]:
+    """W7. A follower reports that its leader contradicts a committed entry. One of the two has broken a rule.
+
+    TWO_LEADERS is no such proof, because a server without a log may hear two clusters (MEMBERS-14).
+    """
+    if record.frame.type != ERROR or party is None or party.server is None:
+        return
+    cluster = view.cluster_of(party)
+    if cluster is None or not view.is_honest(cluster) or record.target in view.attribution.scripted:
+        return
+    with suppress(PayloadError):  # W12 reports it
+        if (said := decode(record.frame))["code"] == "COMMITTED_CONFLICT":
+            text = (
+                f"{party.node} sent COMMITTED_CONFLICT to {record.target} (record {index}): {said['text']:.200}"
+            )
+            yield Violation("W7", ("VOTE-3", "COMMIT-1"), record.target, record.time, (index,), text)

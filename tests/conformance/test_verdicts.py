@@ -1,0 +1,112 @@
+"""A verdict always comes, and soon: a broken invariant ends a case, and traces, logs and checks are bounded."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from conformance.case import load
+from conformance.harness.env import CaseEnv
+from conformance.outcome import ExpectationFailed, Outcome, State
+from conformance.suite import artifacts, watchdog
+from conformance.suite.runner import run_case
+from conformance.suite.settings import Settings
+from conformance.trace.record import Record
+from conformance.wire.message import encode, message
+from tests.conformance.nodes import conformance_run, fake_node
+from tests.conformance.traces import formed
+
+
+def played(run: Callable[[CaseEnv], Awaitable[None]], folder: Path, id: str = "E-01") -> Outcome:
+    settings = Settings(command=("true",), out=folder, expected_failures={})
+    return run_case(replace(load()[id], run=run), settings)
+
+
+def conflict(code: str = "COMMITTED_CONFLICT") -> list[Record]:
+    """The records of a cluster in which a follower sends this ERROR to its leader."""
+    script = formed()
+    script.frame("n2", "n1", encode(message("ERROR", "", code=code, rule="APPEND-6", text="entry 1 differs")))
+    return [*script.records]
+
+
+def test_a_broken_invariant_ends_the_case(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watchdog, "GRACE_SECONDS", 0.0)
+
+    async def run(env: CaseEnv) -> None:
+        for record in conflict():
+            env.trace.append(record)
+        await asyncio.Event().wait()
+
+    outcome = played(run, tmp_path)
+    assert outcome.state is State.FAIL
+    assert outcome.got.startswith("n2 sent COMMITTED_CONFLICT to n1")
+
+
+def test_another_error_proves_nothing(tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        for record in conflict("TWO_LEADERS"):
+            env.trace.append(record)
+
+    assert played(run, tmp_path).state is State.PASS
+
+
+@pytest.mark.parametrize("limit", ["RECORDS_PER_SECOND", "FRAME_BYTES_MAX"])
+def test_a_flood_ends_the_case_and_not_the_disk(
+    limit: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, limit, 100)
+    monkeypatch.setattr(artifacts, "TRACE_BYTES_MAX", 4000)
+    last = conflict("BAD_PAYLOAD")[-1]
+
+    async def run(env: CaseEnv) -> None:
+        while True:
+            for _ in range(100):
+                env.trace.append(last)
+            await asyncio.sleep(0)
+
+    outcome = played(run, tmp_path)
+    assert (outcome.state, outcome.reason[:24]) == (State.INCONCLUSIVE, "the case was ended after")
+    assert all(file.stat().st_size < 8000 for file in Path(outcome.artifacts).glob("wire.*"))
+    assert "the file is full" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
+
+
+def test_a_trace_that_is_not_checked_in_time_is_no_pass(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "CHECK_SECONDS", 0.0)
+
+    async def run(env: CaseEnv) -> None:
+        env.note("not checked")
+
+    outcome = played(run, tmp_path)
+    assert (outcome.state, "were not checked" in outcome.reason) == (State.INCONCLUSIVE, True)
+
+
+def test_a_long_log_loses_its_middle_while_the_node_writes(tmp_path: Path) -> None:
+    async def run(env: CaseEnv) -> None:
+        log = env.node(env.launch()).folder / "stderr.txt"
+        log.parent.mkdir(parents=True)
+        with log.open("ab", buffering=0) as file:
+            file.write(b"first\n" + b"x" * watchdog.LOG_BYTES_MAX)
+            while log.stat().st_size > watchdog.LOG_BYTES_MAX:
+                await asyncio.sleep(0)
+            file.write(b"last\n")
+        raise ExpectationFailed("yes", "no")
+
+    kept = (Path(played(run, tmp_path).artifacts) / "nodes" / "n1" / "stderr.txt").read_bytes()
+    assert (kept[:7], kept[-6:], len(kept) < 3 * watchdog.LOG_END_BYTES) == (b"first\nx", b"xlast\n", True)
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_fail_fast_ends_the_run_with_a_verdict(workers: str, tmp_path: Path) -> None:
+    options = ("--fail-fast", "--repeat", "20", "--workers", workers)
+    ended = conformance_run(tmp_path, ["E-06"], fake_node("always_grants"), *options)
+    results = json.loads((tmp_path / "results.json").read_text(encoding="utf-8"))
+    assert (ended.status, ended.err, results["verdict"]) == (1, "", "does not conform")
+    assert 1 <= len(results["outcomes"]) <= int(workers)
