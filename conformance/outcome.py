@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final
@@ -51,6 +53,7 @@ class ExpectationFailed(AssertionError):
 
     `frame` and its bytes from `start` to `end` show the failure, if a frame does. `seconds` is the time limit
     that ended, if the node was too late. `is_cut_off`: the node closed the connection on which the case waited.
+    `rules` are the rules that it certainly breaks; without them, `conformance.suite.blame` decides.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class ExpectationFailed(AssertionError):
         start: int = 0,
         end: int = 0,
         seconds: float = 0.0,
+        rules: tuple[str, ...] = (),
     ) -> None:
         if min(len(expected), len(got)) > _ALIKE_MIN:
             expected, got = _from_the_difference(expected, got)
@@ -72,7 +76,18 @@ class ExpectationFailed(AssertionError):
         self.start = start
         self.end = end
         self.seconds = seconds
+        self.rules = rules
         self.is_cut_off = False
+
+
+@contextmanager
+def blaming(*rules: str) -> Generator[None]:
+    """A failure in the block breaks these rules, and not those of the case."""
+    try:
+        yield
+    except ExpectationFailed as failure:
+        failure.rules = failure.rules or rules
+        raise
 
 
 def _from_the_difference(one: str, other: str) -> tuple[str, str]:
@@ -138,6 +153,12 @@ class Outcome:
     notes: list[str] = field(default_factory=list)
     steps: list[str] = field(default_factory=list)
     """The last messages before the failure, oldest first."""
+    rules: list[str] = field(default_factory=list)
+    """The rules that the failure breaks."""
+    suspects: list[str] = field(default_factory=list)
+    """Other rules that the failed step needs. A fault in them would look the same."""
+    invariant: str = ""
+    """The first invariant that the trace breaks, if any."""
 
     def as_dict(self) -> dict[str, Any]:
         """The fields as JSON values, for `results.json` and for workers that report to the main process."""

@@ -19,7 +19,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
-from conformance.outcome import ExpectationFailed
+from conformance.outcome import ExpectationFailed, blaming
 from conformance.wire.message import Message, message
 
 
@@ -458,10 +458,13 @@ async def denied_requests_do_not_restart_the_timer(env: CaseEnv) -> None:
         env.closing.callback(campaign.cancel)
         while not campaign.done():
             term += 1
-            (await n3.ask(n3.request_vote(term, (1, 1), scripted.members))).expect(vote_granted=False)
-            (await n3.ask(n3.request_vote(term, (1, 1), scripted.members, pre=True))).expect(vote_granted=False)
+            for rule, pre in (("VOTE-3", False), ("PREVOTE-2", True)):
+                with blaming(rule):
+                    answer = await n3.ask(n3.request_vote(term, (1, 1), scripted.members, pre=pre))
+                    answer.expect(vote_granted=False)
             await n3.ask(n3.request_vote(term, (2, 2), scripted.members, pre=True))
-            (await n3.ask(n3.append(1, (1, 1)))).expect(success=False, term=term)
+            with blaming("APPEND-1"):
+                (await n3.ask(n3.append(1, (1, 1)))).expect(success=False, term=term)
         campaign.result()
 
 

@@ -407,7 +407,9 @@ def snapshot(at: int, sessions: object, state: dict[str, Any]) -> bytes:
     return with_header([at, sessions, [["", len(data)]]], data)
 
 
-@case("S-13", "REQUEST-5", "SESSION-6", "SESSION-5", "SNAP-4", capabilities=(*INSPECTION, "snapshot"))
+@case(
+    "S-13", "REQUEST-5", "SESSION-6", "SESSION-5", "SESSION-2", "SNAP-4", capabilities=(*INSPECTION, "snapshot")
+)
 async def installed_snapshot_has_the_sessions(env: CaseEnv) -> None:
     """A member that gets the state from a snapshot recognises the same copies as one that read the log.
 

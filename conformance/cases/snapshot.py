@@ -303,7 +303,7 @@ async def snapshot_of_another_cluster_is_refused(env: CaseEnv) -> None:
     await scripted.replicate(n2, (1, 1), entries(1))
 
 
-@case("S-59", "FORM-13", "MEMBERS-2", "MEMBERS-5", capabilities=CAPS)
+@case("S-59", "FORM-13", "MEMBERS-2", "MEMBERS-5", "TERM-2", capabilities=CAPS)
 async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     """A fresh server accepts the snapshot of a formed cluster, unless the origin contains its own pair.
 

@@ -382,6 +382,7 @@ def _fits(received: Received, kinds: tuple[str, ...], fields: dict[str, Any]) ->
             frame=received.frame,
             start=error.start,
             end=error.end,
+            rules=(error.rule,),
         )
     return (not kinds or said.kind in kinds) and all(
         said.get(name) == value and isinstance(said.get(name), bool) == isinstance(value, bool)

@@ -11,7 +11,7 @@ from conformance._rules import RULES
 from conformance.outcome import State
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
-from conformance.report.text import broken, shortened
+from conformance.report.text import shortened
 
 type Json = Mapping[str, Any]
 
@@ -149,7 +149,7 @@ def _entry(id: str, case: Json, outcomes: list[Json], evidence: Evidence) -> Ite
             yield f"<h3>{pill(outcome['state'])} repeat {outcome['repeat']}</h3>"
         yield from evidence.of(outcome, case)
     yield "<h3>The rules of the specification</h3>"
-    found = [rule for each in outcomes for rule in broken(case["rules"], each["expected"])]
+    found = [rule for each in outcomes for rule in each.get("rules", ())]
     for rule in dict.fromkeys([*found, *case["rules"]]):
         yield _norm(rule)
     yield "</div></details>"

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import os
-import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from textwrap import fill
 from typing import Final
@@ -16,7 +15,6 @@ from conformance.outcome import Outcome
 WIDTH: Final = 112
 _INDENT: Final = 9
 _BEFORE: Final = "Fix the rule above first: other cases need it, too."
-_CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
 
 
 def explanation(case: Case, width: int = WIDTH) -> str:
@@ -67,24 +65,19 @@ def _head(case: Case, outcome: Outcome, width: int) -> str:
     return f"{left:<{room}}  {right}"
 
 
-def broken(rules: Sequence[str], expected: str) -> list[str]:
-    """The rules that a failure breaks: those of the case, or those that `expected` cites if it cites only
-    others.
-
-    A node that does not start fails every case, for example, but breaks none of their rules.
-    """
-    cited = [id for id in dict.fromkeys(_CITED.findall(expected)) if id in RULES]
-    return cited if cited and not set(cited) & set(rules) else [*rules]
-
-
 def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
-    rules = broken(case.rules, outcome.expected)
+    rules = outcome.rules or [*case.rules]
+    is_about_them = not set(rules).isdisjoint(case.rules)
     for id in rules:
         rule = RULES[id]
         yield _part("rule", f"{id} ({_place(rule)}): {rule.text}", width)
         yield from _clauses(rule, " " * _INDENT, width)
-    if rules != [*case.rules]:
-        yield _part("note", f"{case.id} is about {', '.join(case.rules)}. {_BEFORE}", width)
+    if not is_about_them:
+        advice = "The fault may be in these rules, too." if outcome.invariant else _BEFORE
+        yield _part("note", f"{case.id} is about {', '.join(case.rules)}. {advice}", width)
+    if outcome.suspects:
+        advice = f"`{program()} run {' '.join(outcome.suspects)}` runs the cases for that."
+        yield _part("note", f"The step that failed also needs {', '.join(outcome.suspects)}. {advice}", width)
     for name in ("given", "when", "expect"):
         yield _part(name, getattr(case, name), width)
     for number, step in enumerate(outcome.steps):
@@ -100,7 +93,7 @@ def _body(case: Case, outcome: Outcome, width: int) -> Iterator[str]:
         yield _part("reason", outcome.reason, width)
     for note in outcome.notes:
         yield _part("note", note, width)
-    if rules == [*case.rules] or case.layer is Layer.LIVE:
+    if is_about_them or case.layer is Layer.LIVE:
         yield _part("why", case.why, width)
         if case.hint:
             yield _part("hint", case.hint, width)

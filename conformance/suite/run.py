@@ -12,8 +12,9 @@ from conformance.case import Case, load
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.files import forget_reports, write_reports
-from conformance.report.text import broken, nearby, program
+from conformance.report.text import nearby, program
 from conformance.suite import probe
+from conformance.suite.blame import cited
 from conformance.suite.executor import Exit, Run, failing, run_cases
 from conformance.suite.settings import Settings
 
@@ -48,7 +49,7 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     except ExpectationFailed as failure:
         say(f"{shlex.join(settings.command)}")
         say(f"does not keep the launch contract: expected {failure.expected}, got {failure.got}")
-        rules = broken([], failure.expected) or ["LAUNCH-2"]
+        rules = cited(failure.expected) or ["LAUNCH-2"]
         say(f"no case ran; `{program()} explain {rules[0]}` describes the rule")
         return Exit.FAILED, None
     settings = replace(settings, impl=described.impl, caps=described.caps)

@@ -19,6 +19,7 @@ from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
 from conformance.suite import artifacts, interruption
+from conformance.suite.blame import blame
 from conformance.suite.lag import LagMeter
 from conformance.suite.settings import Settings
 from conformance.suite.watchdog import Watchdog
@@ -94,7 +95,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         async with lag, limit, watchdog.watching():
             await case.run(env)
     except ExpectationFailed as failure:
-        _fail(outcome, env, failure, lag.excuse(failure, env.timeout))
+        _fail(case, outcome, env, failure, lag.excuse(failure, env.timeout))
     except Skip as reason:
         outcome.state, outcome.reason = State.SKIP, str(reason)
     except Unsupported as reason:
@@ -104,7 +105,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired():
             late = ExpectationFailed(f"the case to end within {bound:.0f} s", "no end of it", seconds=bound)
-            _fail(outcome, env, late, lag.excuse(late, env.timeout))
+            _fail(case, outcome, env, late, lag.excuse(late, env.timeout))
         else:
             _blame_harness(outcome, error)
     finally:
@@ -115,7 +116,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
             _blame_harness(outcome, error)
         finally:
             strays = await _end_strays(env, mark)
-    _look_back(env, outcome, watchdog, strays)
+    _look_back(case, env, outcome, watchdog, strays)
 
 
 async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
@@ -132,23 +133,27 @@ async def _end_strays(env: CaseEnv, mark: str) -> list[str]:
     return [f"it left a process behind: {stray.command[:120]}" for stray in reaper.end(*marks, but=but)]
 
 
-def _look_back(env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[str]) -> None:
+def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[str]) -> None:
     """Checks the invariants for the whole trace, and how the processes ended."""
     found = watchdog.finish()
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
+    outcome.invariant = broken[0].invariant if broken else ""
+    if outcome.state is State.FAIL and broken and set(broken[0].rules).isdisjoint(outcome.rules):
+        at = 0 if outcome.suspects else len(outcome.rules)  # a proof explains more than a shared step
+        outcome.rules[at:at], outcome.suspects = broken[0].rules, []
     if outcome.state in (State.PASS, State.INCONCLUSIVE) and broken:
         first = broken[0]
         record = env.trace[first.records[-1]] if first.records else None
         frame = record.frame if isinstance(record, Sent) else None
         expected = f"{first.invariant} ({', '.join(first.rules)}) to hold over the whole trace"
-        _fail(outcome, env, ExpectationFailed(expected, first.text, frame=frame))
+        _fail(case, outcome, env, ExpectationFailed(expected, first.text, frame=frame, rules=first.rules))
         broken = broken[1:]
     elif outcome.state is State.PASS and watchdog.unfinished:
         outcome.state, outcome.reason = State.INCONCLUSIVE, watchdog.unfinished
     elif outcome.state is State.PASS and remarks:
         expected = "a clean end of every process (LAUNCH-2, LAUNCH-4)"
-        _fail(outcome, env, ExpectationFailed(expected, remarks.pop(0)))
+        _fail(case, outcome, env, ExpectationFailed(expected, remarks.pop(0)))
         outcome.steps.clear()  # they were right
     outcome.notes += [f"{each.invariant}: {each.text}" for each in broken[:5]] + remarks
     if own := next((each for each in found if each.harness), None):
@@ -160,8 +165,8 @@ def _look_back(env: CaseEnv, outcome: Outcome, watchdog: Watchdog, strays: list[
 
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
-    """Applies the level of the case and the baseline to the outcome."""
-    if outcome.state is State.FAIL and case.level is Level.STRICT:
+    """Applies the level of the case and the baseline to the outcome. Invariants hold at every level."""
+    if outcome.state is State.FAIL and case.level is Level.STRICT and not outcome.invariant:
         outcome.state = State.NONSTRICT
     if case.id in settings.expected_failures:
         reason = settings.expected_failures[case.id]
@@ -171,13 +176,14 @@ def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) 
             outcome.state, outcome.reason = State.XPASS, f"the baseline says that it fails: {reason}"
 
 
-def _fail(outcome: Outcome, env: CaseEnv, failure: ExpectationFailed, excuse: str = "") -> None:
+def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed, excuse: str = "") -> None:
     """Notes the failure, or that it proves nothing because of this `excuse`."""
     trace, nodes = env.trace, {node.node_id for node in env.nodes}
     if excuse:
         outcome.state, outcome.reason = State.INCONCLUSIVE, excuse
         return
     outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
+    outcome.rules, outcome.suspects = blame(case, failure, trace)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
     if len(nodes) == 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None

@@ -24,7 +24,7 @@ from conformance.report.compare import table
 from conformance.report.console import Console
 from conformance.report.page import page
 from conformance.report.results import badge, read_results
-from conformance.report.text import broken, failure, printable
+from conformance.report.text import failure, printable
 from tests.conformance.nodes import casty, conformance_run, fake_node, suite
 from tests.conformance.schemas import mistakes
 from tests.support.needs import browser
@@ -212,14 +212,7 @@ def test_the_page_lists_the_clauses_of_a_rule(folder: Path, found: dict[str, Any
 
 
 def test_a_failure_names_the_rules_that_were_broken() -> None:
-    """These are the rules of its case, unless the expectation cites only others."""
-    assert broken(["VOTE-2"], "VOTE_RESPONSE with vote_granted=False") == ["VOTE-2"]
-    assert broken(["VOTE-2", "TERM-1"], "W2 (VOTE-2, FORM-4) to hold over the whole trace") == [
-        "VOTE-2",
-        "TERM-1",
-    ]
-    assert broken(["VOTE-4"], "W9 (PERSIST-1, APPEND-3) to hold") == ["PERSIST-1", "APPEND-3"]
-    outcome = Outcome("E-14", State.FAIL, 0.1, "5eed", expected="W9 (PERSIST-1, APPEND-3) to hold", got="it")
+    outcome = Outcome("E-14", State.FAIL, 0.1, "5eed", rules=["PERSIST-1", "APPEND-3"])
     text = failure(load()["E-14"], outcome)
     assert "  rule   PERSIST-1 (" in text and "VOTE-4 (" not in text and "\n  why " not in text
 

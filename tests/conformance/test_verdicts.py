@@ -1,4 +1,5 @@
-"""A verdict always comes, and soon: a broken invariant ends a case, and traces, logs and checks are bounded."""
+"""A verdict always comes, and soon: a broken invariant ends a case, and traces, logs and checks are bounded.
+It blames the right rule."""
 
 from __future__ import annotations
 
@@ -11,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from conformance.case import load
+from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
-from conformance.outcome import ExpectationFailed, Outcome, State
+from conformance.outcome import ExpectationFailed, Outcome, State, blaming
 from conformance.suite import artifacts, watchdog
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
@@ -100,6 +102,60 @@ def test_a_long_log_loses_its_middle_while_the_node_writes(tmp_path: Path) -> No
 
     kept = (Path(played(run, tmp_path).artifacts) / "nodes" / "n1" / "stderr.txt").read_bytes()
     assert (kept[:7], kept[-6:], len(kept) < 3 * watchdog.LOG_END_BYTES) == (b"first\nx", b"xlast\n", True)
+
+
+async def shared_step() -> None:
+    """Fails in the harness, and cites PREVOTE-1."""
+    inbox = Inbox("a connection", 1.0)
+    inbox.end("was closed")
+    await inbox.receive("VOTE_REQUEST", where=bool, that="follows the pre-votes (PREVOTE-1)")
+
+
+async def own_check() -> None:
+    raise ExpectationFailed("a denial (PREVOTE-2)", "a grant")
+
+
+async def reworded_step() -> None:
+    try:
+        await shared_step()
+    except ExpectationFailed as failure:
+        raise ExpectationFailed(f"{failure.expected}, after a restart", failure.got) from None
+
+
+async def step_with_a_rule() -> None:
+    with blaming("VOTE-3"):
+        await shared_step()
+
+
+@pytest.mark.parametrize(
+    ("id", "error", "step", "state", "rules", "suspects"),
+    [
+        ("J-02", None, shared_step, State.FAIL, "PREVOTE-1", ""),  # the case has not begun
+        ("J-02", "BAD_PAYLOAD", shared_step, State.FAIL, "MEMBERS-2 APPEND-3", "PREVOTE-1"),
+        ("J-02", "BAD_PAYLOAD", reworded_step, State.FAIL, "MEMBERS-2 APPEND-3", "PREVOTE-1"),
+        ("J-02", "BAD_PAYLOAD", own_check, State.FAIL, "PREVOTE-2", ""),
+        ("J-02", "BAD_PAYLOAD", step_with_a_rule, State.FAIL, "VOTE-3", ""),
+        ("D-80", None, shared_step, State.NONSTRICT, "PEER-18", "PREVOTE-1"),
+        ("D-80", "COMMITTED_CONFLICT", shared_step, State.FAIL, "VOTE-3 COMMIT-1 PEER-18", ""),
+    ],
+)
+def test_the_best_evidence_decides_the_blame(
+    *,
+    id: str,
+    error: str | None,
+    step: Callable[[], Awaitable[None]],
+    state: State,
+    rules: str,
+    suspects: str,
+    tmp_path: Path,
+) -> None:
+    async def run(env: CaseEnv) -> None:
+        for record in conflict(error) if error else ():
+            env.trace.append(record)
+        await step()
+
+    outcome = played(run, tmp_path, id)
+    assert (outcome.state, outcome.rules, outcome.suspects) == (state, rules.split(), suspects.split())
 
 
 @pytest.mark.processes

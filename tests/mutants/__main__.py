@@ -1,4 +1,5 @@
-"""`python -m tests.mutants`: checks that each mutant of `suite.toml` is killed by the cases that it names.
+"""`python -m tests.mutants`: checks that each mutant of `suite.toml` is killed by the cases that it names,
+and that their failures blame a rule that it breaks.
 
     python -m tests.mutants                     all of them, two at a time
     python -m tests.mutants --only 'vote-*'     some
@@ -39,7 +40,7 @@ from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
 from tests.mutants.edits import LIBRARY
 from tests.mutants.sample import rotation_of, spread
-from tests.mutants.table import SUITE, Mutant
+from tests.mutants.table import SUITE, Mutant, broken
 from tests.mutants.table import load as load_mutants
 
 _FOUND = (State.FAIL, State.NONSTRICT)
@@ -76,11 +77,21 @@ class Result:
         """A line for each case that was not played, and for the evidence of each wrong outcome."""
         unplayed = (*_NOT_PLAYED, State.HARNESS_ERROR)
         lines = [f"{it.case} {it.state}: {it.reason}" for it in self.outcomes if it.state in unplayed]
+        misblamed = [it for it in self.outcomes if it.state in _FOUND and self._blames_another_rule(it)]
+        lines += [f"{it.case} blames {', '.join(it.rules)}, not {', '.join(self._broken)}" for it in misblamed]
         return lines + [f"{it.case} {it.state}: see {it.artifacts}" for it in self.wrong if it.artifacts]
+
+    @property
+    def _broken(self) -> tuple[str, ...]:
+        return broken(self.mutant, load())
+
+    def _blames_another_rule(self, outcome: Outcome) -> bool:
+        """A broken invariant is a proof, so its rules are right even if they only follow from the bug."""
+        return bool(self._broken) and not outcome.invariant and set(self._broken).isdisjoint(outcome.rules)
 
     def _is_right(self, outcome: Outcome) -> bool:
         if self.mutant.killed_by:
-            return outcome.state in _FOUND
+            return outcome.state in _FOUND and not self._blames_another_rule(outcome)
         if outcome.case in self.mutant.nonstrict:
             return outcome.state is State.NONSTRICT
         return outcome.state in (State.PASS, *_NOT_PLAYED)

@@ -9,7 +9,7 @@ import pytest
 from conformance.case import Case
 from conformance.outcome import Outcome, State
 from conformance.suite.settings import Settings
-from tests.mutants.__main__ import run
+from tests.mutants.__main__ import Result, run
 from tests.mutants.edits import Edit
 from tests.mutants.table import Mutant
 
@@ -32,6 +32,15 @@ def test_a_case_that_did_not_pass_is_named(
         assert remarks == [f"E-01 FAIL: see {kept[0]}"]
     else:
         assert (remarks, kept) == ([f"E-01 {state}: why"], [])
+
+
+@pytest.mark.parametrize(
+    ("rule", "remarks"), [("MEMBERS-2", []), ("PREVOTE-1", ["J-02 blames PREVOTE-1, not MEMBERS-2"])]
+)
+def test_a_failure_must_blame_the_broken_rule(rule: str, remarks: list[str]) -> None:
+    outcome = Outcome("J-02", State.FAIL, 0.0, "", rules=[rule])
+    result = Result(Mutant("bug", (), killed_by=("J-02",)), (outcome,), 0.0)
+    assert (result.remarks, bool(result.wrong)) == (remarks, bool(remarks))
 
 
 def test_a_mutant_that_cannot_be_imported_is_not_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,88 @@
+"""Decides which rules a failure breaks.
+
+A step that many cases share cites the rule that it waits for, but that says little about the cause: a node that
+counts the wrong voters fails in the step "ask for votes", and one that has lost an entry in the step "start".
+So the evidence counts in this order:
+
+1. A broken invariant proves its rules.
+2. A check of the case itself names its rules.
+3. A shared step is blamed only while the case has not begun.
+4. Otherwise the case's rules are blamed. Those of the step are only suspects.
+"""
+
+from __future__ import annotations
+
+import re
+import traceback
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
+
+from conformance import _protocol as protocol
+from conformance._rules import RULES
+from conformance.case import Case
+from conformance.outcome import ExpectationFailed
+from conformance.trace.record import Record, Sent
+
+_CITED: Final = re.compile(r"\b[A-Z]+-\d+[a-z]?\b")
+_SHARED: Final = ("conformance.harness.", "conformance.cases.steps")
+"""The modules with shared steps."""
+_FIRST_STEPS: Final = ("LAUNCH", "FRAME", "PAYLOAD", "HELLO", "PEER", "FORM")
+"""The families of rules that a node needs before it has a cluster. A case about them begins at once."""
+_BEGUN: Final = (protocol.APPEND_ENTRIES_REQ, protocol.ASK_REQ)
+"""Any other case has begun with the first of these frames."""
+_DECIDED_BY: Final = {
+    protocol.PRE_VOTE_RESPONSE: ("PREVOTE-2",),
+    protocol.VOTE_RESPONSE: ("VOTE-2", "VOTE-3"),
+    protocol.APPEND_ENTRIES_RES: ("APPEND-2", "APPEND-7"),
+}
+"""The rules that decide what these answers say. They are suspects in a case about other families of rules."""
+
+
+class Blame(NamedTuple):
+    """The rules that a failure breaks, and others that could have caused it."""
+
+    rules: list[str]
+    suspects: list[str]
+
+
+def cited(text: str) -> list[str]:
+    """The rules that a text names, in their order."""
+    return [id for id in dict.fromkeys(_CITED.findall(text)) if id in RULES]
+
+
+def blame(case: Case, failure: ExpectationFailed, records: Iterable[Record]) -> Blame:
+    """The blame for a failure of the case, after these records."""
+    about, named = case.rules, cited(failure.expected)
+    if failure.rules or (named and not _is_shared(case, failure)):
+        return Blame([*failure.rules] or named, [])
+    step = [*named]
+    if failure.frame is not None and failure.end > failure.start:
+        step += [
+            id for id in _DECIDED_BY.get(failure.frame.type, ()) if _families([id]).isdisjoint(_families(about))
+        ]
+    if set(step) & set(about):
+        return Blame([*about], [])
+    return Blame(named, []) if named and not _has_begun(about, records) else Blame([*about], step)
+
+
+def _is_shared(case: Case, failure: ExpectationFailed) -> bool:
+    """Whether a shared step has failed. A helper of cases is one if it cites only other rules."""
+    first = failure.__context__
+    if isinstance(first, ExpectationFailed) and cited(first.expected) == cited(failure.expected):
+        return _is_shared(case, first)  # the case has only added words to it
+    frames = [frame for frame, _ in traceback.walk_tb(failure.__traceback__)]
+    if not frames or frames[-1].f_code.co_name == case.run.__name__:
+        return False
+    module: str = frames[-1].f_globals["__name__"]
+    is_foreign = set(cited(failure.expected)).isdisjoint(case.rules)
+    return module.startswith(_SHARED) or (module.startswith("conformance.cases.") and is_foreign)
+
+
+def _families(rules: Iterable[str]) -> set[str]:
+    return {rule.partition("-")[0] for rule in rules}
+
+
+def _has_begun(about: Sequence[str], records: Iterable[Record]) -> bool:
+    if not _families(about).isdisjoint(_FIRST_STEPS):
+        return True
+    return any(isinstance(record, Sent) and record.frame.type in _BEGUN for record in records)
