@@ -153,10 +153,7 @@ async def answered_term_survives(env: CaseEnv) -> None:
         n3.append(20, (9, 9)),
         n3.append(30, (2, 1)),
     ):
-        answer = await n3.ask(request)
-        if request.kind == "APPEND_ENTRIES_REQ" and answer["term"] < request["term"]:  # early (APPEND-8)
-            answer = await n3.raft.receive("APPEND_ENTRIES_RES", seq=answer["seq"])
-        answer.expect(term=request["term"])
+        (await n3.ask(request)).expect(term=request["term"])
         await scripted.restart()
         (await n2.ask(n2.append(request["term"] - 1, (2, 1)))).expect(success=False, term=request["term"])
 

@@ -163,7 +163,8 @@ class Peer:
         return self._seq
 
     async def ask(self, request: Message, *, seconds: float | None = None) -> Received:
-        """Sends a Raft request and waits for the response with the same `seq`."""
+        """Sends a Raft request and waits for the response with the same `seq`. Skips an early response that
+        still has the term before the request (APPEND-8)."""
         seq = self.request(request)
         kind = request.kind.replace("REQUEST", "RESPONSE").replace("_REQ", "_RES")
         if kind == request.kind:
@@ -171,6 +172,8 @@ class Peer:
         asked = Message(request.kind, request.name, {**request.fields, "seq": seq})
         try:
             received = await self.raft.receive(kind, seconds=seconds, seq=seq)
+            if kind == "APPEND_ENTRIES_RES" and received["success"] and received["term"] < request["term"]:
+                received = await self.raft.receive(kind, seconds=seconds, seq=seq)
         except ExpectationFailed as failure:
             failure.expected = f"{kind} in answer to {summary(asked)}"
             raise
