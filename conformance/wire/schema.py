@@ -50,7 +50,7 @@ class Fields:
         self.nodes[path] = root
         fields = self._map(root, STRUCTS["configuration"], path)
         whole = len(self.problems) == before
-        return Configuration(**fields) if whole else None
+        return Configuration(*(fields[name] for name in Configuration._fields)) if whole else None
 
     def add(
         self, path: str, node: Node, rule: str, expected: str, got: str, *, code: str = "BAD_PAYLOAD"

@@ -94,6 +94,12 @@ def test_a_configuration_comes_back_as_it_was(configuration: Configuration) -> N
     assert decode_configuration(encode_configuration(**configuration._asdict())) == configuration
 
 
+def test_a_configuration_may_have_optional_fields() -> None:
+    voters = (Server("n1", bytes(16)),)
+    data = encode_configuration(bytes(16), voters, ancestors=bytes(16), version=2)
+    assert decode_configuration(data) == Configuration(bytes(16), voters)
+
+
 def test_an_invalid_configuration_is_refused() -> None:
     members = [Server("n2", bytes(16)), Server("n1", bytes(16))]
     with pytest.raises(PayloadError, match=r"configuration\.voters\[1\]\.node_id: expected .*'n2'.* got 'n1'"):
