@@ -289,6 +289,7 @@ STRUCTS: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("learners", "list<server>"),
             Field("newcomers", "list<server>"),
             Field("ancestors", "bin", optional=True),
+            Field("version", "u63", optional=True),
         ),
         "request": (
             Field("time", "u63"),

@@ -84,7 +84,7 @@ local SHAPES = {
 local STRUCTS = {
   ["server"] = { form = "array", fields = { { "node_id", "str" }, { "store_id", "bin16" } } },
   ["entry"] = { form = "map", fields = { { "term", "u63" }, { "kind", "str" }, { "data", "bin" } } },
-  ["configuration"] = { form = "map", fields = { { "cluster_id", "bin16" }, { "voters", "list<server>" }, { "outgoing", "list<server>" }, { "learners", "list<server>" }, { "newcomers", "list<server>" }, { "ancestors", "bin" } } },
+  ["configuration"] = { form = "map", fields = { { "cluster_id", "bin16" }, { "voters", "list<server>" }, { "outgoing", "list<server>" }, { "learners", "list<server>" }, { "newcomers", "list<server>" }, { "ancestors", "bin" }, { "version", "u63" } } },
   ["request"] = { form = "array", fields = { { "time", "u63" }, { "machine", "str" }, { "session", "u63" }, { "serial", "u63" }, { "first_open", "u63" }, { "after", "u63" } } },
   ["peer"] = { form = "array", fields = { { "node_id", "str" }, { "address", "str" } } },
   ["boot"] = { form = "array", fields = { { "boot_id", "bin16" }, { "revision", "u63" } } },
