@@ -8,7 +8,7 @@ import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast
 
-from conformance.case import Harm, case
+from conformance.case import Harm, Level, case
 from conformance.cases.compaction import take_snapshot
 from conformance.cases.snapshot import expect_values, install
 from conformance.cases.steps import (
@@ -128,6 +128,25 @@ async def copy_gets_the_stored_response(env: CaseEnv) -> None:
     await other.expect(("ok", 11), 1, command("incr", "n", value=1))
     await expect_kv(client, 11, "get", "n")
     await other.expect(("ok", 0), 2, command("incr", "n", value=-11), timeout_ms=60_000)
+
+
+@case("Q-13", "KV-8", "SESSION-5", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
+async def sessions_store_the_same_everywhere(env: CaseEnv) -> None:
+    """A session stores a bad_request without a text, and forgets it after a command that is early.
+
+    given: n1 leads a cluster of one. A client has a session, and n is a number
+    when: it appends to n. Then it sends a command that is early and has a higher first_open, and a copy of
+        the append
+    expect: bad_request with an empty text; early; outdated
+    why: members that store different responses answer the same copy differently
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    add, append = command("incr", "n", value=5), command("append", "n", value="x")
+    await session.expect(("ok", 5), 1, add)
+    await session.expect(("ok", {"code": "bad_request", "text": ""}), 2, append)
+    await session.expect(("early", b""), 4, add, first_open=3)
+    await session.expect(("outdated", b""), 2, append)
 
 
 @case("Q-02", "SESSION-2", "SESSION-3", "SESSION-5", capabilities=CAPS)

@@ -93,7 +93,7 @@ export class Replica {
       return this.dictionary.apply(command);
     } catch (error) {
       if (!(error instanceof BadRequest)) throw error;
-      return { code: 'bad_request', text: error.message };
+      return { code: 'bad_request', text: '' }; // KV-8
     }
   }
 

@@ -110,7 +110,9 @@ class Replica:
             return None
         result = cast("Scalar | dict[str, str]", applied.result)
         if isinstance(result, dict):
-            raise BadRequestError(result["text"])
+            raise BadRequestError(
+                f"the present value of {shown(request['key'])} does not allow this {request['op']}"
+            )
         return result, applied.index, self._term_at(applied.index)
 
     async def _read(self, key: str) -> tuple[Scalar, Index, Term | None] | None:
@@ -136,8 +138,8 @@ class Replica:
         (KV-4)."""
         try:
             return self.state.apply(checked(command))
-        except BadRequestError as error:  # the same on every node, because the state is the same
-            return {"code": "bad_request", "text": str(error)}
+        except BadRequestError:  # a session stores this, so it must be the same on every node (KV-8)
+            return {"code": "bad_request", "text": ""}
 
 
 SECONDS = 5.0
