@@ -274,6 +274,23 @@ async def one_change_at_a_time(env: CaseEnv) -> None:
     await expect_no_entry(scripted, n2, 3, "while entry 2 is not committed (MEMBERS-7)")
 
 
+@case("J-77", "MEMBERS-7", "TRANSFER-1", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
+async def senseless_requests_change_nothing(env: CaseEnv) -> None:
+    """A leader refuses a change that names a node twice, and hands over neither to itself nor to a stranger.
+
+    given: n1 leads n2 and n3
+    when: a client asks it to add and to remove n3, to hand over to n1, and to hand over to n9
+    expect: refused, done and busy, and no entry 2
+    why: an operator's tool must get the same answers from every implementation
+    """
+    scripted, n2, _ = await lead(env)
+    client = await scripted.client()
+    await expect_result(client, client.send_change(add=["n3"], remove=["n3"], seconds=env.scaled(1)), "refused")
+    await expect_result(client, client.send_transfer("n1"), "done")
+    await expect_result(client, client.send_transfer("n9"), "busy")
+    await expect_no_entry(scripted, n2, 2, "after requests that change nothing")
+
+
 @case("J-66", "MEMBERS-7", capabilities=CAPS)
 async def new_leader_begins_no_change(env: CaseEnv) -> None:
     """A leader begins no change before an entry of its own term is committed.

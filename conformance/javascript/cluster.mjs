@@ -49,11 +49,8 @@ export class Cluster {
   }
 
   async #transfer(to) {
-    const { me, role, configuration } = this.core;
+    const { me, role } = this.core;
     if (role === 'leader' && to === me.node) return this.#answer('done', `${to} leads already`);
-    if (role === 'leader' && to !== null && !configuration.voters.some(({ node }) => node === to)) {
-      return this.#answer('refused', `${to} is no voter`);
-    }
     const answer = await this.#ask('transfer', (now) => this.core.transfer(now, to));
     return answer.result === 'done' && ![null, answer.leader].includes(to) ? { ...answer, result: 'uncertain' } : answer;
   }

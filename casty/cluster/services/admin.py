@@ -212,6 +212,8 @@ def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | T
     match request:
         case {"op": "change", "add": [*add], "learn": [*learn], "remove": [*remove], "seconds": float(seconds)}:
             lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
+            if len(lists[0] | lists[1] | lists[2]) < len(add) + len(learn) + len(remove):
+                raise ValueError("name each node once, in one of the three lists")
             timeout = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
             return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], timeout)
         case {"op": "transfer", "to": None | str() as to}:
