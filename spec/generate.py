@@ -41,12 +41,16 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
 
 
 def from_suite(root: Path) -> Iterator[tuple[Path, str]]:
-    """Yields the table of rules and cases. Raises `ValueError` if a MUST has neither a case nor an excuse."""
-    from conformance.suite import traceability  # imports `_rules.py`, which must be up to date
+    """Yields the table of rules and cases, and the reading list.
+
+    Raises `ValueError` if a MUST has neither a case nor an excuse.
+    """
+    from conformance.suite import reading, traceability  # imports `_rules.py`, which must be up to date
 
     if problems := traceability.complaints():
         raise ValueError("\n".join(problems))
     yield root / "conformance" / traceability.FILE.name, traceability.document()
+    yield root / "spec" / reading.FILE_NAME, reading.document(root / "spec")
 
 
 @program

@@ -16,7 +16,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from conformance._protocol import SHAPES
+from conformance._protocol import PROTOCOL_VERSION, SHAPES
 from spec import generate
 from tests.support import DOCS, ROOT
 from tests.wire.vectors import INVALID, VALID, Vector, id_of, plain, unpacked, wire_of
@@ -66,6 +66,18 @@ def test_each_payload_has_a_section() -> None:
     """A reader who follows wire.md finds the fields of every payload."""
     sections = re.findall(r"<!-- generated: fields (\S+) -->", (SPEC / "wire.md").read_text())
     assert sorted(sections) == sorted(SHAPES)
+
+
+def test_the_changes_name_each_rule_in_one_version() -> None:
+    text = (SPEC / "changes.md").read_text()
+    assert re.findall(r"^## Version (\d+)", text, re.MULTILINE) == [*map(str, range(PROTOCOL_VERSION, 0, -1))]
+    tables = "".join(re.findall(r"^\|.*", text, re.MULTILINE))
+    named = Counter(
+        f"{family}-{number}"
+        for family, first, last in re.findall(r"([A-Z]+)-(\d+)(?: to \1-(\d+))?", tables)
+        for number in range(int(first), int(last or first) + 1)
+    )
+    assert [id for id in RULES if named[id] != 1] == []
 
 
 def copy_of_spec(folder: Path) -> Path:
