@@ -368,9 +368,11 @@ VALUES = Group(
         ),
         undecodable("TIMEDELTA-BOOL", extension(10, array(TRUE, uint(0), uint(0))), "true is not 1"),
         undecodable("TIMEDELTA-LARGE", extension(10, array(uint(2**63), uint(0), uint(0))), "Too long"),
-        undecodable("DECIMAL-TEXT", extension(11, text("1,5")), "No number"),
-        undecodable("DECIMAL-SPACE", extension(11, text(" 1")), "Not as it is printed"),
-        undecodable("DECIMAL-SMALL-E", extension(11, text("1e+3")), "The exponent needs a capital E"),
+        undecodable("DECIMAL-TEXT", extension(11, text("1,5")), "No number", "VALUE-7"),
+        undecodable("DECIMAL-SPACE", extension(11, text(" 1")), "Not as it is printed", "VALUE-7"),
+        undecodable(
+            "DECIMAL-SMALL-E", extension(11, text("1e+3")), "The exponent needs a capital E", "VALUE-7"
+        ),
         undecodable("UUID-SHORT", extension(12, bytes(15)), "15 bytes"),
         undecodable("UUID-LONG", extension(12, bytes(17)), "17 bytes"),
         undecodable("BIGINT-SMALL", extension(13, (1).to_bytes(9)), "1 has a format of its own"),
