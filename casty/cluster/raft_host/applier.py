@@ -487,9 +487,9 @@ class Applier:
         settle(proposal, ApplyError(text))
 
     def _response(self, result: object) -> Response:
-        """The response for what a state machine returned."""
+        """The response for what a state machine returned. `$leases` returns a failure itself."""
         try:
-            response = Response(Status.OK, self._encode(result))
+            response = result if isinstance(result, Response) else Response(Status.OK, self._encode(result))
         except Exception as problem:
             if isinstance(problem.__cause__, MemoryError):
                 raise
