@@ -188,12 +188,13 @@ class EntityType:
         return migrated
 
     def _plain(self, values: Values) -> dict[str, object]:
-        return {
-            name: (id(value), list(Table.writes_of(value, b"", partial(self.encode, name))))
-            if type(value) is Table
-            else self.encode(name, value)
-            for name, value in values.items()
-        }
+        """The values in a form that shows each change."""
+        plain: dict[str, object] = {}
+        for name, value in values.items():
+            encode = partial(self.encode, name)
+            is_table = value.__class__ is Table
+            plain[name] = (id(value), list(Table.writes_of(value, b"", encode))) if is_table else encode(value)
+        return plain
 
     def _error(self, stored: Collection[str], why: str) -> ShapeError:
         theirs, mine = listed(sorted(key.removesuffix(KEPT) for key in stored)), listed(sorted(self.attributes))
