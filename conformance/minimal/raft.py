@@ -120,7 +120,9 @@ class Raft:
         elif self.me not in self.members.voters:  # MEMBERS-10
             self.replicate(is_heartbeat=True)  # tells the others that the change is complete
             voters = [self.followers[server] for server in self.members.voters]
-            for link in [it.link for it in voters if it.link and it.match == len(self.disk.log)][:1]:
+            for link in [it.link for it in voters if it.link and it.match == self.commit == len(self.disk.log)][
+                :1
+            ]:
                 link.send("TIMEOUT_NOW", term=self.disk.term)  # this voter campaigns at once
             self.step_down()
 
