@@ -27,6 +27,7 @@ from typing import Final
 
 from conformance._rules import RULES
 from conformance.harness.env import CaseEnv
+from conformance.suite.settings import MODEL_OVERTIME, Settings
 
 type CaseFunction = Callable[[CaseEnv], Awaitable[None]]
 
@@ -48,6 +49,7 @@ GROUPS: Final = {
     "L": "launch",
     "K": "services",
     "Q": "requests",
+    "Z": "model",
 }
 """The group that the first letter of an id means."""
 
@@ -117,6 +119,11 @@ class Case:
     def group(self) -> str:
         """The group it belongs to, such as "election"."""
         return GROUPS[self.id[0]]
+
+    def limit(self, settings: Settings) -> float:
+        """The time limit on this machine, in seconds."""
+        search = MODEL_OVERTIME * settings.model_seconds if self.group == "model" else 0.0
+        return self.seconds * settings.scale + search
 
 
 CATALOGUE: Final[dict[str, Case]] = {}

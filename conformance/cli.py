@@ -15,6 +15,7 @@ from typing import Any, NoReturn, cast
 
 from casty_console import complain, is_lost, program
 from conformance.case import GROUPS, Case, Layer, load
+from conformance.suite.settings import MODEL_SECONDS, Settings
 
 FAILED = 1
 USAGE = 64
@@ -135,6 +136,13 @@ def _add_run(run: argparse.ArgumentParser) -> None:
     run.add_argument("--workers", type=_count, default=workers, metavar="N", help=f"parallel cases ({workers})")
     run.add_argument("--seed", help="the random seed; each run prints its seed")
     run.add_argument("--repeat", type=_count, default=1, metavar="N", help="run each case N times")
+    run.add_argument(
+        "--model-seconds",
+        type=_count,
+        default=MODEL_SECONDS,
+        metavar="N",
+        help=f"how long each case of the group model searches ({MODEL_SECONDS})",
+    )
     run.add_argument(
         "--scale",
         type=_scale,
@@ -294,7 +302,6 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
     from conformance.suite.probe import CommandError, preload, time_scale
     from conformance.suite.run import RunOptions, run_suite
     from conformance.suite.runner import choose_seed
-    from conformance.suite.settings import Settings
 
     settings = Settings(
         command=tuple(command),
@@ -303,6 +310,7 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         out=parsed.out.absolute(),
         keep=parsed.keep,
         repeat=parsed.repeat,
+        model_seconds=parsed.model_seconds,
         expected_failures=failures,
         reference=tuple(shlex.split(parsed.reference or "")),
         selection=_selection(parsed),

@@ -78,6 +78,8 @@ class ExpectationFailed(AssertionError):
         self.seconds = seconds
         self.rules = rules
         self.is_cut_off = False
+        self.steps: list[str] = []
+        """What led to the failure, if the case can say that better than the last messages."""
 
 
 @contextmanager

@@ -12,7 +12,7 @@ from conformance.case import Harm, Layer, case
 from conformance.cases.snapshot import chunk
 from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
 from conformance.harness.env import CaseEnv
-from conformance.harness.node.disk import SmallDisk, files, flip_in, has_io_uring
+from conformance.harness.node.disk import SECTOR, SmallDisk, files, flip_in, has_io_uring, torn
 from conformance.harness.node.power_cut import complete, power_cuts, restore, tracing
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, command, entries
@@ -22,8 +22,6 @@ from conformance.wire.message import Entry
 from conformance.wire.value import pack
 
 CONFIG_STATUS = 78
-SECTOR = 512
-"""Bytes that a disk writes as a whole. A torn write ends at such a border."""
 
 
 async def refuses_to_start(scripted: ScriptedCluster, name: str) -> bool:
@@ -231,27 +229,6 @@ async def torn_write_is_recovered_or_refused(env: CaseEnv) -> None:
                 raise ExpectationFailed("entries 1 to 4, with or without 5", f"{had}")
         await scripted.node.end()
         await scripted.close()
-
-
-def torn(old: bytes, new: bytes, undone: int) -> bytes:
-    """The new content of a file without the last `undone` changed bytes: all if 0, those in the last sector if
-    `SECTOR`.
-
-    If the file also grew by reserved space in the same write, that space stays.
-    """
-    had = old.ljust(len(new), b"\0")
-    changed = [at for at, byte in enumerate(new) if at >= len(had) or byte != had[at]] or [len(new)]
-    first, end = changed[0], changed[-1] + 1
-    if undone == SECTOR:
-        at = (end - 1) // SECTOR * SECTOR
-    elif undone:
-        at = end - undone
-    else:
-        at = first
-    at = max(first, at)
-    if len(old) < end == len(new):
-        return new[:at] + old[at:]
-    return new[:at] + had[at:]
 
 
 @case("P-15", "PERSIST-5", layer=Layer.DISK, harm=Harm.DURABILITY)

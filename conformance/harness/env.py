@@ -46,6 +46,8 @@ class CaseEnv:
         self.closing = AsyncExitStack()
         """Closes everything at the end, in reverse order."""
         self.fork_server = fork_server
+        self.notes: list[str] = []
+        """Lines for the report, also if the case passes."""
 
     @property
     def timeout(self) -> float:
@@ -114,10 +116,14 @@ class CaseEnv:
 
     def peer(self, node_id: str, *, size: int = 3, member: bool = True) -> Peer:
         """A simulated peer that has not connected yet."""
-        self.trace.append(Marked(self.trace.now(), node_id, "scripted", ""))
         peer = Peer(node_id, size=size, trace=self.trace, rng=self.rng, timeout=self.timeout, member=member)
-        self.closing.push_async_callback(peer.close)
+        self.add_peer(peer)
         return peer
+
+    def add_peer(self, peer: Peer) -> None:
+        """Marks the peer as simulated in the trace, and closes it at the end."""
+        self.trace.append(Marked(self.trace.now(), peer.node_id, "scripted", ""))
+        self.closing.push_async_callback(peer.close)
 
     async def scripted(
         self,

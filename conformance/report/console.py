@@ -87,6 +87,9 @@ class Console:
         self._clear()
         if outcomes:
             self._table(outcomes)
+        for outcome in sorted(outcomes, key=lambda outcome: outcome.case):
+            if self._cases[outcome.case].group == "model" and outcome.state is State.PASS and outcome.notes:
+                self._say(f"{outcome.case}: {outcome.notes[0]}")
         total = Counter(outcome.state for outcome in outcomes)
         ran = len(outcomes) - total[State.UNSUPPORTED] - total[State.SKIP]
         self._say(f"\n{ran} ran of {self._selected} selected, {len(self._cases)} in all, in {seconds:.1f} s")

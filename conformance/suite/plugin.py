@@ -101,7 +101,7 @@ class CaseItem(pytest.Item):
         self.outcome: Outcome | None = None
         settings = self.config.stash[_SETTINGS]
         # The case has its own time limit. This one applies if the event loop hangs.
-        self.add_marker(pytest.mark.timeout(60 + 2 * case.seconds * settings.scale))
+        self.add_marker(pytest.mark.timeout(60 + 2 * case.limit(settings)))
         for mark in (case.group, case.level.value, case.layer.value, case.harm.value, *case.tags, *case.rules):
             self.extra_keyword_matches.add(mark)
 

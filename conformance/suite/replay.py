@@ -27,6 +27,7 @@ from conformance.case import load
 from conformance.harness.node.contract import Launch
 from conformance.harness.node.node import Node
 from conformance.harness.replayer import Pairing, Step, decoded, differences, replay
+from conformance.model.search import PLAN_FILE
 from conformance.suite import artifacts
 from conformance.suite.artifacts import ArtifactError, read_case
 from conformance.suite.executor import Exit
@@ -52,6 +53,8 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
     out = out.absolute()
     if folder.resolve().is_relative_to(out.resolve()):
         raise ArtifactError(f"{folder} would be overwritten, because --out {out} contains it")
+    stored = (folder if folder.is_dir() else folder.parent) / PLAN_FILE
+    plan = stored.read_text(encoding="utf-8") if stored.exists() else ""
     if not command:
         _enter(kept.directory)
     settings = replace(
@@ -61,6 +64,7 @@ def rerun_case(folder: Path, command: tuple[str, ...], out: Path) -> Exit:
         repeat=1,
         first_repeat=kept.repeat,
         selection=(kept.case,),
+        model_plan=plan,
         command=command or kept.settings.command,
         preload=kept.settings.preload if command in ((), kept.settings.command) else (),
     )

@@ -87,7 +87,7 @@ def _marked(outcome: Outcome) -> Generator[str, None, None]:
 
 
 async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
-    bound = env.scaled(case.seconds)
+    bound = case.limit(env.settings)
     limit = asyncio.timeout(bound)
     strays: list[str] = []
     lag, watchdog = LagMeter(), Watchdog(env, case.seconds)
@@ -110,6 +110,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
             _blame_harness(outcome, error)
     finally:
         outcome.seen = len(env.trace)
+        outcome.notes += env.notes
         try:
             await env.close()
         except Exception as error:
@@ -139,7 +140,8 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
     broken = [each for each in found if not each.harness]
     remarks = [f"{node.node_id}: {remark}" for node in env.nodes for remark in node.remarks] + strays
     outcome.invariant = broken[0].invariant if broken else ""
-    if outcome.state is State.FAIL and broken and set(broken[0].rules).isdisjoint(outcome.rules):
+    is_open = outcome.state is State.FAIL and case.group != "model"  # the model knows the one rule
+    if is_open and broken and set(broken[0].rules).isdisjoint(outcome.rules):
         at = 0 if outcome.suspects else len(outcome.rules)  # a proof explains more than a shared step
         outcome.rules[at:at], outcome.suspects = broken[0].rules, []
     if outcome.state in (State.PASS, State.INCONCLUSIVE) and broken:
@@ -187,7 +189,7 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
     if len(nodes) == 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None
-        outcome.steps = last_messages(trace[:end], nodes, failure.frame if end else None)
+        outcome.steps = failure.steps or last_messages(trace[:end], nodes, failure.frame if end else None)
     if failure.frame is None:
         return
     outcome.frame = _where(trace, outcome.record, failure.frame)

@@ -6,7 +6,11 @@ import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, Final, Self
+
+MODEL_SECONDS: Final = 60
+MODEL_OVERTIME: Final = 3
+"""On a busy machine, a case of the group `model` may search so many times longer to play its steps."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,6 +40,10 @@ class Settings:
     """Modules that a fork server imports for a node in Python; empty for no fork server."""
     selection: tuple[str, ...] = ()
     """The words of the command line that selected the cases; empty for all cases."""
+    model_seconds: float = MODEL_SECONDS
+    """How long each case of the group `model` searches."""
+    model_plan: str = ""
+    """A plan in JSON that a case of the group `model` plays instead of searching."""
 
     def as_dict(self) -> dict[str, Any]:
         """The settings as JSON values."""

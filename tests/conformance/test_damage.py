@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from conformance.cases.damage import SECTOR, torn
-from conformance.harness.node.disk import renamed
+from conformance.harness.node.disk import SECTOR, renamed, torn
 
 
 @pytest.mark.parametrize(

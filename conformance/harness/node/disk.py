@@ -22,6 +22,8 @@ SYNCS: Final = "fsync,fdatasync,sync_file_range,msync"
 """System calls with which a node waits for its disk."""
 RENAMES: Final = "rename,renameat,renameat2"
 """System calls that rename a file."""
+SECTOR: Final = 512
+"""Bytes that a disk writes as a whole. A torn write ends at such a border."""
 _RENAME: Final = re.compile(r'rename(?:at2?)?\([^"]*"([^"]+)"[^"]*"([^"]+)"')
 _CALL: Final = re.compile(rb"^\d+ +\w+\(", re.MULTILINE)
 """How strace begins the line of a call. It writes the rest when the call ends, which may be never."""
@@ -239,6 +241,27 @@ class SmallDisk:
 def files(folder: str | Path) -> list[Path]:
     """All files below a directory, sorted."""
     return sorted(path for path in Path(folder).rglob("*") if path.is_file())
+
+
+def torn(old: bytes, new: bytes, undone: int) -> bytes:
+    """The new content of a file without the last `undone` changed bytes: all if 0, those in the last sector if
+    `SECTOR`.
+
+    If the file also grew by reserved space in the same write, that space stays.
+    """
+    had = old.ljust(len(new), b"\0")
+    changed = [at for at, byte in enumerate(new) if at >= len(had) or byte != had[at]] or [len(new)]
+    first, end = changed[0], changed[-1] + 1
+    if undone == SECTOR:
+        at = (end - 1) // SECTOR * SECTOR
+    elif undone:
+        at = end - undone
+    else:
+        at = first
+    at = max(first, at)
+    if len(old) < end == len(new):
+        return new[:at] + old[at:]
+    return new[:at] + had[at:]
 
 
 def flip_in(folder: str | Path, mark: bytes) -> Path:

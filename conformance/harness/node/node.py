@@ -37,6 +37,8 @@ class Node:
         """Problems with the end or the output of its processes."""
         self.store_id: bytes | None = None
         """From its latest hello."""
+        self.fork_server_for_restarts: ForkServer | None = None
+        """For a case that restarts the node many times."""
         self._first_id = launch.node_id
         self._template = tuple(template)
         self._trace = trace
@@ -84,7 +86,7 @@ class Node:
         self._trace.append(Marked(self._trace.now(), self.node_id, "start", " ".join(command)))
         extra = self._environment | dict(environment or {})
         # A restart shares nothing with the first process, not even the seed of `hash`.
-        fork_server, self._fork_server = self._fork_server, None
+        fork_server, self._fork_server = self._fork_server, self.fork_server_for_restarts
         if not all(name.startswith("CF_") for name in extra):
             fork_server = None  # LD_PRELOAD and the like have no effect on a forked process
         self._process = await NodeProcess.start(

@@ -1,0 +1,18 @@
+"""The group `model`: random events for one node, and a model of the specification that judges every answer.
+
+The model is pure code. Read it in this order, next to `spec/raft.md` and `spec/requests.md`:
+
+1. `basics`: logs, configurations and quorums
+2. `server`: followers, voters and candidates
+3. `leader`: what a leader may send and commit
+4. `machine`: `$kv`, sessions and the content of a snapshot
+5. `clients`: what a client may be told
+
+The rest plays against a process. `plan` draws steps and shrinks them. `world` invents leaders and their logs.
+`stage` has the process and its peers, and `play` gives their messages to the model. The steps are in `steps`.
+`search` plays one plan after the other.
+
+Hypothesis is not used. It requires that the same choices lead to the same state, and reports anything else as a
+flaky test. Real processes differ in each run. Its shrinker also expects hundreds of cheap attempts, but each
+attempt here starts a process. And the suite needs no further package this way.
+"""

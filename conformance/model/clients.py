@@ -1,0 +1,121 @@
+"""The model of what clients may be told by `$kv`, `$log` and `$cluster` (spec/launch.md, spec/requests.md)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from conformance.model.basics import Log, configuration, listed, require, require_equal
+from conformance.model.leader import Leadership, Read
+from conformance.model.machine import SESSIONS, Machine, read_command
+from conformance.model.server import RaftServer
+from conformance.wire.header import value_of
+from conformance.wire.message import Entry
+
+_NO_EFFECT = ("not_leader", "not_executed", "overloaded", "invalid", "bad_request")
+
+
+@dataclass(slots=True)
+class Ask:
+    """A request of a client."""
+
+    actor: str
+    request: dict[str, Any]
+    leadership: Leadership | None
+    """None if the node did not lead when it was asked."""
+    after: int
+    """The length of the log at that time."""
+    read: Read | None = None
+    """None unless it reads without an entry."""
+
+    @property
+    def is_command(self) -> bool:
+        """Whether it needs an entry of kind command."""
+        return self.actor != "$cluster" and self.read is None
+
+    def is_in(self, entry: Entry) -> bool:
+        """Whether this entry holds the request (KV-4, SESSION-7)."""
+        if entry.kind != "command" or self.request["op"] in ("change", "transfer", "read"):
+            return False
+        command, request = read_command(entry.data), self.request
+        if self.actor == "$kv":
+            fields: Any = command.value
+            return hasattr(fields, "items") and request.items() <= fields.items()
+        if SESSIONS in (command.machine, request["machine"]):
+            return bool(command.machine == request["machine"])
+        header = tuple(request[name] for name in ("machine", "session", "serial", "first_open", "after"))
+        return command[1:] == (*header, value_of(request["command"]))
+
+    def is_appended(self, log: Log) -> bool:
+        """Whether the log has got the request."""
+        return any(map(self.is_in, log[self.after :]))
+
+
+def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
+    """Checks the answer to a client. The model must know the log up to the index in it."""
+    if ask.actor == "$cluster":
+        if answer.get("result") == "done" and ask.request["op"] == "change":
+            _check_change(server, ask)
+    elif "index" not in answer:
+        is_unique = ask.request.get("machine") != SESSIONS and ask.request["op"] != "get"
+        if ask.is_command and is_unique and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
+            require(not ask.is_appended(server.log), "COMMIT-4", "no failure, because the command is appended")
+    elif ask.leadership is None:
+        rule = "READ-3" if ask.request["op"] in ("get", "read") else "KV-2"
+        require(False, rule, "a refusal, because it does not lead")
+    elif ask.read is not None:
+        _check_read(server, ask, ask.read, answer)
+    else:
+        _check_command(server, ask, answer)
+
+
+def _check_read(server: RaftServer, ask: Ask, read: Read, answer: dict[str, Any]) -> None:
+    assert ask.leadership is not None, "only a leader has reads"
+    index = answer["index"]
+    require(read.is_confirmed, "READ-2", "no answer before a quorum has answered a later request")
+    require(server.commit_max >= ask.leadership.first, "READ-1", "no answer before its no-op is committed")
+    low, high = read.index_min, server.commit_max
+    require(low <= index <= high, "READ-1", f"an index from {low} to {high}")
+    if ask.actor == "$kv":
+        value = Machine(server.log[:index]).values.get(ask.request["key"])
+        require_equal(answer.get("value"), value, "READ-1", f"the value at index {index}")
+    server.events.append("read")
+
+
+def _check_command(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
+    index: int = answer["index"]
+    if ask.leadership is not None and ask.leadership.term == server.term and server.role == "leader":
+        ask.leadership.check_commit(index)
+    require(ask.after < index <= server.commit_max, "COMMIT-4", "success only for a new, committed entry")
+    entry = server.log[index - 1]
+    require(ask.is_in(entry), "COMMIT-4", f"no success, because entry {index} holds another command")
+    status, data = Machine(server.log[:index]).response
+    if ask.actor == "$kv":
+        require_equal(answer.get("term"), entry.term, "KV-2", f"the term of entry {index}")
+        require_equal(answer.get("value"), value_of(data), "COMMIT-3", f"the result of entry {index}")
+    elif ask.request["machine"] == SESSIONS:
+        opened = answer.get("status") == "ok" and value_of(answer["data"])
+        require_equal(opened, index, "SESSION-1", "the number of the new session")
+    elif (got := (answer.get("status"), answer.get("data"))) != (status, data):
+        statuses = {status, got[0]}
+        rule = "SESSION-4" if "expired" in statuses else "SESSION-2" if "early" in statuses else "SESSION-3"
+        rule = "SESSION-5" if statuses == {"ok", "outdated"} else rule
+        require_equal(got, (status, data), rule, f"the response to entry {index}")
+    server.events.append("command answered" if ask.actor == "$kv" else f"session answers {status}")
+
+
+def _check_change(server: RaftServer, ask: Ask) -> None:
+    """A change is done when its last entry is committed (MEMBERS-7)."""
+    request = ask.request
+    for index in range(ask.after + 1, server.commit_max + 1):
+        members = configuration(server.log[:index])
+        if (
+            server.log[index - 1].kind == "members"
+            and not members.outgoing
+            and {*request["add"]} <= {each.node_id for each in members.voters}
+            and {*request["learn"]} <= {each.node_id for each in members.learners}
+            and {*request["remove"]}.isdisjoint(each.node_id for each in listed(members))
+        ):
+            server.events.append("change done")
+            return
+    require(False, "MEMBERS-7", "done only when a new entry with these members is committed")

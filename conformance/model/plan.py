@@ -1,0 +1,174 @@
+"""A plan is the data of one play: a cluster and a list of steps. This module draws plans and shrinks them.
+
+A step is a kind and a number. The number decides all choices of the step, each by its name, and relative to the
+state: "one entry before the end of the node's log". A step also establishes what it needs: a read first makes
+the node a leader. So every part of a plan is a plan, too.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from hashlib import blake2b
+from random import Random
+from typing import Final, NamedTuple, Self
+
+TASTES: Final = (0.15, 1.0, 1.0, 3.0)
+"""Each play multiplies each weight by one of these (swarm testing), so that rare events meet in some plays."""
+STEPS_MAX: Final = 160
+
+SEQUELS: Final[Mapping[str, Sequence[str]]] = {
+    "flurry": ("restart", "restart", "restart rival", ""),
+    "tear": ("replicate restart", "overthrow restart"),
+    "replicate": ("compact restart challenge", "compact restart ballot", *[""] * 10),
+    "overthrow": ("challenge", "ballot", "restart challenge", "minority", "", ""),
+    "compact": ("restart challenge", "reconfigure restart ballot", "challenge", "append", *[""] * 6),
+    "snapshot": ("restart challenge", "challenge", "ballot", *[""] * 9),
+    "reconfigure": ("ballot", "overthrow ballot", "restart ballot", "compact restart ballot", "compact quorum"),
+    "restart": ("rival", "challenge", "ballot", "append", ""),
+    "backlog": ("minority overthrow minority", "minority overthrow minority", "quorum", "overthrow"),
+    "read": ("minority", "answer", "", ""),
+    "command": ("minority", "", ""),
+    "change": ("minority", "quorum", "answer", ""),
+    "void_answer": ("minority", "", ""),
+}
+"""One of these sequences follows a step. They are the events that show what a node has got wrong in it."""
+
+type Weights = Mapping[str, float]
+
+
+class Step(NamedTuple):
+    """One event."""
+
+    kind: str
+    number: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """Everything that decides a play, except the timing of the node."""
+
+    seed: int
+    peers: int
+    """How many other servers may vote."""
+    sessions: float = 3.0
+    """The weight of commands with a header among the entries of other leaders."""
+    may_be_alone: bool = False
+    """Whether the node may be the only voter. It would then elect itself, so its timeout is never short."""
+    snapshot_every: int = 0
+    kept_entries: int = 0
+    is_traced: bool = False
+    """Whether the first restart is a power cut."""
+    is_large: bool = False
+    """Whether the state needs several chunks."""
+    steps: tuple[Step, ...] = ()
+
+    def to_json(self) -> str:
+        """One line."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> Self:
+        """The reverse of `to_json`. Raises `ValueError`, `KeyError` or `TypeError` for other texts."""
+        fields = json.loads(text)
+        return cls(**fields | {"steps": tuple(Step(*step) for step in fields["steps"])})
+
+
+@dataclass(frozen=True, slots=True)
+class Dice:
+    """The choices of one step. Each depends on its name, and not on earlier choices."""
+
+    seed: int
+    step: str
+
+    def part(self, name: object) -> Dice:
+        """Independent choices with the same tastes."""
+        return Dice(self.seed, f"{self.step}/{name}")
+
+    def fraction(self, name: str) -> float:
+        """From 0 to below 1."""
+        return int.from_bytes(blake2b(f"{self.step}/{name}".encode(), digest_size=6).digest()) / 2**48
+
+    def number(self, name: str, low: int, high: int) -> int:
+        """From `low` to `high`, both included."""
+        return low + int(self.fraction(name) * (high - low + 1))
+
+    def pick[T](self, name: str, *options: T) -> T:
+        """One of the options."""
+        return options[self.number(name, 0, len(options) - 1)]
+
+    def shuffled[T](self, name: str, items: Iterable[T]) -> list[T]:
+        """The items in some order. They must come in the same order in each play."""
+        return [item for _, item in sorted(enumerate(items), key=lambda it: self.fraction(f"{name}{it[0]}"))]
+
+    def chance(self, name: str, usual: float) -> bool:
+        """True with about this probability, by the taste of the play."""
+        return self.fraction(name) < min(0.9, usual * self._taste(name))
+
+    def weighted(self, name: str, /, **weights: float) -> str:
+        """One of the keywords, by its weight and the taste of the play."""
+        tasted = {option: weight * self._taste(option) for option, weight in weights.items()}
+        left = self.fraction(name) * sum(tasted.values())
+        for option, weight in tasted.items():
+            if (left := left - weight) < 0:
+                return option
+        return max(tasted, key=tasted.__getitem__)
+
+    def _taste(self, name: str) -> float:
+        return Dice(self.seed, str(self.seed)).pick(name, *TASTES)
+
+
+def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, sessions: float, may_trace: bool) -> Plan:
+    """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length."""
+    seed, phases, steps = rng.getrandbits(32), list(phases), list[Step]()
+    while len(steps) < STEPS_MAX:
+        for weights, length in phases:
+            for _ in range(round(length * rng.choice((0, 0.3, 1, 1, 2)))):
+                kind = Dice(seed, str(len(steps))).weighted("kind", **weights)
+                sequel = rng.choice(SEQUELS.get(kind, [""])).split()
+                steps += [Step(each, rng.getrandbits(32)) for each in (kind, *sequel)]
+    may_be_alone, is_traced = rng.random() < 0.15, may_trace and rng.random() < 0.15
+    return Plan(
+        seed=seed,
+        peers=rng.choice((1, 2, 2, 3, 3, 3, 4, 4, 5, 6)),
+        sessions=sessions,
+        may_be_alone=may_be_alone,
+        snapshot_every=0 if may_be_alone else rng.choice((0, 0, 0, 0, 4)),
+        kept_entries=rng.choice((0, 0, 0, 2)),
+        is_traced=is_traced,
+        is_large=not is_traced and rng.random() < 0.06,
+        steps=tuple(steps[:STEPS_MAX]),
+    )
+
+
+async def shrink(
+    plan: Plan, attempt: Callable[[Plan], Awaitable[Plan | None]], has_time: Callable[[], bool]
+) -> Plan:
+    """The smallest failing plan that is found in time.
+
+    `attempt` plays a plan, and returns its part up to the failure, or None. Short plans are cheap, so the last
+    steps alone are tried first. Then halves are left out, quarters, and finally single steps.
+    """
+
+    async def keeps(smaller: Plan) -> bool:
+        nonlocal plan
+        failed = await attempt(smaller) if smaller != plan and has_time() else None
+        plan = failed or plan
+        return failed is not None
+
+    await keeps(replace(plan, is_traced=False, is_large=False, snapshot_every=0, kept_entries=0))
+    length = 2
+    while length < len(plan.steps) and not await keeps(replace(plan, steps=plan.steps[-length:])):
+        length *= 2
+    size = max(1, len(plan.steps) // 2)
+    while has_time():
+        before, start = plan, 0
+        while start < len(plan.steps) - 1 and has_time():
+            end = min(start + size, len(plan.steps) - 1)
+            if not await keeps(replace(plan, steps=plan.steps[:start] + plan.steps[end:])):
+                start = end
+        if size == 1 and plan == before:
+            break
+        size = max(1, min(size, len(plan.steps)) // 2)
+    return plan

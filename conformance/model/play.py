@@ -1,0 +1,529 @@
+"""One play: gives each message of the node to the model, and has what all steps need.
+
+A wrong answer is a failure at once. A missing one is a failure only after the full time limit. To see that
+something does not happen, a step sends a fence and waits for its answer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Callable, Generator
+from dataclasses import dataclass, field
+from hashlib import sha256
+from itertools import count
+from typing import Any, Final
+
+from conformance.harness.connection import Connection, Received
+from conformance.harness.peer.peer import Peer
+from conformance.model.basics import Log, Violation, configuration, configuration_index, require, require_equal
+from conformance.model.clients import Ask, check_answer
+from conformance.model.leader import Leadership
+from conformance.model.machine import Machine
+from conformance.model.plan import Dice, Plan
+from conformance.model.server import RaftServer
+from conformance.model.stage import Stage
+from conformance.model.world import WITNESS, World
+from conformance.outcome import ExpectationFailed, blaming
+from conformance.wire.describe import said, summary
+from conformance.wire.message import Entry, Message, Server, decode_configuration, message
+
+POLL_SECONDS: Final = 0.02
+_ANSWERS: Final = ("VOTE_RESPONSE", "PRE_VOTE_RESPONSE", "APPEND_ENTRIES_RES", "INSTALL_SNAPSHOT_RES")
+_OF_LEADERS: Final = ("APPEND_ENTRIES_REQ", "INSTALL_SNAPSHOT_REQ")
+
+type Story = list[tuple[str, Message | None]]
+type Debt = tuple[str, str] | None
+"""The rule by which the node still owes something, and what that is."""
+
+
+class Abandoned(Exception):
+    """The model cannot know the state of the node any more. The play ends without a failure."""
+
+
+@dataclass(slots=True)
+class Sent:
+    """A request to the node."""
+
+    peer: Peer
+    request: Message
+    covered: Log = ()
+    """The entries that a snapshot replaces."""
+    at: float = field(default_factory=time.monotonic)
+    pre_vote_round: int | None = None
+    """The node's round when the request left."""
+    answer: Received | None = None
+
+    @property
+    def is_answered(self) -> bool:
+        """Whether the last answer has come (APPEND-8)."""
+        answer, request = self.answer, self.request
+        if answer is None or not answer.get("success"):
+            return answer is not None
+        end = request["prev_log_index"] + len(request["entries"])
+        return bool(answer["match_index"] >= end and answer["term"] >= request["term"])
+
+
+@dataclass(slots=True)
+class Follower:
+    """A peer while the node leads."""
+
+    log: Log
+    open: list[tuple[int, Received]] = field(default_factory=list[tuple[int, Received]])
+    """The requests that it has not answered, with their numbers."""
+    requests: int = 0
+    sent: int = 0
+    """The highest index that it was sent."""
+    snapshot: tuple[int, bytes] = (0, b"")
+    """Checksum and first part of the snapshot that it is getting."""
+    last_answer: tuple[Received, dict[str, Any]] | None = None
+
+
+class Play:
+    """The node, the model of it, and the world around it."""
+
+    def __init__(self, stage: Stage, plan: Plan, first: Entry, patience: float) -> None:
+        self.stage, self.plan, self.patience = stage, plan, patience
+        self.caps = stage.env.settings.caps
+        self.witness = stage.peers[WITNESS]
+        self.peers = [peer for peer in stage.peers.values() if peer is not self.witness]
+        self.server = RaftServer(stage.cluster.server, decode_configuration(first.data).voters)
+        self.world = World(
+            plan, self.server.me, self.witness.server, first, has_sessions="sessions" in self.caps
+        )
+        self.story: Story = []
+        """What the steps did, for people."""
+        self.in_flight: list[Sent] = []
+        self.history: list[Sent] = []
+        """Requests that may come once more."""
+        self.compacted = 0
+        """No snapshot that a step has caused ends after this index."""
+        self.promised = 0
+        """The size of the trace of system calls at the last answer."""
+        self.leadership: Leadership | None = None
+        """That of the current term and boot, also after the node has stepped down."""
+        self.followers: dict[Server, Follower] = {}
+        self.asked: list[tuple[Received, float]] = []
+        """The Raft requests of this boot, with the time of their arrival."""
+        self.asks: dict[int, Ask] = {}
+        self.heard = self.timer = (0.0, 0.0)
+        """Between these times the node last heard its leader, and last restarted its election timer."""
+        self.reconnections = Counter[str]()
+        self._ids = count(100)
+        self._sent: dict[int, Sent] = {}
+        self._replies: dict[int, Received] = {}
+        self._early: list[Received] = []
+        """Requests of the leader that continue entries which the model has not seen yet."""
+        self._seqs = set[int]()
+        self._inspected: object = None
+
+    def tell(self, text: str, about: Message | None = None) -> None:
+        """Adds a sentence to the story. It ends with the message, if there is one."""
+        self.story.append((text, about))
+
+    def forget_boot(self, rule: str) -> None:
+        """The node was killed."""
+        self.server.restart(rule)
+        self.leadership, self._inspected, self.timer = None, None, (0.0, 0.0)
+        for each in (self.asked, self.asks, self.in_flight, self.reconnections, self._early, self._seqs):
+            each.clear()
+
+    # What the node sends
+
+    def read_arrivals(self) -> None:
+        """Gives everything that has arrived to the model."""
+        queue = self.stage.arrivals.queue
+        while queue:
+            received, at = queue.popleft()
+            if self.stage.is_ours(received.connection):
+                with judging(received):
+                    self._read(received, at)
+        for id in [id for id in self.asks if id in self._replies]:
+            with judging(self._replies[id]):
+                answer = self._value(id)
+                if answer.get("index", 0) <= len(self.server.log) or self.server.role != "leader":
+                    self._read_reply(self.asks.pop(id), answer)
+
+    def _read(self, received: Received, at: float) -> None:
+        kind = received.kind
+        if kind == "MALFORMED":
+            raise Violation(received["error"].rule, "a valid frame", got=str(received["error"]))
+        if kind == "ASK_RES":
+            self._replies[received["id"]] = received
+        elif kind == "ERROR":
+            require(received["code"] != "STALE_DATA", "LEADER-10", "no STALE_DATA, because no data was lost")
+        elif kind in _ANSWERS:
+            sent = self._sent.get(received["seq"])
+            require(sent, "TERM-3", "the seq of a request", "seq")
+            if sent is not None and not sent.is_answered:
+                sent.answer = received
+                self.promised = self.stage.calls.stat().st_size if self.stage.node.under else 0
+        elif kind in (*_OF_LEADERS, "VOTE_REQUEST", "PRE_VOTE_REQUEST", "TIMEOUT_NOW"):
+            self.asked.append((received, at))
+            self._read_request(received)
+
+    def _read_request(self, received: Received) -> None:
+        server, kind = self.server, received.kind
+        if kind == "PRE_VOTE_REQUEST":
+            require(self.stage.is_hasty, "ELECT-1", "no pre-vote before the election timeout")
+            if received["term"] == server.term and received["seq"] not in self._seqs:
+                self._seqs.add(received["seq"])
+                server.asks_for_pre_votes(received["seq"])
+            return
+        if received["term"] > server.term:
+            self._campaigns(received["term"])
+        if received["term"] < server.term:
+            return
+        if kind == "VOTE_REQUEST":
+            if server.role == "candidate":
+                server.check_candidacy(received.message)
+            return
+        if self.leadership is None:
+            self.leadership, self.followers = Leadership(server), {}
+            for ask in self.asks.values():
+                if ask.read is not None and not ask.read.is_confirmed:  # the node may ask again (READ-3)
+                    ask.leadership, ask.read = self.leadership, self.leadership.on_read(ask.read.index_min)
+        if kind != "TIMEOUT_NOW":
+            require(received["seq"] not in self._seqs, "LEADER-8", "a new seq", "seq")
+            self._seqs.add(received["seq"])
+            if self.sender(received) is self.witness and received.get("prev_log_index", 0) > len(server.log):
+                self.witness.answer(received, success=False, match_index=0, conflict_index=len(server.log) + 1)
+            else:
+                self._early.append(received)
+                self._read_early(self.leadership)
+        elif not self.stage.is_hasty:  # otherwise the transfer may have ended already
+            self.leadership.check_timeout_now(self.sender(received).server)
+
+    def _campaigns(self, term: int) -> None:
+        self.server.campaigns(term)
+        self.leadership = None
+
+    def _read_early(self, leadership: Leadership) -> None:
+        def is_due(received: Received) -> bool:
+            begin = received.get("prev_log_index", received.get("last_included_index"))
+            return bool(begin <= len(self.server.log))
+
+        while (received := next(filter(is_due, self._early), None)) is not None:
+            self._early.remove(received)
+            peer = self.sender(received)
+            follower = self.follower(peer)
+            leadership.requests += 1
+            follower.requests += 1
+            if received.kind == "APPEND_ENTRIES_REQ":
+                with judging(received):
+                    leadership.check_append(received.message)
+                follower.sent = max(follower.sent, received["prev_log_index"] + len(received["entries"]))
+            if peer is self.witness and received.kind == "APPEND_ENTRIES_REQ":
+                peer.acknowledge(received)
+            elif peer is self.witness:
+                index = received["last_included_index"]
+                peer.answer(received, last_included_index=index, offset=received["size"], installed=True)
+            else:
+                follower.open.append((leadership.requests, received))
+
+    def _read_reply(self, ask: Ask, answer: dict[str, Any]) -> None:
+        check_answer(self.server, ask, answer)
+        leadership = ask.leadership
+        if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:
+            return
+        if answer.get("code") == "not_leader" and self.server.role == "leader" and not self.in_flight:
+            self.steps_down()
+
+    def _value(self, id: int) -> Any:
+        reply = self._replies[id]
+        require(reply.get("code") is None, "KV-1", "a reply of the actor", "code")
+        return reply.get("value")
+
+    def steps_down(self) -> None:
+        """The node no longer leads, although its term is the same."""
+        require(self.may_step_down, "LEADER-4", "it to lead on, because two election timeouts have not passed")
+        self.server.role = "follower"
+        self.server.events.append("stepped down")
+
+    @property
+    def may_step_down(self) -> bool:
+        """Whether the leader may give up at any moment (LEADER-4, MEMBERS-10)."""
+        return self.stage.is_hasty or (self.leadership is not None and self.leadership.is_removed)
+
+    def sender(self, received: Received) -> Peer:
+        """The peer that got this message."""
+        return self.stage.peers[received.connection.peer]
+
+    def follower(self, peer: Peer) -> Follower:
+        """At first it has the node's log, a part of it, or that of an earlier leader."""
+        assert self.leadership is not None, "the node leads"
+        if peer.server not in self.followers:
+            dice = Dice(self.plan.seed, peer.node_id)
+            own = self.server.log[: self.leadership.first - 1]
+            logs = [reign.log for reign in self.world.reigns[-3:] if reign.term < self.leadership.term]
+            log = dice.pick("log", own, own, own, own[:-1], own[:-3], own[:1], (), *logs)
+            self.followers[peer.server] = Follower(log)
+        return self.followers[peer.server]
+
+    # Waiting
+
+    async def until(self, debt: Callable[[], Debt]) -> None:
+        """Reads messages until the node owes nothing. Raises `ExpectationFailed` after the time limit."""
+        began = time.monotonic()
+        self.read_arrivals()
+        while (owed := debt()) is not None:
+            await self.wait_for(owed, began)
+
+    async def wait_for(self, owed: tuple[str, str], began: float) -> None:
+        """Waits a moment for what the node owes since `began`. Raises `ExpectationFailed` if it is too late."""
+        (rule, expected), limit = owed, self.patience
+        if not self.stage.node.runs:
+            got = f"the end of the node, with status {self.stage.node.process.status}"
+            raise ExpectationFailed(expected, got, rules=(rule,))
+        if time.monotonic() > began + limit:
+            raise ExpectationFailed(expected, f"not within {limit:.1f} s", seconds=limit, rules=(rule,))
+        await self.stage.wait(POLL_SECONDS)
+        self.read_arrivals()
+
+    async def linger(self, seconds: float, is_done: Callable[[], object] = lambda: False) -> None:
+        """Reads messages for at most this time. No failure follows from its end."""
+        end = time.monotonic() + seconds
+        self.read_arrivals()
+        while not is_done() and (left := end - time.monotonic()) > 0:
+            await self.stage.wait(left)
+            self.read_arrivals()
+
+    # Requests to the node
+
+    def post(self, peer: Peer, request: Message, via: Connection | None = None, covered: Log = ()) -> Sent:
+        """Sends a Raft request. The model does not judge its answer."""
+        seq = next(self._ids)
+        request = message(request.kind, peer.node_id, **{**request.fields, "seq": seq})
+        self._sent[seq] = Sent(peer, request, covered, pre_vote_round=self.server.pre_vote_round)
+        (via or peer.raft).send(request)
+        return self._sent[seq]
+
+    async def answer_to(self, sent: Sent) -> Received:
+        """The last answer to a request."""
+
+        def debt() -> Debt:
+            if sent.answer is None:
+                return "TERM-2", f"an answer to {sent.request.kind} seq={sent.request['seq']}"
+            rule = "TERM-1" if sent.answer["term"] < sent.request["term"] else "APPEND-7"
+            return None if sent.is_answered else (rule, f"a full answer to seq={sent.request['seq']}")
+
+        await self.until(debt)
+        assert sent.answer is not None
+        return sent.answer
+
+    def send(self, peer: Peer, request: Message, covered: Log = ()) -> Sent:
+        """Sends a Raft request, which `finish` judges. All requests in flight must be of one peer."""
+        sent = self.post(peer, request, covered=covered)
+        self.tell(f"{peer.node_id} sends{' at once' * bool(self.in_flight)}", sent.request)
+        self.server.events += ["burst"] * bool(self.in_flight)
+        self.in_flight.append(sent)
+        return sent
+
+    async def finish(self) -> None:
+        """Judges the answers to all requests in flight."""
+        while self.in_flight:
+            sent = self.in_flight[0]
+            term = max(self.server.term, sent.request["term"])
+            is_overtaken = any(later.covered or _deposes(later.request, term) for later in self.in_flight[1:])
+            if is_overtaken:  # responses have the order of their requests (PERSIST-2)
+                await self.answer_to(self._post_fence(sent.peer.raft))
+            answer = sent.answer if is_overtaken and sent.answer else await self.answer_to(sent)
+            fields = dict(answer.message.fields)
+            if is_overtaken and answer.get("success"):  # a later request may have removed some (APPEND-7)
+                end = sent.request["prev_log_index"] + len(sent.request["entries"])
+                fields["match_index"] = max(end, answer["match_index"])
+            if is_overtaken:  # it may have left in a later term
+                fields["term"] = min(term, answer["term"])
+            with judging(answer):
+                self._judge(sent, message(answer.kind, answer.message.name, **fields))
+            del self.in_flight[0]
+
+    def _post_fence(self, via: Connection) -> Sent:
+        request = self.witness.request_vote(0, (0, 0), self.server.origin)
+        return self.post(self.stage.peers[via.peer], request, via)
+
+    def _judge(self, sent: Sent, answer: Message) -> None:
+        server, request, sender, now = self.server, sent.request, sent.peer.server, time.monotonic()
+        if request.kind == "PRE_VOTE_REQUEST":
+            server.on_pre_vote_request(request, answer, hears_leader=self._hears_leader(sent.at, now))
+        elif request.kind == "VOTE_REQUEST":
+            server.on_vote_request(sender, request, answer)
+            self.timer = (sent.at, now) if answer["vote_granted"] else self.timer
+        else:
+            if request.kind == "APPEND_ENTRIES_REQ":
+                server.on_append(sender, request, answer)
+            else:
+                server.on_chunk(sender, request, answer, sent.covered)
+                self.compacted = max(self.compacted, len(sent.covered))
+            if (request["term"], sender) == (server.term, server.leader):
+                self.heard = self.timer = (sent.at, now)
+                if server.pre_vote_round == sent.pre_vote_round:
+                    server.pre_vote_round = None
+        self.see_term(server.term)
+
+    def see_term(self, term: int) -> None:
+        """The node has been told this term."""
+        self.server.see_term(term)
+        if self.leadership is not None and self.leadership.term < term:
+            self.leadership = None
+            self._early.clear()
+
+    def _hears_leader(self, asked: float, answered: float) -> bool | None:
+        """PREVOTE-2. The node measured some time between the shortest and the longest that is possible."""
+        server, election = self.server, self.stage.election_seconds
+        if server.leader == server.me:
+            return None if self.may_step_down else True
+        if server.leader is None or asked - self.heard[1] > 1.2 * election:
+            return False
+        return True if answered - self.heard[0] < 0.8 * election else None
+
+    async def fence(self, *connections: Connection) -> None:
+        """Returns when the node has handled all that was sent on these connections, by default on those that it
+        has dialled. The fence is a request of term 0, and its denial shows the term (TERM-2)."""
+        server, stage = self.server, self.stage
+        fences = [*map(self._post_fence, dict.fromkeys(connections or map(stage.way_to, stage.peers.values())))]
+        term = server.term
+        for sent in fences:
+            answer = await self.answer_to(sent)
+            with judging(answer):
+                require(not answer["vote_granted"], "VOTE-1", "a denial in term 0", "vote_granted")
+                require(answer["term"] >= term, server.causes.term, f"term {term}", "term")
+                if answer["term"] > server.term:
+                    self._campaigns(answer["term"])
+
+    def ask(self, actor: str, request: dict[str, Any]) -> int:
+        """Sends an ask, and returns its id."""
+        id = next(self._ids)
+        self.witness.raft.send(message("ASK_REQ", actor, id=id, message=request))
+        return id
+
+    async def introspect(self, *requests: dict[str, Any]) -> list[Received]:
+        """The replies of `$raft`."""
+        ids = [self.ask("$raft", request) for request in requests]
+        await self.until(lambda: None if self._replies.keys() >= {*ids} else ("KV-3", "an answer of $raft"))
+        for id in ids:
+            with judging(self._replies[id]):
+                self._value(id)
+        return [self._replies.pop(id) for id in ids]
+
+    # The state of the node
+
+    def _may_append(self) -> bool:
+        """Whether the leader may append an entry without a further event."""
+        log = self.server.log
+        members = configuration(log)
+        is_due = (members.outgoing or members.newcomers) and configuration_index(log) <= self.server.commit_max
+        waiting = [ask for ask in self.asks.values() if ask.read is None and ask.leadership is self.leadership]
+        return bool(is_due or self._early) or not all(ask.is_appended(log) for ask in waiting)
+
+    async def calm_down(self) -> None:
+        """Makes sure that the model knows the whole log, so that another leader can follow.
+
+        A leader that may still append is deposed. Raises `Abandoned` if it has entries that no peer has seen.
+        """
+        leadership, server, witness = self.leadership, self.server, self.witness
+        if leadership is None or any(_deposes(sent.request, leadership.term) for sent in self.in_flight):
+            return
+        await self.finish()
+        if self._may_append():
+            sent = self.send(witness, witness.request_vote(server.term + 1, (1, 1), server.origin))
+            await self.answer_to(sent)
+            await self.answer_to(self._post_fence(self.stage.way_to(witness)))
+            await self.finish()
+            last = len(server.log), server.log[-1].term
+            probe = self.post(witness, witness.request_vote(server.term, last, server.origin, pre=True))
+            if not (await self.answer_to(probe))["vote_granted"]:
+                raise Abandoned
+        self.world.note_leadership(leadership.term, server.log, server.commit_max)
+
+    async def inspect(self) -> None:
+        """Compares what `$raft` shows with the model (KV-3)."""
+        if "introspect" not in self.caps or self.in_flight:
+            return
+        server, began = self.server, time.monotonic()
+        while True:
+            term, commit = server.term, server.commit
+            (status,) = await self.introspect({"op": "status"})
+            with judging(status):
+                owed = self._check_status(status["value"], commit) if term == server.term else None
+            if owed is None:
+                break
+            await self.wait_for(owed, began)
+        if self._inspected != (server.log, server.commit) and self.leadership is None and not server.has_won:
+            self._inspected = server.log, server.commit
+            log, digest = await self.introspect(
+                {"op": "log", "from": 1, "to": len(server.log)}, {"op": "digest"}
+            )
+            with judging(log):
+                self._check_log(log["value"])
+            with judging(digest):
+                self._check_digest(digest["value"])
+
+    def _check_status(self, status: dict[str, Any], commit_min: int) -> Debt:
+        server, causes, commit = self.server, self.server.causes, status["commit_index"]
+        if status["term"] > server.term:
+            self._campaigns(status["term"])
+        require_equal(status["term"], server.term, causes.term, "its term")
+        vote = status["voted_for"] and Server(*status["voted_for"])
+        require_equal(_name(vote), _name(server.voted_for), causes.term, f"its vote in term {server.term}")
+        if self.leadership is not None:
+            if status["role"] == "follower" and server.role == "leader":
+                self.steps_down()
+            if status["last_log_index"] > len(server.log):
+                return None  # the entries are on their way
+            self.leadership.check_commit(commit)
+        elif server.has_won and server.leader is None:
+            return None  # it may lead at any moment
+        elif status["role"] == "leader":
+            server.leads()
+        else:
+            last = status["last_log_index"], status["last_log_term"]
+            require_equal(last, (len(server.log), server.log[-1].term), causes.log, "its last (index, term)")
+            require(
+                commit <= server.commit_max, causes.commit, f"a commit index of {server.commit_max} at most"
+            )
+            server.commit = max(server.commit, commit)
+        require(status["last_applied"] <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
+        require(status["snapshot_index"] <= server.commit_max, "SNAP-9", "only applied entries to be compacted")
+        if commit < commit_min:
+            return causes.commit, f"the commit index {commit_min}, not {commit}"
+        return (
+            None if status["last_applied"] >= commit_min else ("COMMIT-3", f"entry {commit_min} to be applied")
+        )
+
+    def _check_log(self, rows: list[list[Any]]) -> None:
+        server, rule = self.server, self.server.causes.log
+        require(len(rows) >= len(server.log) - server.commit_max, rule, "all entries after the commit index")
+        for row, index in zip(reversed(rows), range(len(server.log), 0, -1), strict=False):
+            term, kind, data = server.log[index - 1]
+            wanted = [index, term, sha256(kind.encode() + b"\0" + data).hexdigest()]
+            require_equal(list(row), wanted, rule, "index, term and hash of an entry")
+
+    def _check_digest(self, digest: dict[str, Any]) -> None:
+        server, applied = self.server, digest["last_applied"]
+        require(applied <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
+        state = Machine(server.log[:applied])
+        rule = "SESSION-2" if state.limits.sessions else "COMMIT-3"
+        rule = server.causes.commit if server.causes.commit.startswith("SNAP") else rule
+        expected = f"the digest of {said(state.values)} after entry {applied}"
+        require(digest["sha256"] == sha256(state.dictionary()).hexdigest(), rule, expected)
+
+
+def _deposes(request: Message, term: int) -> bool:
+    return request.kind != "PRE_VOTE_REQUEST" and request["term"] > term
+
+
+def _name(server: Server | None) -> str | None:
+    return None if server is None else f"{server.node_id}/{server.store_id[:4].hex()}"
+
+
+@contextlib.contextmanager
+def judging(received: Received) -> Generator[None]:
+    """Turns a `Violation` into a failure that shows this message."""
+    try:
+        yield
+    except Violation as broken:
+        got = broken.got or summary(received.message)
+        with blaming(broken.rule):
+            raise received.failure(broken.expected, got, broken.field) from None

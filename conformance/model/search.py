@@ -1,0 +1,207 @@
+"""Plays random plans until one fails or the time is over, and shrinks a failure."""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby, pairwise
+from typing import Final
+
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.prerequisites import missing
+from conformance.model.basics import Violation
+from conformance.model.plan import Dice, Plan, Weights, draw, shrink
+from conformance.model.play import Abandoned, Play, Story
+from conformance.model.stage import Stage
+from conformance.model.steps import KINDS, following
+from conformance.outcome import ExpectationFailed, Inconclusive
+from conformance.suite.lag import LagMeter
+from conformance.suite.settings import MODEL_OVERTIME
+from conformance.trace.store import Trace
+from conformance.wire.describe import summary
+from conformance.wire.message import Entry, decode, encode
+from conformance.wire.value import pack
+
+PLAN_FILE: Final = "plan.json"
+SHRINK_SECONDS: Final = 25.0
+"""The longest search for a smaller plan, on a machine of ordinary speed."""
+IMPATIENT_SECONDS: Final = 1.0
+"""The time limit of a wait while a plan is shrunk. The result must fail with the full limit, too."""
+REPLAYS: Final = 5
+"""How often a stored plan is played, because the timing of the node differs."""
+STORY_MAX: Final = 40
+
+
+@dataclass(slots=True)
+class Result:
+    """What one play has shown."""
+
+    plan: Plan
+    """The steps that were played."""
+    env: CaseEnv
+    story: Story
+    events: list[str]
+    failure: ExpectationFailed | None
+
+
+class Search:
+    """The plays of one case."""
+
+    def __init__(self, env: CaseEnv) -> None:
+        self._env = env
+        self._plays = self._steps = 0
+        self._events = Counter[str]()
+        self._after: defaultdict[str, set[str]] = defaultdict(set)
+        self._triples = set[tuple[str, str, str]]()
+
+    async def run(self, phases: Sequence[tuple[Weights, int]], *, sessions: float, pace: float) -> None:
+        """Searches for `--model-seconds`, and longer if it has played less than `pace` steps for each of them.
+
+        Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if it could play no step.
+        """
+        env, settings, began = self._env, self._env.settings, time.monotonic()
+        if settings.model_plan:
+            for _ in range(REPLAYS):
+                self._report(await self._play(Plan.from_json(settings.model_plan), env.timeout))
+            return
+        allowed = {name for name, kind in KINDS.items() if settings.caps.issuperset(kind.needs)}
+        phases = [({kind: weights[kind] for kind in weights if kind in allowed}, n) for weights, n in phases]
+        may_trace = not missing(frozenset({"strace"}))
+
+        def has_time() -> bool:
+            spent = (time.monotonic() - began) / settings.model_seconds
+            return spent < 1 or (spent < MODEL_OVERTIME and self._steps < pace * settings.model_seconds)
+
+        while has_time():
+            plan = draw(env.rng, phases, sessions=sessions, may_trace=may_trace)
+            result = await self._play(plan, env.timeout, has_time)
+            self._count(result)
+            if result.failure is not None:
+                env.notes.append(f"found after {time.monotonic() - began:.1f} s and {self._steps:,} steps")
+                self._report(await self._smallest(result))
+        if not self._steps:
+            raise Inconclusive(f"no step was played in {settings.model_seconds} s")
+        env.notes += self._coverage(time.monotonic() - began)
+
+    async def _play(self, plan: Plan, patience: float, has_time: Callable[[], bool] = lambda: True) -> Result:
+        """Plays with a new node. A failure that a late suite can explain is dropped."""
+        outer, self._plays = self._env, self._plays + 1
+        folder = outer.folder / "plays" / str(self._plays)
+        folder.mkdir(parents=True)
+        env = CaseEnv(outer.settings, Trace(), folder, str(plan.seed), outer.fork_server)
+        result, played = Result(plan, env, [], [], None), 0
+        async with LagMeter() as lag:
+            try:
+                play = await _begin(Stage(env, plan), plan, patience, result)
+                for step in plan.steps:
+                    if not has_time():
+                        break
+                    played, self._steps = played + 1, self._steps + 1
+                    await _take(play, step.kind, Dice(plan.seed, str(step.number)))
+                await play.finish()
+                await play.inspect()
+            except Violation as broken:
+                got = broken.got or "the opposite"
+                result.failure = ExpectationFailed(broken.expected, got, rules=(broken.rule,))
+            except ExpectationFailed as failure:
+                result.failure = None if lag.excuse(failure, env.timeout) else failure
+            except Abandoned:
+                result.events.append("play abandoned")
+            finally:
+                await env.close()
+        if result.failure is None:
+            shutil.rmtree(folder)
+        result.plan = replace(plan, steps=plan.steps[:played])
+        return result
+
+    async def _smallest(self, found: Result) -> Result:
+        env, best = self._env, found
+        end = time.monotonic() + env.scaled(SHRINK_SECONDS)
+
+        def has_time() -> bool:
+            return time.monotonic() < end
+
+        async def attempt(plan: Plan) -> Plan | None:
+            nonlocal best
+            assert found.failure is not None
+            result = await self._play(plan, env.scaled(IMPATIENT_SECONDS), has_time)
+            if result.failure is None or (result.failure.seconds and not found.failure.seconds):
+                return None
+            best = result
+            return result.plan
+
+        await shrink(found.plan, attempt, has_time)
+        if best is not found and best.failure is not None and best.failure.seconds:
+            best = await self._play(best.plan, env.timeout)
+        best = found if best.failure is None else best
+        env.notes.append(f"shrunk from {len(found.plan.steps)} to {len(best.plan.steps)} steps")
+        return best
+
+    def _report(self, result: Result) -> None:
+        """If the play has failed, makes its evidence that of the case, and raises the failure."""
+        env = self._env
+        if result.failure is None:
+            return
+        (env.folder / PLAN_FILE).write_text(result.plan.to_json() + "\n", encoding="utf-8")
+        (result.env.folder / "nodes").rename(env.folder / "nodes")
+        shutil.rmtree(env.folder / "plays")
+        for node in result.env.nodes:
+            node.folder = env.folder / "nodes" / node.node_id
+            env.nodes.append(node)
+        for record in result.env.trace:
+            env.trace.append(record)
+        story = [f"{text} {summary(decode(encode(about)))}" if about else text for text, about in result.story]
+        cut = [f"… {len(story) - STORY_MAX} earlier events"] * (len(story) > STORY_MAX)
+        result.failure.steps = cut + story[-STORY_MAX:]
+        result.failure.seconds = 0.0  # the play has checked that the suite was not late
+        raise result.failure
+
+    def _count(self, result: Result) -> None:
+        self._events.update(result.events)
+        events = [event for event, _ in groupby(result.events)]
+        self._triples.update(zip(events, events[1:], events[2:], strict=False))
+        for event, after in pairwise(events):
+            self._after[event].add(after)
+
+    def _coverage(self, seconds: float) -> list[str]:
+        """A summary, then each event with those that came directly after it."""
+        pairs = sum(map(len, self._after.values()))
+        return [
+            f"{self._steps:,} steps in {self._plays} plays, {self._steps / seconds:.0f} a second; reached "
+            f"{len(self._events)} kinds of events, {pairs:,} pairs and {len(self._triples):,} triples in a row",
+            *(
+                f"{count:,} × {event}, then: {'; '.join(sorted(self._after[event]))}"
+                for event, count in sorted(self._events.items())
+            ),
+        ]
+
+
+async def _begin(stage: Stage, plan: Plan, patience: float, result: Result) -> Play:
+    """The node becomes a member, and gets a configuration with the witness."""
+    first, has_voted = await stage.begin()
+    play = Play(stage, plan, first, patience)
+    result.story, result.events = play.story, play.server.events
+    server, leader, reign = play.server, play.peers[0], play.world.reigns[0]
+    if has_voted:
+        server.term, server.voted_for, server.leader, server.log = 1, leader.server, leader.server, (first,)
+    reign.log += (play.world.members(Dice(plan.seed, "first"), 1, [peer.server for peer in play.peers]),)
+    for number in range(3 * plan.is_large):
+        reign.log += (Entry(1, "command", pack({"op": "put", "key": f"{number}", "value": bytes(400_000)})),)
+    play.world.commit(reign, len(reign.log))
+    await following.catch_up(play, leader, reign)
+    await play.fence()
+    return play
+
+
+async def _take(play: Play, name: str, dice: Dice) -> None:
+    kind = KINDS[name]
+    if play.in_flight and not kind.may_burst:
+        await play.finish()
+        await play.inspect()
+    if play.caps.issuperset(kind.needs):
+        play.read_arrivals()
+        await kind.run(play, dice)
+        await play.inspect()

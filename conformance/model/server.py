@@ -1,0 +1,310 @@
+"""The model of a server that follows, votes and campaigns (spec/raft.md).
+
+Each method `on_…` gets a request and the node's answer. It checks the answer, and then changes the state as the
+rules say. The model follows the node where the rules leave a choice.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Literal
+from zlib import crc32
+
+from conformance.model.basics import (
+    Log,
+    configuration,
+    deciding,
+    described,
+    is_quorum,
+    last_of,
+    merged,
+    names,
+    require,
+    shared,
+    term_at,
+)
+from conformance.wire.message import Message, Server
+
+_SNAPSHOT_FIELDS = ("last_included_index", "last_included_term", "configuration", "size", "checksum")
+"""Chunks belong to one snapshot if these fields are equal (SNAP-2)."""
+
+
+@dataclass(slots=True)
+class Causes:
+    """The rules that last decided about each part of the state. A difference there breaks that rule."""
+
+    term: str = "TERM-1"
+    log: str = "APPEND-4"
+    commit: str = "APPEND-5"
+    campaign: str = "PREVOTE-1"
+    victory: str = "VOTE-6"
+
+
+@dataclass(slots=True)
+class RaftServer:
+    """What the node must know. A pre-candidate counts as a follower."""
+
+    me: Server
+    origin: tuple[Server, ...]
+    term: int = 0
+    voted_for: Server | None = None
+    log: Log = ()
+    role: Literal["follower", "candidate", "leader"] = "follower"
+    leader: Server | None = None
+    commit: int = 0
+    """The commit index is at least this."""
+    commit_max: int = 0
+    """The commit index is at most this. Both differ at a leader, and after a restart."""
+    votes: set[Server] = field(default_factory=set[Server])
+    pre_vote_round: int | None = None
+    """The seq of the pre-vote requests whose grants may still count."""
+    pre_votes: set[Server] = field(default_factory=set[Server])
+    may_start_election: bool = False
+    chunks: dict[object, bytes] = field(default_factory=dict[object, bytes])
+    """The parts of snapshots that the node may have."""
+    receiving: object = None
+    """The snapshot whose part it must still have."""
+    causes: Causes = field(default_factory=Causes)
+    events: list[str] = field(default_factory=list[str])
+    """What has happened, for the report."""
+
+    # Terms
+
+    def see_term(self, term: int) -> None:
+        """A higher term in a request or a response makes it a follower without a vote (TERM-1)."""
+        if term > self.term:
+            if self.role != "follower":
+                self.events.append(f"{self.role} deposed")
+            self.term, self.voted_for, self.votes, self.causes.term = term, None, set(), "TERM-1"
+            self._forget_term()
+
+    def restart(self, rule: str) -> None:
+        """Term, vote and log survive (PERSIST-1). The commit index may start again."""
+        self._forget_term()
+        self.commit = 0
+        self.causes = Causes(term=rule, log=rule, commit="COMMIT-3")
+
+    def _forget_term(self) -> None:
+        self.role, self.leader, self.receiving = "follower", None, None
+        self.pre_vote_round, self.may_start_election = None, False
+
+    def _check_term(self, request: Message, answer: Message) -> None:
+        rule = "TERM-2" if request["term"] < self.term else self.causes.term
+        rule = "PERSIST-1" if self.causes.term == "PERSIST-1" else rule
+        require(answer["term"] == self.term, rule, f"an answer in term {self.term}", "term")
+        require(answer["request_term"] == request["term"], "TERM-3", "the term of the request", "request_term")
+
+    # The follower
+
+    def _follows(self, sender: Server, request: Message, answer: Message, yes: str, stale_rule: str) -> bool:
+        """Whether the sender leads the current term. If not, the field `yes` of the answer must be false."""
+        self.see_term(request["term"])
+        if request["term"] < self.term:
+            require(not answer[yes], stale_rule, f"a refusal, because its term is {self.term}", yes)
+            self.causes.log = self.causes.commit = stale_rule
+            self.events.append("old leader refused")
+        elif self.leader not in (None, sender):
+            require(not answer[yes], "APPEND-10", "a refusal, because the term has another leader", yes)
+            self.causes.log = self.causes.commit = "APPEND-10"
+            self.events.append("second leader refused")
+        else:
+            self.role, self.leader = "follower", sender  # VOTE-7
+        self._check_term(request, answer)
+        return (request["term"], sender) == (self.term, self.leader)
+
+    def on_append(self, sender: Server, request: Message, answer: Message) -> None:
+        """AppendEntries. `answer` is the last one, if there are two (APPEND-8)."""
+        if not self._follows(sender, request, answer, "success", "APPEND-1"):
+            return
+        prev, entries = request["prev_log_index"], tuple(request["entries"])
+        if term_at(self.log, prev) != request["prev_log_term"]:
+            self._check_refusal(prev, answer)
+            return
+        log, end = merged(self.log, prev, entries), prev + len(entries)
+        kept = shared(self.log, log)
+        if kept < self.commit:
+            self._check_refusal(kept + 1, answer)
+            return
+        rule = "APPEND-2" if self.causes.log not in ("PERSIST-1", "PERSIST-7") else self.causes.log
+        require(answer["success"], rule, f"success, because its log has entry {prev}", "success")
+        require(answer["match_index"] == end, "APPEND-7", f"match_index {end}", "match_index")
+        if log != self.log:
+            self.events.append("entries replaced" if kept < len(self.log) else "entries appended")
+            self.receiving = None
+        self.causes.log = "APPEND-4" if kept == len(self.log) < len(log) else "APPEND-3"
+        self.log = log
+        self._commit(min(request["leader_commit"], end), "APPEND-5")
+
+    def _check_refusal(self, index: int, answer: Message) -> None:
+        """The logs differ at this index."""
+        rule = self.causes.log = self.causes.commit = "APPEND-6" if index <= self.commit else "APPEND-2"
+        require(not answer["success"], rule, f"a refusal, because the logs differ at index {index}", "success")
+        self.events.append("committed entry defended" if index <= self.commit else "entries refused")
+        hint, term = answer.get("conflict_index"), term_at(self.log, index)
+        if hint is None or index <= self.commit_max:
+            return  # hints are optional
+        if term is None:
+            require(hint == len(self.log) + 1, rule, f"the hint {len(self.log) + 1}", "conflict_index")
+        else:
+            is_right = hint <= index and answer.get("conflict_term") in (None, term)
+            require(is_right, rule, f"hints that lead to the entries of term {term}", "conflict_index")
+
+    def _commit(self, index: int, rule: str) -> None:
+        self.commit, self.commit_max = max(self.commit, index), max(self.commit_max, index)
+        self.causes.commit = rule
+
+    def on_chunk(self, sender: Server, request: Message, answer: Message, covered: Log) -> None:
+        """InstallSnapshot. `covered` are the entries that the snapshot replaces."""
+        if not self._follows(sender, request, answer, "installed", "SNAP-1"):
+            return
+        index = len(covered)
+        if index <= self.commit or (index <= self.commit_max and answer["installed"]):
+            require(answer["installed"], "SNAP-7", f"installed, because {index} is committed", "installed")
+            self.causes.log, self.receiving = "SNAP-7", None
+            self._commit(index, "SNAP-7")
+            self.events.append("old snapshot")
+        elif self._assemble(request, answer):
+            is_known = term_at(self.log, index) == request["last_included_term"]
+            self.log, self.causes.log = (self.log, "SNAP-5") if is_known else (covered, "SNAP-6")
+            self._commit(index, self.causes.log)
+            self.events.append("snapshot of known entries" if is_known else "snapshot installed")
+
+    def _assemble(self, request: Message, answer: Message) -> bool:
+        """Returns whether this chunk completes its snapshot."""
+        snapshot = tuple(request[name] for name in _SNAPSHOT_FIELDS)
+        parts = [self.chunks.get(snapshot, b"")]
+        if request["offset"] == 0 or snapshot != self.receiving:
+            parts.append(b"")  # it may start again, and SNAP-12 is only a SHOULD
+        choices = [_with_chunk(part, request) for part in parts]
+        got = None if answer["installed"] else answer["offset"]
+        fitting = [(part, rule) for part, rule in choices if (part if part is None else len(part)) == got]
+        part, rule = (fitting or choices)[0]
+        wanted = "installed" if part is None else f"not installed, and offset {len(part)}"
+        require(fitting, rule, wanted, "installed" if None in (part, got) else "offset")
+        self.chunks[snapshot], self.receiving = part or b"", snapshot
+        if part is not None:
+            self.causes.log = self.causes.commit = rule
+            self.events.append("bad snapshot" if rule == "SNAP-3" else "chunk")
+        return part is None
+
+    # The voter
+
+    def _objection(self, request: Message) -> tuple[str, str] | None:
+        """The rule and the reason against a vote or a pre-vote."""
+        if request["term"] < self.term:
+            return "VOTE-1", f"its term is {self.term}"
+        if tuple(request["members"]) != self.origin:
+            return "MEMBERS-4", "the list is not its origin"
+        if (request["last_log_term"], request["last_log_index"]) < last_of(self.log):
+            return "VOTE-3", f"its last entry is {len(self.log)} of term {self.log[-1].term}"
+        return None
+
+    def on_vote_request(self, sender: Server, request: Message, answer: Message) -> None:
+        """RequestVote."""
+        self.see_term(request["term"])
+        objection = self._objection(request)
+        if objection is None and self.voted_for not in (None, sender):
+            objection = "VOTE-2", "it has voted for another server in this term"
+        if objection is None and self.leader not in (None, sender):
+            objection = "VOTE-5", "it knows the leader of this term"
+        self._check_term(request, answer)
+        if objection is not None:
+            rule, reason = objection
+            require(not answer["vote_granted"], rule, f"a denial, because {reason}", "vote_granted")
+            self.events.append(f"vote denied by {rule}")
+            return
+        rule = "VOTE-2" if self.voted_for == sender else "VOTE-3"
+        require(answer["vote_granted"], rule, "a grant, because nothing is against it", "vote_granted")
+        self.voted_for, self.causes.term = sender, "VOTE-2"
+        self.events.append("vote granted")
+
+    def on_pre_vote_request(self, request: Message, answer: Message, *, hears_leader: bool | None) -> None:
+        """A pre-vote changes nothing (PREVOTE-1). `hears_leader` is None if the clocks do not decide it."""
+        objection = self._objection(request)
+        reason = objection[1] if objection else "it leads, or hears a leader" if hears_leader else ""
+        is_granted = answer["vote_granted"]
+        if reason:
+            require(not is_granted, "PREVOTE-2", f"a denial, because {reason}", "vote_granted")
+        elif hears_leader is not None:
+            require(is_granted, "PREVOTE-2", "a grant, because nothing is against it", "vote_granted")
+        require(is_granted or answer["term"] == self.term, "PREVOTE-3", f"its term, {self.term}", "term")
+        self.causes.term = "PREVOTE-1"
+        self.events.append("pre-vote granted" if is_granted else "pre-vote denied")
+
+    # The candidate
+
+    def may_campaign(self) -> bool | None:
+        """MEMBERS-5. None if that depends on a commit index that is not known."""
+        if self.me in deciding(configuration(self.log)) or len(self.log) > self.commit_max:
+            return True
+        return None if len(self.log) > self.commit else False
+
+    def on_timeout_now(self, sender: Server, term: int) -> None:
+        """Only the leader of its term can make it campaign without a pre-vote (TRANSFER-2)."""
+        is_of_leader = (term, sender) == (self.term, self.leader)
+        self.may_start_election |= is_of_leader and self.may_campaign() is not False
+        self.causes.campaign = "MEMBERS-5" if is_of_leader else "TRANSFER-2"
+
+    def asks_for_pre_votes(self, seq: int) -> None:
+        """Its election timer has fired in the current term."""
+        if seq != self.pre_vote_round:
+            self.role, self.pre_vote_round, self.pre_votes = "follower", seq, {self.me}
+
+    def on_pre_vote(self, sender: Server, seq: int) -> None:
+        """A grant counts only for the current round (PREVOTE-1)."""
+        self.causes.campaign = "PREVOTE-1"
+        if seq == self.pre_vote_round:
+            self.pre_votes.add(sender)
+            self.may_start_election |= is_quorum(configuration(self.log), self.pre_votes)
+
+    def campaigns(self, term: int) -> None:
+        """The node shows a term that no other server has told it."""
+        require(self.may_start_election, self.causes.campaign, f"no election, and term {self.term}", "term")
+        require(term == self.term + 1, "ELECT-3", f"an election in term {self.term + 1}", "term")
+        self.see_term(term)
+        self.role, self.voted_for, self.votes = "candidate", self.me, {self.me}
+        self.causes.term, self.causes.victory = "ELECT-3", "VOTE-6"
+        self.events.append("campaign")
+
+    def check_candidacy(self, request: Message) -> None:
+        """Its request for a vote or a pre-vote."""
+        term, index = last_of(self.log)
+        require(request["last_log_index"] == index, "ELECT-3", f"its last index, {index}", "last_log_index")
+        require(request["last_log_term"] == term, "ELECT-3", f"its last term, {term}", "last_log_term")
+        require(tuple(request["members"]) == self.origin, "MEMBERS-4", f"its origin, {names(self.origin)}")
+        require(not request["formation"], "FORM-3", "no formation, because it is a member", "formation")
+
+    def on_vote(self, sender: Server) -> None:
+        """A grant for its open request. Each server counts once (VOTE-6)."""
+        members = configuration(self.log)
+        if self.role != "candidate":
+            self.causes.victory = "VOTE-7"
+            return
+        self.votes.add(sender)
+        is_plain = not members.outgoing and self.votes <= set(members.voters)
+        self.causes.victory = "VOTE-6" if is_plain else "MEMBERS-3"
+
+    @property
+    def has_won(self) -> bool:
+        """Whether a quorum has voted for it in this term."""
+        return bool(self.votes) and is_quorum(configuration(self.log), self.votes)
+
+    def leads(self) -> None:
+        """The node acts as the leader of its term."""
+        members = described(configuration(self.log))
+        expected = f"no leadership with the votes {names(self.votes)} of {members}"
+        require(self.has_won and self.leader is None, self.causes.victory, expected)
+        self.role, self.leader = "leader", self.me
+        self.causes.log, self.causes.commit = "LEADER-3", "COMMIT-1"
+        self.events.append("elected in a joint configuration" if "outgoing" in members else "elected")
+
+
+def _with_chunk(part: bytes, request: Message) -> tuple[bytes | None, str]:
+    """What a receiver has of a snapshot after this chunk, and by which rule. None is the whole snapshot."""
+    if request["offset"] != len(part):
+        return part, "SNAP-2"
+    part += request["data"]
+    is_whole = (len(part), crc32(part)) == (request["size"], request["checksum"])
+    if len(part) > request["size"] or (request["done"] and not is_whole):
+        return b"", "SNAP-3"
+    return None if request["done"] else part, "SNAP-2"

@@ -1,0 +1,147 @@
+"""The process of the node and its peers. Everything that the node sends goes into one queue."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections import deque
+from dataclasses import replace
+from typing import Final
+
+from conformance.harness.connection import Connection, Inbox, Received
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.power_cut import tracing
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.model.plan import Dice, Plan
+from conformance.model.world import WITNESS
+from conformance.wire.message import Entry, Message, encode_configuration, message
+from conformance.wire.value import pack
+
+PATIENT_MS: Final = 3_600_000
+"""The usual election timeout. The node then does only what a step makes it do."""
+HASTY_MS: Final = 160
+"""The short election timeout, on a machine of ordinary speed."""
+HEARTBEAT_MS: Final = 70
+"""Some steps wait for a heartbeat, but each one costs CPU time."""
+
+
+class Member(Peer):
+    """A peer that can read commands with a header (REQUEST-6)."""
+
+    def peers(self, *known: tuple[str, str]) -> Message:
+        return message("PEER_LIST.peers", self.node_id, peers=list(known), commands=pack([[""], None]))
+
+
+class _Arrivals(Inbox):
+    """Queues the messages of all connections, with the time of their arrival."""
+
+    def __init__(self) -> None:
+        super().__init__("the connections of the peers", 0.0)
+        self.queue = deque[tuple[Received, float]]()
+        self.came = asyncio.Event()
+
+    def put(self, received: Received) -> None:
+        self.queue.append((received, time.monotonic()))
+        self.came.set()
+
+    def take(self, received: Received) -> bool:
+        self.put(received)
+        return True
+
+
+class Stage:
+    """The node n1, the peers n2, n3 … and the witness."""
+
+    def __init__(self, env: CaseEnv, plan: Plan) -> None:
+        self.env = env
+        self.arrivals = _Arrivals()
+        self.calls = env.folder / "calls.txt"
+        """The system calls of the first process, if it is traced."""
+        dice = Dice(plan.seed, "stage")
+        self._founders = dice.number("founders", 1, plan.peers)
+        self._is_founder = dice.fraction("is founder") < 0.7
+        size = self._founders + self._is_founder
+        heartbeat_ms = round(env.scaled(HEARTBEAT_MS))
+        launch = env.launch(size=max(2, size), election_ms=PATIENT_MS, heartbeat_ms=heartbeat_ms)
+        launch = replace(launch, snapshot_every=plan.snapshot_every, kept_entries=plan.kept_entries)
+        ids = [*(f"n{number + 2}" for number in range(plan.peers)), WITNESS]
+        self.peers = {
+            id: Member(id, size=launch.n, trace=env.trace, rng=env.rng, timeout=env.timeout) for id in ids
+        }
+        for peer in self.peers.values():
+            env.add_peer(peer)
+            peer.requests = self.arrivals
+        self.node = env.node(launch, under=tracing(self.calls) if plan.is_traced else ())
+        self.node.fork_server_for_restarts = env.fork_server
+        founders = [*self.peers.values()][: self._founders]
+        self.cluster = ScriptedCluster(self.node, founders, env.trace, env.rng, env.timeout)
+        self.cluster.cluster_id = env.rng.randbytes(16)  # a node of another case may dial a port of ours
+
+    @property
+    def election_seconds(self) -> float:
+        """The shortest election timeout of the running process."""
+        return self.node.launch.election_ms / 1000
+
+    @property
+    def is_hasty(self) -> bool:
+        """Whether its timers may fire."""
+        return self.node.launch.election_ms != PATIENT_MS
+
+    async def begin(self) -> tuple[Entry, bool]:
+        """Starts the node. Returns entry 1, which n2 wrote in term 1, and whether the node has voted for n2."""
+        cluster = self.cluster
+        await self.node.start()
+        if self._is_founder:
+            await cluster.follow(cluster.peers[0])
+            cluster.announce()
+            first = cluster.first_entry
+        else:
+            origin = [peer.server for peer in cluster.peers]
+            first = Entry(1, "members", encode_configuration(cluster.cluster_id, origin))
+        await cluster.join(*(peer for peer in self.peers.values() if not peer.connections))
+        await self._listen(*self.peers.values())
+        return first, self._is_founder
+
+    async def start_again(self, *, is_hasty: bool) -> None:
+        """Starts the killed node, and connects all peers."""
+        election_ms = round(self.env.scaled(HASTY_MS)) if is_hasty else PATIENT_MS
+        self.node.launch, self.node.under = replace(self.node.launch, election_ms=election_ms), ()
+        await self.cluster.rejoin(*self.peers.values())
+        await self._listen(*self.peers.values())
+
+    async def reconnect(self, peer: Peer, *, has_new_disk: bool) -> None:
+        """The peer restarts. With a new disk, it is another server (FORM-1)."""
+        await peer.restart()
+        if has_new_disk:
+            peer.store_id = self.env.rng.randbytes(16)
+        await self.cluster.meet(peer)
+        await self._listen(peer)
+
+    async def _listen(self, *peers: Peer) -> None:
+        for peer in peers:
+            peer.raft.on_received = self.arrivals.take
+            for early in peer.raft.inbox.all:  # PEER-13
+                if early.kind.endswith(("_REQ", "_REQUEST")):
+                    self.arrivals.put(early)
+        for peer in peers:
+            await peer.dialled()
+
+    def is_ours(self, connection: Connection) -> bool:
+        """Whether this is a connection between the running node and a running peer."""
+        is_node = connection.hello is not None and connection.hello["store_id"] == self.node.store_id
+        return is_node and connection in self.peers[connection.peer].connections
+
+    def way_to(self, peer: Peer) -> Connection:
+        """The connection on which the node sends its requests to this peer."""
+        dialled = (it for it in reversed(peer.connections) if it is not peer.raft and it.lane != "actor")
+        return next((it for it in dialled if self.is_ours(it) and not it.closed.is_set()), peer.raft)
+
+    async def wait(self, seconds: float) -> None:
+        """Returns when a message is in the queue, or after this time."""
+        if not self.arrivals.queue:
+            self.arrivals.came.clear()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await self.arrivals.came.wait()

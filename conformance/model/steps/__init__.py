@@ -1,0 +1,46 @@
+"""The steps of a play, by their kinds."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from conformance.model.plan import Dice
+from conformance.model.play import Play
+from conformance.model.steps import campaigning, crashing, following, leading
+
+
+class Kind(NamedTuple):
+    """What a step does, and the capabilities that it needs."""
+
+    run: Callable[[Play, Dice], Awaitable[None]]
+    needs: tuple[str, ...] = ()
+    may_burst: bool = False
+    """Whether it may begin while requests are in flight."""
+
+
+KINDS: Final = {
+    kind.run.__name__: kind
+    for kind in (
+        Kind(following.append, may_burst=True),
+        Kind(following.snapshot, ("snapshot",), may_burst=True),
+        Kind(following.vote, may_burst=True),
+        Kind(following.pre_vote, may_burst=True),
+        Kind(following.late, may_burst=True),
+        *map(
+            Kind,
+            (following.replicate, following.flurry, following.rival, following.usurp, following.contradict),
+        ),
+        *map(Kind, (campaigning.campaign, campaigning.ballot, campaigning.stray_timeout_now)),
+        *map(Kind, (campaigning.timeout, campaigning.straw_poll, campaigning.higher_term)),
+        *map(Kind, (leading.answer, leading.void_answer, leading.quorum, leading.minority, leading.heartbeat)),
+        *map(Kind, (leading.command, leading.read, leading.misdirected, leading.reconnect)),
+        *map(Kind, (leading.backlog, leading.check_quorum, following.overthrow, following.challenge)),
+        Kind(following.reconfigure),
+        Kind(leading.execute, ("sessions",)),
+        Kind(leading.change, ("members",)),
+        Kind(leading.transfer, ("members",)),
+        Kind(crashing.compact, ("snapshot", "introspect")),
+        *map(Kind, (crashing.restart, crashing.crash, crashing.tear)),
+    )
+}

@@ -1,0 +1,181 @@
+"""The pure parts of the group `model`, its shrinker, and the way from a failure to its replay."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+from zlib import crc32
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import conformance
+from conformance.case import load
+from conformance.cases.model import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
+from conformance.model.basics import Log, Violation, is_quorum, merged
+from conformance.model.leader import Leadership
+from conformance.model.machine import SESSIONS, Machine
+from conformance.model.plan import SEQUELS, Plan, Step, draw, shrink
+from conformance.model.search import PLAN_FILE
+from conformance.model.server import RaftServer
+from conformance.model.steps import KINDS
+from conformance.outcome import State
+from conformance.suite.runner import run_case
+from conformance.suite.settings import Settings
+from conformance.wire.header import with_header
+from conformance.wire.message import Configuration, Entry, Message, Server, encode_configuration, message
+from conformance.wire.value import pack
+
+SERVERS = N1, N2, N3, N4, N5 = tuple(Server(f"n{number}", bytes(16)) for number in range(1, 6))
+FIRST = Entry(1, "members", encode_configuration(bytes(16), SERVERS[:4], learners=[N5]))
+
+
+def log_of(*terms: int) -> Log:
+    return tuple(Entry(term, "noop", b"") for term in terms)
+
+
+def follower(*terms: int) -> RaftServer:
+    return RaftServer(N1, SERVERS[:4], term=2, log=(FIRST, *log_of(*terms)))
+
+
+def answer(term: int, **fields: Any) -> Message:
+    return message("answer", "n1", term=term, request_term=term, **fields)
+
+
+def broken(check: Callable[[], object]) -> str:
+    """The rule that the check finds broken; empty if it passes."""
+    try:
+        check()
+    except Violation as violation:
+        return violation.rule
+    return ""
+
+
+@given(st.sets(st.sampled_from(SERVERS), min_size=1), st.sets(st.sampled_from(SERVERS)))
+def test_of_two_halves_of_a_cluster_at_most_one_is_a_quorum(voters: set[Server], some: set[Server]) -> None:
+    members = Configuration(bytes(16), tuple(voters))
+    halves = [is_quorum(members, half) for half in (some, voters - some)]
+    assert sum(halves) == (2 * len(voters & some) != len(voters))
+    assert not is_quorum(Configuration(bytes(16), SERVERS, tuple(voters)), set(SERVERS) - voters)
+
+
+def test_entries_are_removed_only_by_a_conflict() -> None:
+    assert merged(log_of(1, 1, 1), 1, log_of(1)) == log_of(1, 1, 1)
+    assert merged(log_of(1, 1, 1, 1), 1, log_of(1, 2)) == log_of(1, 1, 2)
+
+
+@pytest.mark.parametrize(
+    ("term", "last", "voted_for", "leader", "rule"),
+    [
+        (1, (9, 1), None, None, "VOTE-1"),
+        (2, (9, 2), N3, None, "VOTE-2"),
+        (3, (9, 1), None, None, "VOTE-3"),
+        (2, (9, 2), None, N3, "VOTE-5"),
+        (3, (2, 2), N3, N3, ""),
+    ],
+)
+def test_a_wrong_grant_breaks_one_rule(
+    term: int, last: tuple[int, int], voted_for: Server | None, leader: Server | None, rule: str
+) -> None:
+    server = replace(follower(2), voted_for=voted_for, leader=leader)
+    request = message(
+        "vote", "n2", term=term, last_log_index=last[0], last_log_term=last[1], members=SERVERS[:4]
+    )
+    grant = message("answer", "n1", term=max(2, term), request_term=term, vote_granted=True)
+    assert broken(lambda: server.on_vote_request(N2, request, grant)) == rule
+
+
+@pytest.mark.parametrize(("offset", "wanted", "rule"), [(0, 1, ""), (0, 2, ""), (1, 2, ""), (1, 0, "SNAP-2")])
+def test_a_receiver_may_start_again_only_at_offset_zero(offset: int, wanted: int, rule: str) -> None:
+    server, covered = follower(), (FIRST, *log_of(2))
+    whole = {"last_included_index": 2, "last_included_term": 2, "size": 3, "checksum": crc32(b"abc")}
+
+    def chunk(offset: int, data: bytes, wanted: int) -> None:
+        request = message(
+            "chunk", "n2", term=2, configuration=b"", offset=offset, data=data, done=False, **whole
+        )
+        server.on_chunk(N2, request, answer(2, installed=False, offset=wanted), covered)
+
+    chunk(0, b"ab", 2)
+    assert broken(lambda: chunk(offset, b"abc"[offset : offset + 1], wanted)) == rule
+
+
+def test_a_leader_needs_three_of_four_voters_for_commits_and_reads() -> None:
+    server = replace(follower(1), votes={N1, N2, N3})
+    leadership = Leadership(server)
+    entries = {"prev_log_index": 2, "prev_log_term": 1, "entries": log_of(2), "leader_commit": 0}
+    leadership.check_append(message("append", "n1", **entries))
+    leadership.requests = 1
+    read = leadership.on_read(0)
+    for each in (N2, N5):
+        leadership.on_answer(each, 2, 3)
+    leadership.on_answer(N3, 1, 2)
+    assert [broken(partial(leadership.check_commit, index)) for index in (2, 3)] == ["COMMIT-1"] * 2
+    leadership.on_answer(N3, 1, 3)
+    assert (server.commit_max, read.is_confirmed) == (3, False)
+    leadership.on_answer(N4, 2)
+    assert read.is_confirmed
+
+
+def test_a_session_executes_once_forgets_and_expires() -> None:
+    def command(time: int, serial: int, after: int) -> Entry:
+        incr = pack({"op": "incr", "key": "a", "value": 1})
+        return Entry(1, "command", with_header([time, "", 1, serial, 1, after], incr))
+
+    opening = Entry(1, "command", with_header([5, SESSIONS, 0, 0, 0, 0], pack([1, 10, 1, 99])))
+    rows = [(5, 1, 0), (0, 1, 0), (5, 3, 2), (15, 2, 1), (15, 1, 0), (26, 3, 2)]
+    log = (opening, *(command(*row) for row in rows))
+    statuses = [Machine(log[:end]).response[0] for end in range(2, 8)]
+    assert statuses == ["ok", "ok", "early", "ok", "outdated", "expired"]
+    assert Machine(log).values == {"a": 2}
+    assert broken(lambda: Machine(log[:5]).check_snapshot(Machine(log[:5]).snapshot())) == ""
+    assert broken(lambda: Machine(log[:3]).check_snapshot(Machine(log[:5]).snapshot())) == "REQUEST-5"
+
+
+def test_every_kind_of_step_is_drawn() -> None:
+    assert FOLLOWING.keys() | CAMPAIGNING.keys() | LEADING.keys() | TIMERS.keys() == KINDS.keys()
+    assert {
+        kind for sequels in SEQUELS.values() for sequel in sequels for kind in sequel.split()
+    } <= KINDS.keys()
+
+
+@given(st.integers(), st.sets(st.integers(0, 99), min_size=1, max_size=4))
+def test_a_plan_shrinks_to_the_steps_that_fail(seed: int, places: set[int]) -> None:
+    plan = draw(Random(seed), [(FOLLOWING, 9)], sessions=1, may_trace=True)
+    assert Plan.from_json(plan.to_json()) == plan
+    needed: tuple[Step, ...] = tuple(plan.steps[place] for place in sorted(places))
+
+    async def attempt(plan: Plan) -> Plan | None:
+        if not {*needed} <= {*plan.steps}:
+            return None
+        return replace(plan, steps=plan.steps[: plan.steps.index(needed[-1]) + 1])
+
+    failed = replace(plan, steps=plan.steps[: max(places) + 1])
+    assert asyncio.run(shrink(failed, attempt, lambda: True)).steps == needed
+    assert asyncio.run(shrink(failed, attempt, lambda: False)) == failed
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
+    """The minimal node, which has no `$raft`, votes for every log."""
+    for path in (Path(conformance.__file__).parent / "minimal").glob("*.py"):
+        source = path.read_text().replace("is_granted = is_up_to_date and ", "is_granted = ")
+        (tmp_path / path.name).write_text(source)
+    case, command = load()["Z-01"], (sys.executable, str(tmp_path / "node.py"))
+    settings = Settings(command=command, out=tmp_path / "found", expected_failures={})
+    found = run_case(case, settings)
+    assert found.state is State.FAIL and found.rules in (["VOTE-3"], ["PREVOTE-2"])
+    assert any("VOTE_REQUEST" in step for step in found.steps) and "vote_granted" in found.hexdump
+    plan = (Path(found.artifacts) / PLAN_FILE).read_text()
+    assert len(json.loads(plan)["steps"]) <= 5
+    again = run_case(case, replace(settings, out=tmp_path / "again", model_plan=plan))
+    assert (again.state, again.expected) == (State.FAIL, found.expected)
