@@ -193,9 +193,9 @@ def _checked(mutant: Mutant, outcome: Outcome) -> Outcome:
 
 
 def _is_found_quickly(mutant: Mutant) -> bool:
-    """Whether scripted cases find it. With a live cluster, a mutant may need several runs to fail."""
-    cases = load()
-    return all(cases[id].layer is Layer.SCRIPTED and "nightly" not in cases[id].tags for id in mutant.killed_by)
+    """Whether scripted cases find it. A live cluster or the model may need several runs to fail."""
+    cases = [load()[id] for id in mutant.killed_by]
+    return all(it.layer is Layer.SCRIPTED and "nightly" not in it.tags and it.group != "model" for it in cases)
 
 
 if __name__ == "__main__":
