@@ -97,14 +97,19 @@ class Limits(NamedTuple):
         return cls(sessions, Millis(idle), responses, size)
 
 
+_UNLIMITED: Final = Limits(responses=1 << 63, size=1 << 63)
+
+
 class Session:
     """One client: the requests that it has executed, and the responses that it may ask for again."""
 
-    __slots__ = ("first_open", "last", "responses", "size", "used")
+    __slots__ = ("first_open", "last", "limits", "responses", "size", "used")
 
     def __init__(self, used: Millis) -> None:
         self.used = used
         """The time of the log when the client last sent a request."""
+        self.limits = _UNLIMITED
+        """Those at its last command. New ones do not change it before the next."""
         self.last = 0
         """The highest serial that was executed."""
         self.first_open = 1
@@ -114,18 +119,18 @@ class Session:
         self.size = 0
         """The bytes of all responses."""
 
-    def forget(self, limits: Limits) -> None:
+    def forget(self) -> None:
         """Forgets the responses that the client no longer wants, and the oldest ones beyond the limits."""
-        responses = self.responses
+        responses, limits = self.responses, self.limits
         unwanted = max(bisect_left(responses, self.first_open, key=_SERIAL), len(responses) - limits.responses)
         self.size -= sum([len(response.data) for _, response in responses[:unwanted]])
         del responses[:unwanted]
         while self.size > limits.size:
             self.size -= len(responses.pop(0)[1].data)
 
-    def earlier_response(self, serial: int, limits: Limits) -> Response:
+    def earlier_response(self, serial: int) -> Response:
         """The response to a request that came before."""
-        self.forget(limits)
+        self.forget()
         return next((response for each, response in self.responses if each == serial), _OUTDATED)
 
 
@@ -151,9 +156,6 @@ class Sessions:
 
     def open(self, number: int, time: Millis, limits: Limits) -> None:
         """Opens a session. Its number is the index of the entry, which no other session ever has."""
-        if limits != self.limits:
-            for session in self._sessions.values():
-                session.forget(self.limits)
         self.limits = limits
         self._sessions[number] = Session(time)
         self._expire(time)
@@ -168,11 +170,14 @@ class Sessions:
             return _EXPIRED
         self._sessions.move_to_end(number)  # the last one is the most recently used
         session.used = time
+        if session.limits is not self.limits:
+            session.forget()
+            session.limits = self.limits
         if first_open > session.first_open:
             session.first_open = first_open
         last = session.last
         if serial <= last:
-            return session.earlier_response(serial, self.limits)
+            return session.earlier_response(serial)
         return None if after <= last else EARLY
 
     def executed(self, request: ClientRequest, response: Response) -> None:
@@ -182,7 +187,7 @@ class Sessions:
         session.responses.append((serial, response))
         session.size += len(response.data)
         if session.size > min(LARGE_BYTES, self.limits.size) or not serial % FORGET_EVERY:
-            session.forget(self.limits)
+            session.forget()
 
     def _expire(self, time: Millis) -> None:
         sessions, limits = self._sessions, self.limits
@@ -198,7 +203,7 @@ class Sessions:
     def dump(self) -> list[object]:
         """The table as plain values, for a snapshot."""
         for session in self._sessions.values():
-            session.forget(self.limits)
+            session.forget()
         return [
             list(self.limits),
             [

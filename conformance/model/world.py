@@ -128,10 +128,7 @@ class World:
         time = max(start, state.time) + dice.pick("time", 0, 0, 1, 5, 5, 10, 11, -4, -30)
         if kind == "opening" or not state.sessions:
             limits = [dice.pick("sessions", 1, 2, 3, 3), dice.pick("idle", 10, 20, AGES, AGES)]
-            # SESSION-5 does not say when lower limits reach the responses that are stored already.
-            stored = [[len(data) for _, data in each.stored.values()] for each in state.sessions.values()]
-            limits.append(max([dice.pick("responses", 1, 2, 9), *map(len, stored)]))
-            limits.append(max([dice.pick("size", 3, 6, 999, 999), *map(sum, stored)]))
+            limits += [dice.pick("responses", 1, 2, 9), dice.pick("size", 3, 6, 999, 999)]
             return Entry(reign.term, "command", with_header([time, SESSIONS, 0, 0, 0, 0], pack(limits)))
         request = (0, 0, 0, 0) if dice.chance("only a time", 0.15) else self.request(dice, state)
         return Entry(reign.term, "command", with_header([time, "", *request], pack(self.operation(dice))))
