@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
-from conformance._protocol import FRAME_BYTES_MAX, TYPE_NAMES
+from conformance._protocol import FRAME_BYTES_MAX, REQUESTS, RESPONSES, TYPE_NAMES
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import FENCE, alone, expect_kv, follow_n2, lead
 from conformance.harness.env import CaseEnv
@@ -100,7 +100,7 @@ async def empty_payload_is_bad(env: CaseEnv) -> None:
         n3.raft.send(Frame(9, name, b""), detail="malformed")
     await n3.raft.ping(FENCE)
     n3.raft.inbox.expect_none("ERROR")
-    for type in TYPE_NAMES:
+    for type in sorted(TYPE_NAMES.keys() - {REQUESTS, RESPONSES}):  # these two need a capability
         n3.raft.send(Frame(type, b"n3", b""), detail="malformed")
         await n3.raft.ping(FENCE)
     for received in n3.raft.inbox.all:

@@ -16,6 +16,7 @@ from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
 from conformance.harness.vectors import Vector, valid
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
+from conformance.wire.extension import Collection
 from conformance.wire.frame import Frame
 from conformance.wire.message import Message, decode
 from conformance.wire.msgpack_writer import Raw
@@ -234,6 +235,8 @@ async def _expect_echo(client: Client, frame: Frame) -> None:
     received = await client.connection.receive("ASK_RES", id=id)
     if b"shop." in frame.payload:
         received.expect(code="UNKNOWN_TYPE")
+        return
+    if isinstance(wanted, Collection) and received.get("code") == "BAD_MESSAGE":  # VALUE-4
         return
     received.expect(code=None)
     got = received["value"]
