@@ -17,20 +17,22 @@ SECONDS: Final = 150.0
 
 FOLLOWING: Final = {
     "append": 10, "replicate": 2.5, "snapshot": 3, "vote": 4, "pre_vote": 1.5, "rival": 1.5, "late": 2,
-    "compact": 1.5, "usurp": 0.5, "contradict": 0.4, "stray_timeout_now": 0.4, "misdirected": 0.3,
+    "compact": 1.5, "usurp": 0.5, "contradict": 0.7, "stray_timeout_now": 0.6, "misdirected": 0.3,
     "higher_term": 0.4, "restart": 0.5, "crash": 0.15, "tear": 0.4, "reconnect": 0.1, "flurry": 0.8,
     "overthrow": 1, "challenge": 0.5, "reconfigure": 0.6,
 }  # fmt: skip
 CAMPAIGNING: Final = {
     "campaign": 2, "ballot": 5, "rival": 1, "vote": 0.7, "append": 1, "late": 0.5, "higher_term": 0.5,
     "pre_vote": 0.5, "stray_timeout_now": 0.3, "misdirected": 0.2, "restart": 0.3, "reconfigure": 1.5,
+    "split_vote": 1,
 }  # fmt: skip
 LEADING: Final = {
     "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5, "execute": 1.5,
     "change": 1.5, "transfer": 0.25, "compact": 1, "heartbeat": 0.3, "reconnect": 0.3, "pre_vote": 0.3,
     "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
+    "straggle": 0.8,
 }  # fmt: skip
-TIMERS: Final = {"timeout": 3, "straw_poll": 3, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
+TIMERS: Final = {"timeout": 3, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
 
 
 @case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)

@@ -98,15 +98,20 @@ async def campaign(play: Play, dice: Dice) -> None:
 
 
 async def stray_timeout_now(play: Play, dice: Dice) -> None:
-    """TIMEOUT_NOW comes from a server that does not lead, or in another term."""
-    peer, server = dice.pick("sender", *play.peers), play.server
-    offset = dice.pick("term", -1, 1) if peer.server == server.leader else dice.pick("term", -1, 0, 0, 1)
-    if not server.may_start_election:
-        server.events.append("stray TIMEOUT_NOW")
-        play.tell(f"{peer.node_id} sends TIMEOUT_NOW term={server.term + offset}")
-        server.on_timeout_now(peer.server, server.term + offset)
-        peer.raft.send(message("TIMEOUT_NOW", peer.node_id, term=server.term + offset))
-        await play.fence(peer.raft)
+    """TIMEOUT_NOW comes from the leader in other terms, and from a server that does not lead."""
+    server = play.server
+    if dice.chance("follows", 0.6):
+        await following.replicate(play, dice)
+    for peer in [peer for peer in play.peers if peer.server == server.leader] + [
+        dice.pick("sender", *play.peers)
+    ]:
+        for offset in (-1, 1) if peer.server == server.leader else (-1, 0, 1):
+            if not server.may_start_election:
+                server.events.append("stray TIMEOUT_NOW")
+                play.tell(f"{peer.node_id} sends TIMEOUT_NOW term={server.term + offset}")
+                server.on_timeout_now(peer.server, server.term + offset)
+                peer.raft.send(message("TIMEOUT_NOW", peer.node_id, term=server.term + offset))
+                await play.fence(peer.raft)
 
 
 def _void_grant(play: Play, dice: Dice, request: Received, peer: Peer) -> str:
@@ -221,7 +226,13 @@ async def _hurry(play: Play) -> bool:
     if not play.stage.is_hasty:
         await crashing.restart_hasty(play, Dice(play.plan.seed, "hurry"))
     await play.calm_down()
-    return play.stage.is_hasty and play.server.role != "leader" and play.server.may_campaign() is True
+    server = play.server
+    return play.stage.is_hasty and server.role != "leader" and server.may_campaign() is True and _can_ask(play)
+
+
+def _can_ask(play: Play) -> bool:
+    """Whether a server that decides is there. All may have lost their disks."""
+    return not deciding(configuration(play.server.log)).isdisjoint(peer.server for peer in play.peers)
 
 
 async def straw_poll(play: Play, dice: Dice) -> None:
@@ -234,13 +245,15 @@ async def straw_poll(play: Play, dice: Dice) -> None:
     request = next(iter(_requests(play, "PRE_VOTE_REQUEST", server.pre_vote_round).values()), None)
     if request is None:
         return
-    how = dice.weighted("poll", too_few=2, void=2, overtaken=2, earlier=1, enough=2)
+    how = dice.weighted("poll", too_few=1, spread=2, void=2, overtaken=2, earlier=1, enough=2)
     server.events.append(f"pre-votes: {how.replace('_', ' ')}")
     if how == "overtaken":
         peer, reign = await following.leader(play, dice)
         play.send(peer, peer.append(reign.term, (0, 0)))
         await play.finish()
-    if how in ("too_few", "void"):
+    if how == "spread":
+        await _spread(play, dice, request)
+    elif how in ("too_few", "void"):
         few = [*some_quorum(play, dice, almost=True), play.witness]
         await _grant_pre_votes(play, few + few[:1], request)
         for peer in play.peers if how == "void" else ():
@@ -248,6 +261,40 @@ async def straw_poll(play: Play, dice: Dice) -> None:
         await play.fence()
     elif request["term"] == server.term:
         await _grant_pre_votes(play, play.peers, earlier[0] if how == "earlier" and earlier else request)
+
+
+async def _spread(play: Play, dice: Dice, request: Received) -> None:
+    """Too few peers grant this round, and others grant the next one. Together they may be a quorum."""
+    server, few = play.server, some_quorum(play, dice, almost=True)
+    if few:
+        await _grant_pre_votes(play, few, request)
+        debt = "ELECT-1", "another round of pre-votes"
+        await play.until(lambda: debt if server.pre_vote_round == request["seq"] else None)
+        others = [peer for peer in some_quorum(play, dice.part("others")) if peer not in few]
+        if server.pre_vote_round is not None:
+            await _grant_pre_votes(play, others[:1])
+
+
+async def split_vote(play: Play, dice: Dice) -> None:
+    """Too few peers grant their votes in one term, and another one in the next. Together they may be a
+    quorum."""
+    await campaign(play, dice)
+    few = some_quorum(play, dice, almost=True)
+    for voters in (few, [peer for peer in dice.shuffled("others", play.peers) if peer not in few][:1]):
+        requests = _requests(play, "VOTE_REQUEST")
+        if (
+            not few
+            or not requests
+            or play.server.role != "candidate"
+            or not play.world.is_complete(play.server.log)
+        ):
+            return
+        for peer in voters:
+            _answer_candidate(play, peer, next(iter(requests.values())), is_granted=True)
+        await play.fence()
+        await _candidacy(play)
+        if voters is few:
+            await campaign(play, dice.part("again"))
 
 
 async def timeout(play: Play, dice: Dice) -> None:
@@ -268,7 +315,7 @@ async def timeout(play: Play, dice: Dice) -> None:
     def rounds() -> list[tuple[Received, float]]:
         return [(received, at) for received, at in play.asked[seen:] if received.kind == "PRE_VOTE_REQUEST"]
 
-    present = deciding(configuration(server.log)) & {peer.server for peer in play.peers}
+    present = _can_ask(play)
     if server.may_campaign() is not True or not present:
         await play.linger(2.2 * election, rounds)
     while server.may_campaign() and present and not rounds():

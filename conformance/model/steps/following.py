@@ -226,17 +226,16 @@ async def usurp(play: Play, dice: Dice) -> None:
 
 
 async def contradict(play: Play, dice: Dice) -> None:
-    """A broken leader contradicts a committed entry that the node still has in its log (APPEND-6)."""
-    peer, reign = await leader(play, dice)
+    """A broken leader contradicts a committed entry whose term the node still knows (APPEND-6)."""
+    peer, reign = await leader(play, dice, change=0.5)
     server = play.server
     await catch_up(play, peer, reign)
-    index = server.commit - dice.pick("below", 0, 0, 1)
-    if (
-        index > max(1, play.compacted)
-        and not play.plan.snapshot_every
-        and server.log[index - 1].term < reign.term
-    ):
-        forged = (*server.log[: index - 1], Entry(reign.term, "noop", b""))
-        prev = index - dice.pick("entries", 0, 1, 1)
-        play.send(peer, entries_request(peer, Reign(reign.term, peer.node_id, forged, 0), prev, 1))
-        await play.finish()
+    for index in dict.fromkeys((server.commit, server.commit - 1, play.compacted)):
+        is_known = max(2, play.compacted) <= index <= server.commit and not play.plan.snapshot_every
+        if is_known and server.log[index - 1].term < reign.term:
+            forged = Reign(
+                reign.term, peer.node_id, (*server.log[: index - 1], Entry(reign.term, "noop", b"")), 0
+            )
+            for prev in range(max(index - 1, play.compacted), index + 1):
+                play.send(peer, entries_request(peer, forged, prev, 1))
+                await play.finish()

@@ -26,7 +26,7 @@ from conformance.model.machine import SESSIONS, Machine
 from conformance.model.plan import Dice
 from conformance.model.play import Debt, Follower, Play, judging
 from conformance.model.steps.campaigning import some_quorum, win
-from conformance.model.steps.crashing import restart_hasty
+from conformance.model.steps.crashing import compact, restart_hasty
 from conformance.model.world import KEYS
 from conformance.wire.describe import said
 from conformance.wire.value import pack
@@ -253,6 +253,25 @@ async def backlog(play: Play, dice: Dice) -> None:
     """Several clients write."""
     for number in range(4):
         await command(play, dice.part(number))
+
+
+async def straggle(play: Play, dice: Dice) -> None:
+    """One follower answers each request late: the leader has committed and compacted more meanwhile."""
+    leadership = await lead(play, dice)
+    group = some_quorum(play, dice)
+    if not (late := [peer for peer in dice.shuffled("late", play.peers) if peer not in group][:1]):
+        return
+    for number in range(3):
+        await _ask(play, "$kv", play.world.operation(dice.part(number), is_unique=True))
+        if play.leadership is not leadership:
+            return
+        await _serve(play, leadership, group)
+        await compact(play, dice)
+        play.tell(f"{late[0].node_id} answers its requests")
+        _reply_to_all(play, leadership, late)
+        await play.fence()
+    await _serve(play, leadership, late)
+    play.server.events.append("late follower")
 
 
 async def read(play: Play, dice: Dice) -> None:
