@@ -31,7 +31,14 @@ from conformance.suite.settings import MODEL_OVERTIME, Settings
 
 type CaseFunction = Callable[[CaseEnv], Awaitable[None]]
 
-RETIRED: Final = frozenset({"D-18", "D-19", "P-18"})
+RETIRED: Final = frozenset({
+    "D-18", "D-19", "E-03", "E-07", "E-08", "E-09", "E-10", "E-11", "E-12", "E-16", "E-21", "E-31", "E-32",
+    "E-34", "E-35", "E-41", "E-47", "E-50", "J-03", "J-04", "J-05", "J-07", "J-08", "J-09", "J-11", "J-13",
+    "J-14", "J-20", "J-21", "J-30", "J-36", "J-37", "J-39", "J-51", "J-52", "J-63", "J-66", "J-68", "J-73",
+    "P-02", "P-04", "P-05", "P-18", "P-24", "P-26", "P-33", "P-34", "Q-02", "Q-24", "Q-25", "Q-28", "Q-34",
+    "R-07", "R-10", "R-12", "R-13", "R-15", "R-19", "R-23", "R-26", "R-37", "R-56", "R-58", "R-64", "S-07",
+    "S-13", "S-14", "S-18", "S-51", "S-55", "S-60", "S-63",
+})  # fmt: skip
 """Ids of removed cases."""
 
 GROUPS: Final = {

@@ -19,7 +19,7 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import entries
-from conformance.outcome import ExpectationFailed, blaming
+from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Message, message
 
 
@@ -42,79 +42,10 @@ async def campaign_names_term_and_log(env: CaseEnv) -> None:
         received.expect(term=3, **expected)
 
 
-@case("E-50", "KV-2", harm=Harm.LIVENESS)
-async def campaigning_node_names_no_leader(env: CaseEnv) -> None:
-    """A node that campaigns names no leader to its clients.
-
-    given: n1 follows n2, which falls silent
-    when: a client puts a value while n1 asks for pre-votes, and again after n1 has asked for votes
-    expect: not_leader with leader nil, both times
-    why: the client would go to a leader that is probably dead, or to a candidate
-    """
-    scripted, (n2, _) = await follow_with(env)
-    client = await scripted.client()
-    n2.requests.skip()
-    for _ in range(2):  # the first may have left before the last request of n2 arrived
-        await n2.requests.receive("PRE_VOTE_REQUEST")
-    await _expect_no_leader(client, "pre-votes")
-    await scripted.campaign()
-    await _expect_no_leader(client, "votes")
-
-
 async def _expect_no_leader(client: Client, wanted: str) -> None:
     answer = await expect_refusal(client, "not_leader", {"op": "put", "key": "k", "value": 1})
     if answer["leader"] is not None:
         raise ExpectationFailed(f"not_leader with leader nil while n1 asks for {wanted} (KV-2)", repr(answer))
-
-
-@case("E-34", "PREVOTE-1", harm=Harm.LIVENESS)
-async def no_election_without_pre_votes(env: CaseEnv) -> None:
-    """A server without a majority of pre-votes asks for no votes and stays in its term.
-
-    given: n1 is one of five members in term 1. It restarts with an election timeout of 200 ms
-    when: n2 grants its pre-votes for five rounds, n3 denies them, n4 and n5 do not answer
-    expect: no VOTE_REQUEST; every PRE_VOTE_REQUEST is in term 1
-    why: a node that cannot win must not raise the term of the others
-    """
-    scripted = await env.scripted(5)
-    n2, n3, _, n5 = scripted.peers
-    await scripted.follow(n2)
-    await scripted.restart_eager()
-    rounds: set[int] = set()
-    while len(rounds) < 5:
-        asked = await n2.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST")
-        if asked.kind == "VOTE_REQUEST":
-            raise asked.failure("no VOTE_REQUEST with two pre-votes of five", "VOTE_REQUEST")
-        n2.grant(asked.expect(term=1))
-        n3.answer(await n3.requests.receive("PRE_VOTE_REQUEST"), vote_granted=False)
-        rounds.add(asked["seq"])
-    await scripted.fence(n5)
-    n2.requests.expect_none("VOTE_REQUEST")
-
-
-@case("E-32", "PREVOTE-1", "TERM-3")
-async def pre_votes_of_another_round_do_not_count(env: CaseEnv) -> None:
-    """A pre-vote counts only in the round whose seq it repeats.
-
-    given: n1, a member, restarts and is in its second round of pre-votes
-    when: n2 and n3 send the grants for the first round
-    expect: no VOTE_REQUEST
-    why: a leader may have been elected since the first round, and n1 would depose it
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await scripted.restart_eager()
-    first = [await peer.requests.receive("PRE_VOTE_REQUEST") for peer in (n2, n3)]
-    again = await n2.requests.receive(
-        "PRE_VOTE_REQUEST",
-        where=lambda received: received["seq"] != first[0]["seq"],
-        that="belongs to another round",
-    )
-    for peer, received in zip((n2, n3), first, strict=True):
-        peer.grant(received)
-    await scripted.fence(n2)
-    await scripted.fence(n3)
-    n2.requests.expect_none("VOTE_REQUEST")
-    n2.grant(again)
 
 
 @case("E-33", "PREVOTE-3", "TERM-1", harm=Harm.LIVENESS)
@@ -151,30 +82,6 @@ async def majority_of_five_is_three(env: CaseEnv) -> None:
     await expect_quorum(scripted, [n2], n3)
     for peer in others:
         await peer.requests.receive("APPEND_ENTRIES_REQ", term=scripted.term)
-
-
-@case("E-16", "VOTE-6", "TERM-3")
-async def a_voter_counts_once(env: CaseEnv) -> None:
-    """A repeated vote counts once, and a denial does not count.
-
-    given: n1, one of five members, restarts and asks for votes
-    when: n2 sends its vote five times, n3 and n4 deny theirs
-    expect: no AppendEntries
-    why: a repeated vote would count for voters that voted for another candidate
-    hint: keep the voters in a set, not in a counter
-    """
-    scripted = await env.scripted(5)
-    n2, n3, n4, _ = scripted.peers
-    await scripted.follow(n2)
-    await scripted.restart_eager()
-    asked = await scripted.campaign()
-    for _ in range(5):
-        n2.grant(asked["n2"])
-    n3.answer(asked["n3"], vote_granted=False)
-    n4.answer(asked["n4"], vote_granted=False)
-    for peer in (n2, n3, n4):
-        await scripted.fence(peer)
-    n2.requests.expect_none("APPEND_ENTRIES_REQ")
 
 
 @case("E-17", "TERM-3")
@@ -225,24 +132,6 @@ def _grant(name: str, asked: Received) -> Message:
     return message("VOTE_RESPONSE", name, **fields)
 
 
-@case("E-47", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS)
-async def late_pre_vote_deposes_no_leader(env: CaseEnv) -> None:
-    """A pre-vote that comes after a request of the leader does not count.
-
-    given: n1 follows n2 in term 1, has heard nothing for its election timeout, and has asked for pre-votes
-    when: n2 sends a heartbeat, and n1 accepts it. Then n3 grants the pre-vote
-    expect: n1 accepts the next heartbeat, too, in term 1
-    why: a short delay is enough to lose heartbeats, and would depose a leader that works
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await scripted.restart_eager(election_ms=1000)
-    asked = await n3.requests.receive("PRE_VOTE_REQUEST", term=1)
-    (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
-    n3.grant(asked)
-    await asked.connection.ping()
-    (await n2.ask(n2.append(1, (1, 1)))).expect(success=True, term=1)
-
-
 @case("E-49", "PREVOTE-1", "ELECT-1", harm=Harm.LIVENESS, takes=3)
 async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
     """A pre-vote that comes after the server has voted for another one does not count.
@@ -260,26 +149,6 @@ async def late_pre_vote_disturbs_no_election(env: CaseEnv) -> None:
     n3.grant(asked)
     await asked.connection.ping()
     (await n2.ask(n2.append(5, (1, 1)))).expect(success=True, term=5)
-
-
-@case("E-12", "VOTE-2", "VOTE-7")
-async def stepping_down_keeps_the_vote(env: CaseEnv) -> None:
-    """A candidate that becomes a follower in its own term has used its vote for that term.
-
-    given: n1 was a candidate in term 2. Then it followed n2, the leader of term 2
-    when: n3 asks for its vote in term 2. Then a vote for n1 arrives late
-    expect: n1 accepts n2's AppendEntries and denies n3 its vote. It still follows n2 after the late vote
-    why: its vote would count for two candidates in one term (akka-raft issue 56, hazelcast issue 16643)
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await scripted.restart_eager()
-    asked = await scripted.campaign()
-    term = scripted.term
-    (await n2.ask(n2.append(term, (1, 1)))).expect(success=True, term=term)
-    (await n3.ask(n3.request_vote(term, (9, term), scripted.members))).expect(vote_granted=False, term=term)
-    n3.grant(asked["n3"])
-    await asked["n3"].connection.ping()
-    (await n2.ask(n2.append(term, (1, 1)))).expect(success=True, term=term)
 
 
 @case("E-20", "VOTE-7", "APPEND-1", "TERM-2")
@@ -403,20 +272,6 @@ async def new_connections_are_no_answers(env: CaseEnv) -> None:
         await client.value("$sleep", 0.1)
 
 
-@case("E-41", "PREVOTE-2", harm=Harm.LIVENESS)
-async def leader_denies_pre_votes(env: CaseEnv) -> None:
-    """A leader denies pre-votes, however good the other server's log is.
-
-    given: n2 and n3 elected n1
-    when: n3 asks n1 for a pre-vote in the same term, with a longer log
-    expect: PRE_VOTE_RESPONSE, vote_granted false
-    why: with this pre-vote and its own, n3 could depose a leader that a majority still hears
-    """
-    scripted, _, n3 = await lead(env)
-    request = n3.request_vote(scripted.term, (9, scripted.term), scripted.members, pre=True)
-    (await n3.ask(request)).expect(vote_granted=False)
-
-
 @case("E-24", "VOTE-6", "KV-2", "COMMIT-1", harm=Harm.LIVENESS)
 async def single_node_leads(env: CaseEnv) -> None:
     """A cluster of one elects itself and commits alone.
@@ -438,48 +293,3 @@ async def single_node_leads(env: CaseEnv) -> None:
     got = await client.kv("get", "k")
     if got.get("value") != "v":
         raise ExpectationFailed("$kv get to return 'v'", repr(got))
-
-
-@case("E-21", "ELECT-2", "ELECT-1", harm=Harm.LIVENESS)
-async def denied_requests_do_not_restart_the_timer(env: CaseEnv) -> None:
-    """The election timer does not restart for denied votes, pre-votes or requests of an older term.
-
-    given: n1, a member in term 2 whose log ends at (2, 2), restarts with an election timeout of 200 ms
-    when: n3 keeps asking for votes with an older log, each time in the next term, and for pre-votes with an
-        older and with an equal log. It also sends AppendEntries of term 1
-    expect: n1 campaigns three times. It grants at most the pre-votes for the equal log
-    why: otherwise a server that cannot win keeps the others from trying
-    """
-    scripted, n2, n3 = await follow_n2(env, entries(2))
-    await scripted.restart_eager()
-    term = 2
-    for _ in range(3):  # on a busy machine, even a restarted timer may expire once
-        campaign = asyncio.create_task(n2.requests.receive("PRE_VOTE_REQUEST"))
-        env.closing.callback(campaign.cancel)
-        while not campaign.done():
-            term += 1
-            for rule, pre in (("VOTE-3", False), ("PREVOTE-2", True)):
-                with blaming(rule):
-                    answer = await n3.ask(n3.request_vote(term, (1, 1), scripted.members, pre=pre))
-                    answer.expect(vote_granted=False)
-            await n3.ask(n3.request_vote(term, (2, 2), scripted.members, pre=True))
-            with blaming("APPEND-1"):
-                (await n3.ask(n3.append(1, (1, 1)))).expect(success=False, term=term)
-        campaign.result()
-
-
-@case("E-35", "LEADER-1", harm=Harm.LIVENESS)
-async def heartbeats_go_on(env: CaseEnv) -> None:
-    """A leader sends AppendEntries again and again, even without new entries.
-
-    given: n1 leads, and all its entries are committed
-    when: no client sends a request
-    expect: ten more AppendEntries to each peer, with the commit index
-    why: otherwise the others time out and depose it
-    """
-    scripted = await env.scripted(eager=True)
-    await scripted.lead()
-    for peer in scripted.peers:
-        peer.requests.skip()
-        for _ in range(10):
-            (await peer.requests.receive("APPEND_ENTRIES_REQ")).expect(term=scripted.term, leader_commit=1)

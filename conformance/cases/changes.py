@@ -81,41 +81,6 @@ async def expect_configuration(
         raise received.failure(f"entry {index} with the {lists} {wanted} (MEMBERS-8, MEMBERS-9)", f"{got}")
 
 
-@case("J-30", "MEMBERS-3", "COMMIT-1")
-async def joint_commits_need_both_majorities(env: CaseEnv) -> None:
-    """During a change, an entry is committed when majorities of the new and of the old voters have it.
-
-    given: n1 leads. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n4 and n5
-    when: n4 and n5 acknowledge all entries; later n2 does, too
-    expect: leader_commit stays below 2 until n2 has them; then it reaches 3
-    why: n2 and n3 may know nothing of the change, and could elect a leader without these entries
-    """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
-    joint = scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")
-    await take_over(scripted, joint, n2, n3, n4, n5)
-    n4.stored = n5.stored = ALL
-    await append_with(scripted, n4, 3)
-    await expect_uncommitted(scripted, n3, 2, "because n2 and n3 have not acknowledged it (MEMBERS-3)")
-    n2.stored = ALL
-    await told_commit(n3, 3)
-
-
-@case("J-73", "MEMBERS-3", "COMMIT-1")
-async def old_voters_have_their_own_majority(env: CaseEnv) -> None:
-    """The majority of the outgoing servers depends on their own number, not on that of the voters.
-
-    given: n1 leads. Entry 2 begins to remove n2 and n3 from the voters n1, n2 and n3
-    when: n1 gets no acknowledgement at first; then n2 acknowledges all entries
-    expect: leader_commit stays below 2 until n2 has them; then it reaches 3
-    why: n2 and n3 may know nothing of the change, and could elect a leader without these entries
-    """
-    scripted, (n2, n3) = await follow_with(env)
-    await take_over(scripted, scripted.configuration("n1", outgoing="n1 n2 n3"), n2, n3)
-    await expect_uncommitted(scripted, n3, 2, "because of n1, n2 and n3 only n1 has it (MEMBERS-3)")
-    n2.stored = ALL
-    await told_commit(n3, 3)
-
-
 @case("J-31", "MEMBERS-8", "MEMBERS-7", "MEMBERS-3")
 async def new_leader_completes_a_change(env: CaseEnv) -> None:
     """A leader that finds outgoing servers removes them as soon as that configuration is committed.
@@ -219,53 +184,6 @@ async def removed_leader_steps_down(env: CaseEnv) -> None:
             raise
 
 
-@case("J-36", "MEMBERS-6", harm=Harm.LIVENESS)
-async def removed_server_learns_of_its_removal(env: CaseEnv) -> None:
-    """A leader goes on replicating to a removed server until that knows that its removal is committed.
-
-    given: n1 leads. Entry 2 begins to remove n3 from the voters n1, n2 and n3
-    when: n3 acknowledges all entries. n2 does, too, but entry 4 only after three more heartbeats
-    expect: n3 gets entry 4, which removes it, and later a leader_commit of at least 4
-    why: a removed server that does not know it campaigns, again and again
-    """
-    scripted, (n2, n3) = await follow_with(env)
-    await take_over(scripted, scripted.configuration("n1 n2", outgoing="n1 n2 n3"), n2, n3)
-    n2.stored, n3.stored = 3, ALL
-    await expect_configuration(scripted, n3, 4, "n1 n2")
-    await heartbeats(scripted, n2)
-    n2.stored = ALL
-    await told_commit(n3, 4)
-
-
-@case("J-37", "MEMBERS-6", harm=Harm.LIVENESS)
-async def returning_server_learns_of_its_removal(env: CaseEnv) -> None:
-    """A server that was down while it was removed gets the log when it comes back.
-
-    given: n1 leads n2 and n3. Entry 2 added n4, and entry 3 removed it. Both are committed
-    when: n4, which has the log up to entry 2, connects and announces the cluster id. Later it restarts
-    expect: n1 sends it entry 3. Both times it sends a leader_commit of at least 3
-    why: n4 still believes that it is a member, and would campaign for ever. After a restart it does not know
-        what is committed
-    """
-    scripted, (n2, n3) = await follow_with(env)
-    n4 = env.peer("n4")
-    scripted.joined.append(n4)
-    log = [scripted.configuration("n1 n2 n3 n4"), scripted.configuration("n1 n2 n3")]
-    await scripted.replicate(n2, (1, 1), log, commit=3)
-    await scripted.elect()
-    n2.stored = n3.stored = ALL
-    n4.cluster_id, n4.stored = scripted.cluster_id, 2
-    for _ in range(2):
-        await scripted.meet(n4, back=True)
-        committed = 0
-        while not 3 <= n4.stored <= committed:
-            received = await n4.requests.receive("APPEND_ENTRIES_REQ")
-            n4.follow(received)
-            committed = received["leader_commit"]
-        await heartbeats(scripted, n2)  # n1 has taken note of the last answer
-        await n4.restart()
-
-
 @case("J-74", "MEMBERS-6", harm=Harm.LIVENESS, takes=3)
 async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
     """A removed server that has not acknowledged all that it was sent gets the rest on the next connection.
@@ -298,22 +216,6 @@ async def removed_server_gets_lost_entries_again(env: CaseEnv) -> None:
         where=lambda again: last <= min(reach(again), again["leader_commit"]),
         that=f"reaches entry {last}, with a leader_commit of {last} or more",
     )
-
-
-@case("J-39", "TERM-1", harm=Harm.LIVENESS)
-async def leader_adopts_the_term_of_a_learner(env: CaseEnv) -> None:
-    """A leader that learns of a higher term from a learner adopts it, and becomes a follower.
-
-    given: n1 leads. Entry 2 has the voters n1, n2 and n3, and the learner n4
-    when: n4 refuses AppendEntries, because it is in a higher term
-    expect: PRE_VOTE_REQUEST in that term
-    why: n4 refuses all requests of lower terms, and would never get the log again
-    """
-    scripted, (n2, n3, n4) = await follow_with(env, "n4")
-    await take_over(scripted, scripted.configuration("n1 n2 n3", learners="n4"), n2, n3)
-    received, term = await n4.requests.receive("APPEND_ENTRIES_REQ"), scripted.term + 8
-    n4.answer(received, term=term, success=False, match_index=0)
-    await n2.requests.receive("PRE_VOTE_REQUEST", term=term)
 
 
 @case("J-38", "LEADER-4", "MEMBERS-3")

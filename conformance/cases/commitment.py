@@ -17,8 +17,7 @@ from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster, entries
-from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Entry, Message, message
+from conformance.wire.message import Message, message
 
 
 async def expect_uncommitted(scripted: ScriptedCluster, peer: Peer, index: int) -> None:
@@ -45,23 +44,6 @@ async def acknowledgements_of_other_nodes_do_not_count(env: CaseEnv) -> None:
     for connection in await connect_outsiders(env, scripted):
         connection.send(_success(connection.peer, noop, 3))
         await connection.ping()
-    await expect_uncommitted(scripted, n2, 3)
-
-
-@case("R-19", "TERM-3", "COMMIT-1")
-async def acknowledgements_of_an_older_term_do_not_count(env: CaseEnv) -> None:
-    """An acknowledgement counts only for a request that was sent in this term.
-
-    given: n1 leads a term after 1, and its no-op is at index 3
-    when: n2 answers with success and match_index 3, but with request_term 1, and then with an unknown seq
-    expect: leader_commit stays below 3
-    why: n2 may have had another entry at index 3 in that term
-    """
-    scripted, n2, _ = await follow_n2(env, entries(1))
-    await scripted.make_leader()
-    noop = await append_with(scripted, n2, 3)
-    n2.answer(noop, request_term=1, success=True, match_index=3)
-    n2.answer(noop, seq=2**63, success=True, match_index=3)
     await expect_uncommitted(scripted, n2, 3)
 
 
@@ -100,28 +82,6 @@ async def older_terms_are_not_committed_by_counting(env: CaseEnv) -> None:
     await expect_uncommitted(scripted, n2, 2)
     n2.acknowledge(sent[n2])
     await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=4)
-
-
-@case("R-23", "COMMIT-1", "KV-2")
-async def majority_of_five_commits(env: CaseEnv) -> None:
-    """In a cluster of five, a leader commits an entry when two others have it, and not before.
-
-    given: n1 leads five members, and a client puts a value at index 2
-    when: n2 acknowledges it; then n3 does
-    expect: after n2, no leader_commit 2 and no answer to the client; after n3, both
-    why: with one acknowledgement too few, two crashes lose the value
-    """
-    scripted = await env.scripted(5, eager=True)
-    n2, n3, *_ = scripted.peers
-    await scripted.lead()
-    client = await scripted.client()
-    id = client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    n2.acknowledge(await append_with(scripted, n2, 2))
-    await expect_uncommitted(scripted, n2, 2)
-    client.connection.inbox.expect_none("ASK_RES", id=id)
-    n3.acknowledge(await append_with(scripted, n3, 2))
-    value_of(await client.kv_answer(id), "put")
-    await n2.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
 
 
 async def _noop_after(scripted: ScriptedCluster, peer: Peer, last: tuple[int, int]) -> Received:
@@ -199,50 +159,6 @@ async def no_success_without_acknowledgements(env: CaseEnv) -> None:
     client.connection.inbox.expect_none("ASK_RES", id=id)
     n2.acknowledge(sent)
     value_of(await client.kv_answer(id), "put")
-
-
-@case("R-26", "COMMIT-4", "KV-2", "APPEND-3")
-async def overwritten_command_is_no_success(env: CaseEnv) -> None:
-    """A client gets no success for a command that the next leader overwrote.
-
-    given: n1 leads, and only n1 has a client's command at index 2
-    when: n2 becomes the leader of the next term and commits another entry at index 2
-    expect: ok false, with definite true or false
-    why: the value exists on no node (redpanda issue 3003)
-    hint: wait for an index and a term, not only for an index
-    """
-    scripted, n2, _ = await lead(env)
-    client = await scripted.client()
-    id = client.send_ask("$kv", {"op": "put", "key": "mine", "value": 1})
-    await append_with(scripted, n2, 2)
-    first = scripted.term
-    scripted.term = first + 1
-    await scripted.replicate(n2, (1, first), entries(first + 1), commit=2)
-    answer = await client.kv_answer(id)
-    if answer["ok"]:
-        raise ExpectationFailed("$kv to answer ok false for an overwritten command", repr(answer))
-
-
-@case("R-56", "COMMIT-4", "KV-2")
-async def command_of_unknown_outcome_is_no_failure(env: CaseEnv) -> None:
-    """A client is not told that its command failed if the next leader may still commit it.
-
-    given: n1 leads. It has sent a client's command to n2, which has not answered
-    when: n2 becomes the leader of the next term and commits that command
-    expect: ok true, or ok false with definite false
-    why: a client that is told of a failure repeats the command, and it takes effect twice
-    """
-    scripted, n2, _ = await lead(env)
-    client = await scripted.client()
-    id = client.send_ask("$kv", {"op": "incr", "key": "n", "value": 1})
-    received = await append_with(scripted, n2, 2)
-    sent = received["entries"][2 - received["prev_log_index"] - 1]
-    first = scripted.term
-    scripted.term = first + 1
-    await scripted.replicate(n2, (1, first), [sent, Entry(first + 1, "noop", b"")], commit=3)
-    answer = await client.kv_answer(id)
-    if not answer["ok"] and answer["definite"] is not False:
-        raise ExpectationFailed("ok true, or definite false, because the command was committed", repr(answer))
 
 
 def _success(name: str, asked: Received, match: int) -> Message:

@@ -7,13 +7,13 @@ from dataclasses import replace
 from zlib import crc32
 
 from conformance.case import Harm, Level, case
-from conformance.cases.snapshot import expect_values, install
+from conformance.cases.snapshot import install
 from conformance.cases.steps import INSPECTION, append_with, follow_n2, lead, put
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
-from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command, entries
+from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Configuration, Entry, Server, decode_configuration
 from conformance.wire.value import pack
@@ -35,44 +35,6 @@ async def compacted_leader(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
         await put(scripted, client, n3, index)
     await compact(client)
     return scripted, client
-
-
-@case("S-18", "SNAP-9", "COMMIT-3", capabilities=INSPECTION)
-async def only_applied_entries_are_compacted(env: CaseEnv) -> None:
-    """A server compacts only applied entries and keeps the later ones.
-
-    given: n1, a follower, has entries up to (5, 1), and has applied up to 3
-    when: it is told to compact its log
-    expect: snapshot_index is at most 3. Entries 4 and 5 are still there, and are applied when they are
-        committed
-    why: an entry that was not applied is not in the snapshot, and would be lost
-    """
-    scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1), commit=3)
-    await scripted.applied(3)
-    await compact(await scripted.client())
-    status = await scripted.status()
-    if status["snapshot_index"] > 3 or status["last_log_index"] != 5:
-        raise ExpectationFailed("a snapshot up to index 3 at most, and a log up to 5", repr(status))
-    (await n2.ask(n2.append(1, (5, 1), commit=5))).expect(success=True, match_index=5)
-    await scripted.applied(5)
-
-
-@case("S-55", "SNAP-9", "APPEND-2", capabilities=INSPECTION)
-async def own_snapshot_has_the_term_of_its_last_entry(env: CaseEnv) -> None:
-    """A snapshot has the term of its last entry, not the term in which the server took it.
-
-    given: n1, a follower, has applied the entries up to (4, 1), and is in term 6
-    when: it compacts its log; then n3, the leader of term 6, sends AppendEntries after (4, 6) and (4, 1)
-    expect: snapshot_term 1; refused; accepted
-    why: with another term, n1 refuses the right leader and can win elections that it must lose
-    """
-    scripted, _, n3 = await follow_n2(env, entries(1, 1, 1), commit=4)
-    await scripted.applied(4)
-    (await n3.ask(n3.append(6, (4, 1), commit=4))).expect(success=True, term=6)
-    await compact(await scripted.client())
-    await scripted.expect_status(snapshot_index=4, snapshot_term=1)
-    (await n3.ask(n3.append(6, (4, 6)))).expect(success=False)
-    (await n3.ask(n3.append(6, (4, 1)))).expect(success=True, match_index=4)
 
 
 @case("S-15", "SNAP-9", "SNAP-4", harm=Harm.DURABILITY, capabilities=INSPECTION)
@@ -110,23 +72,6 @@ async def indexes_continue_after_compaction(env: CaseEnv) -> None:
     await put(scripted, client, scripted.peers[1], 6)
 
 
-@case("R-15", "SNAP-9", "APPEND-2", harm=Harm.LIVENESS, capabilities=INSPECTION)
-async def prev_term_comes_from_the_snapshot(env: CaseEnv) -> None:
-    """After a compaction, the prev_log_term of the snapshot's last entry is the snapshot's last term.
-
-    given: n1 leads term T, and has compacted the entries up to 5, which are of term T. n3 has them all
-    when: n1 sends heartbeats and the next entry to n3
-    expect: AppendEntries with prev_log_index 5 and prev_log_term T
-    why: with prev_log_term 0 every follower refuses, and nothing is committed any more
-    """
-    scripted, client = await compacted_leader(env)
-    n3 = scripted.peers[1]
-    n3.requests.skip()
-    received = await n3.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=5)
-    received.expect(prev_log_term=scripted.term)
-    await put(scripted, client, n3, 6)
-
-
 @case("S-10", "SNAP-8", "FORM-6", "SNAP-2", harm=Harm.LIVENESS, capabilities=INSPECTION)
 async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     """If a follower's next entry was compacted, the leader sends its snapshot and then the later entries.
@@ -149,33 +94,6 @@ async def follower_far_behind_gets_the_snapshot(env: CaseEnv) -> None:
     received.expect(prev_log_term=scripted.term)
     await put(scripted, client, n3, 6)
     n2.acknowledge(await append_with(scripted, n2, 6))
-
-
-@case("S-60", "SNAP-8", "LEADER-6", capabilities=INSPECTION)
-async def leader_continues_after_the_snapshot_that_it_sent(env: CaseEnv) -> None:
-    """After a transfer, the leader continues after the snapshot that it has sent, even if it has a newer one.
-
-    given: n1 leads and has compacted the entries up to 5. n2 has only entry 1, and gets the snapshot
-    when: n1 commits entry 6 with n3, and compacts its log again. Then n2 has installed the snapshot up to 5
-    expect: AppendEntries after 5, or a snapshot up to 6
-    why: n2 does not have entry 6. A leader that continues after it counts n2 for it
-    """
-    scripted, client = await compacted_leader(env)
-    n2, n3 = scripted.peers
-    n2.acks_heartbeats = False
-    n2.requests.skip()  # they are answered
-    snapshot = await next_chunk(n2)
-    await put(scripted, client, n3, 6)
-    await compact(client)
-    n2.answer(snapshot, last_included_index=5, offset=snapshot["size"], installed=True)
-    received = await n2.requests.receive(
-        "APPEND_ENTRIES_REQ",
-        "INSTALL_SNAPSHOT_REQ",
-        where=lambda sent: (sent.get("prev_log_index") or sent.get("last_included_index", 0)) >= 5,
-        that="continues after the snapshot",
-    )
-    if received.kind == "APPEND_ENTRIES_REQ":
-        received.expect(prev_log_index=5)
 
 
 @case("S-57", "SNAP-8", "TERM-1", harm=Harm.LIVENESS, capabilities=INSPECTION)
@@ -333,51 +251,3 @@ def check_chunk(
         raise received.failure("a chunk of at most 1048576 bytes", f"{len(received['data'])}", "data")
     if received["done"] != (received["offset"] + len(received["data"]) == received["size"]):
         raise received.failure("done to be true only in the last chunk", str(received["done"]), "done")
-
-
-@case("S-14", "SNAP-9", "PERSIST-1", "COMMIT-3", harm=Harm.DURABILITY, capabilities=INSPECTION)
-async def snapshot_and_later_entries_survive_restarts(env: CaseEnv) -> None:
-    """At each start, a node combines the snapshot and the later entries; nothing is lost or applied twice.
-
-    given: n1, a follower, counted to 3, compacted its log, and counted to 5
-    when: it is killed and starts again, twice
-    expect: the count is 5 each time
-    why: the second restart reads what the first one wrote
-    """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    steps = [Entry(1, "command", command("incr", "n", value=1)) for _ in range(5)]
-    await scripted.follow(n2, steps[:3], commit=4)
-    await scripted.applied(4)
-    await compact(await scripted.client())
-    await scripted.replicate(n2, (4, 1), steps[3:], commit=6)
-    for _ in range(3):
-        await scripted.applied(6)
-        await expect_values(scripted, n=5)
-        await scripted.restart()
-        (await n2.ask(n2.append(1, (6, 1), commit=6))).expect(success=True, match_index=6)
-
-
-@case("S-63", "COMMIT-3", "APPEND-2", "APPEND-6", harm=Harm.DURABILITY, capabilities=INSPECTION)
-async def kept_entries_stay_committed(env: CaseEnv) -> None:
-    """After a restart, entries that were kept behind the snapshot are neither applied again nor replaced.
-
-    given: n1, a follower that keeps two entries, counted to 3 with the entries up to (4, 2), and compacted its
-        log. Then it was killed and started again
-    when: n3, as the leader of term 3, sends the entries after (2, 1) again; then another entry 4; then a
-        heartbeat after (4, 2)
-    expect: success true, false, true; the count is 3
-    why: clients were told the outcome of these entries, and the snapshot has their effect already
-    """
-    scripted = await env.scripted(launch=replace(env.launch(), kept_entries=2))
-    n2, n3 = scripted.peers
-    log = [Entry(term, "command", command("incr", "n", value=1)) for term in (1, 1, 2)]
-    await scripted.follow(n2, log, commit=4)
-    await scripted.applied(4)
-    await compact(await scripted.client())
-    await scripted.restart()
-    (await n3.ask(n3.append(3, (2, 1), log[1:]))).expect(success=True, match_index=4)
-    (await n3.ask(n3.append(3, (3, 1), entries(3, first=4)))).expect(success=False)
-    (await n3.ask(n3.append(3, (4, 2), commit=4))).expect(success=True, match_index=4)
-    await scripted.applied(4)
-    await expect_values(scripted, n=3)

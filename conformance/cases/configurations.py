@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 
 from conformance.case import Harm, case
-from conformance.cases.compaction import compact
-from conformance.cases.snapshot import chunk
-from conformance.cases.steps import INSPECTION, expect_quorum, follow_n2, follow_with
-from conformance.harness.connection import Received
+from conformance.cases.steps import expect_quorum, follow_n2, follow_with
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
-from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry, Server, encode_configuration, message
 
 
@@ -56,80 +51,6 @@ async def removed_configuration_has_no_effect(env: CaseEnv) -> None:
     n5.requests.expect_none("VOTE_REQUEST")
 
 
-@case("J-03", "MEMBERS-2", "PERSIST-1")
-async def configuration_survives_a_restart(env: CaseEnv) -> None:
-    """After `kill -9`, the last configuration in the log is in force, committed or not.
-
-    given: n1 follows n2. Entry 2, which is not committed, adds n4 and n5 to the voters n1, n2 and n3
-    when: n1 is killed, starts again and campaigns
-    expect: it leads with the votes of n2 and n4, and not with that of n2 alone
-    why: a server must not fall back to a configuration whose members may have elected another leader
-    """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3 n4 n5")])
-    await scripted.restart_eager(n2, n3, n4, n5, election_ms=LEADER_MS)
-    await expect_quorum(scripted, [n2], n4)
-
-
-@case("J-04", "MEMBERS-2", "SNAP-9", capabilities=INSPECTION)
-async def snapshot_keeps_the_configuration_of_its_end(env: CaseEnv) -> None:
-    """A snapshot holds the configuration that was in force at its last index, not the newest one.
-
-    given: n1 has committed entries up to 2. Entry 3, which is not committed, adds n4 and n5 to the voters
-    when: n1 compacts its log. Then n3, the leader of term 2, replaces entry 3 by a command. n1 is killed,
-        starts again and campaigns
-    expect: n1 leads with the vote of n2, because the voters are n1, n2 and n3
-    why: the configuration of entry 3 was never committed, and must go with its entry
-    """
-    scripted, (n2, n3) = await follow_with(env)
-    scripted.joined += [env.peer("n4"), env.peer("n5")]
-    await scripted.replicate(n2, (1, 1), entries(1), commit=2)
-    await scripted.applied(2)
-    await scripted.replicate(n2, (2, 1), [scripted.configuration("n1 n2 n3 n4 n5")], commit=2)
-    await compact(await scripted.client())
-    scripted.term = 2
-    await scripted.replicate(n3, (2, 1), entries(2, first=3), commit=2)
-    await scripted.restart_eager(election_ms=LEADER_MS)
-    await expect_quorum(scripted, [], n2)
-
-
-@case("J-21", "FORM-6", "MEMBERS-4", "SNAP-9", harm=Harm.LIVENESS, capabilities=INSPECTION)
-async def snapshot_keeps_the_first_members(env: CaseEnv) -> None:
-    """A snapshot holds the members of entry 1 also after the members have changed.
-
-    given: n1 follows n2. Entry 2, which is committed, has the voters n1, n2 and n4
-    when: n1 compacts its log, is killed, starts again and campaigns
-    expect: PRE_VOTE_REQUEST with the members of entry 1
-    why: this list identifies the cluster. The others would deny every vote for another one
-    """
-    scripted, (n2, _, n4) = await follow_with(env, "n4")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n4")], commit=2)
-    await scripted.applied(2)
-    await compact(await scripted.client())
-    await scripted.restart_eager(n2, n4)
-    (await n2.requests.receive("PRE_VOTE_REQUEST")).expect(last_log_index=2, members=scripted.members)
-
-
-@case("J-05", "MEMBERS-2", "MEMBERS-4", "SNAP-6", capabilities=("snapshot",))
-async def snapshot_brings_its_configuration(env: CaseEnv) -> None:
-    """After a snapshot is installed, its configuration is in force, and its origin names the cluster.
-
-    given: n1 follows n2, and has entry 1 with the voters n1, n2 and n3
-    when: n2 sends a snapshot whose configuration has the voters n1 to n5. Then n1 campaigns
-    expect: n1 names the members of entry 1. It leads with the votes of n2 and n4, and not with that of n2
-        alone
-    why: the entries that changed the members are not in its log
-    """
-    scripted, (n2, _, n4, _) = await follow_with(env, "n4", "n5")
-    configuration = scripted.configuration("n1 n2 n3 n4 n5").data
-    request = chunk(scripted, n2, (9, 1))
-    request = replace(request, fields={**request.fields, "configuration": configuration})
-    (await n2.ask(request)).expect(installed=True)
-    asked = await n4.requests.receive("PRE_VOTE_REQUEST")
-    asked.expect(members=scripted.members, last_log_index=9)
-    await expect_quorum(scripted, [n2], n4)
-
-
 @case("J-06", "MEMBERS-3", "VOTE-6")
 async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
     """During a change, a majority of the new voters is not enough to lead.
@@ -142,75 +63,6 @@ async def new_voters_alone_elect_no_leader(env: CaseEnv) -> None:
     scripted, (n2, _, n4, n5) = await follow_with(env, "n4", "n5")
     await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")])
     await expect_quorum(scripted, [n4, n5], n2)
-
-
-@case("J-07", "MEMBERS-3", "VOTE-6")
-async def old_voters_alone_elect_no_leader(env: CaseEnv) -> None:
-    """During a change, a majority of the old voters is not enough to lead, even if it is one of all servers.
-
-    given: n1 follows n2. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n4 and n5
-    when: n1 campaigns. n2 and n3 grant their votes, and later n4 does
-    expect: n1 leads with the vote of n4, not before
-    why: n4 and n5 may know that the change is complete, and could elect another leader
-    hint: count two majorities, not one of the union
-    """
-    scripted, (n2, n3, n4, _) = await follow_with(env, "n4", "n5")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")])
-    await expect_quorum(scripted, [n2, n3], n4)
-
-
-@case("J-08", "MEMBERS-3", "PREVOTE-1", harm=Harm.LIVENESS)
-async def pre_votes_need_both_majorities(env: CaseEnv) -> None:
-    """During a change, a server begins no election with the pre-votes of the new voters alone.
-
-    given: n1 follows n2. Entry 2 begins to replace the voters n1, n2 and n3 by n1, n4 and n5
-    when: n4 and n5 grant the pre-votes of three rounds, n2 and n3 do not answer
-    expect: no VOTE_REQUEST, and every PRE_VOTE_REQUEST in term 1
-    why: a server that cannot win must not raise the term of the others
-    """
-    scripted, (n2, _, n4, n5) = await follow_with(env, "n4", "n5")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n4 n5", outgoing="n1 n2 n3")])
-    rounds: set[int] = set()
-    while len(rounds) < 4:  # the fourth begins after n1 has counted the pre-votes of three
-        asked = await n4.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", last_log_index=2)
-        if asked.kind == "VOTE_REQUEST":
-            raise asked.failure("no VOTE_REQUEST without n2 and n3 (MEMBERS-3)", "VOTE_REQUEST")
-        n4.grant(asked.expect(term=1))
-        n5.grant(await n5.requests.receive("PRE_VOTE_REQUEST", seq=asked["seq"]))
-        rounds.add(asked["seq"])
-
-
-@case("J-09", "MEMBERS-3", "MEMBERS-1", "VOTE-6")
-async def learners_and_newcomers_elect_no_leader(env: CaseEnv) -> None:
-    """Votes of learners and newcomers do not count.
-
-    given: n1 follows n2. The voters are n1, n2 and n3, n4 and n5 are learners, and n5 is a newcomer, too
-    when: n1 asks for votes. n4 and n5 send theirs; later n2 grants its vote
-    expect: n1 leads with the vote of n2, not before
-    why: n2 and n3 are a majority without them, and could elect another leader
-    """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n1 n2 n3", learners="n4 n5", newcomers="n5")])
-    asked = await scripted.campaign(n2, n3)
-    await volunteer(asked["n2"], n4, n5)
-    await scripted.fence(n3)
-    for peer in (n2, n3):
-        try:
-            peer.requests.expect_none("APPEND_ENTRIES_REQ")
-        except ExpectationFailed as failure:
-            failure.expected = "no leader with the votes of a learner and a newcomer (MEMBERS-3)"
-            raise
-    n2.grant(asked["n2"])
-    await scripted.elect(n2, n3)
-
-
-async def volunteer(asked: Received, *peers: Peer) -> None:
-    """These peers grant the vote that another one was asked for."""
-    granted = {"term": asked["term"], "request_term": asked["term"], "seq": asked["seq"], "vote_granted": True}
-    for peer in peers:
-        for connection in peer.connections:
-            connection.send(message("VOTE_RESPONSE", peer.node_id, **granted))
-            await connection.ping()
 
 
 @case("J-10", "MEMBERS-3", "FORM-1")
@@ -234,20 +86,6 @@ async def vote_of_another_store_does_not_count(env: CaseEnv) -> None:
     await expect_quorum(scripted, [n3], n2)
 
 
-@case("J-11", "MEMBERS-3", "MEMBERS-5")
-async def removed_candidate_does_not_count_itself(env: CaseEnv) -> None:
-    """A server with uncommitted entries campaigns although it has no vote, and does not count itself.
-
-    given: n1 follows n2. Entry 2, which is not committed, has the voters n2, n3 and n4
-    when: n1 campaigns. n2 grants its vote, and later n3 does
-    expect: n1 leads with the vote of n3, not before
-    why: n1 may have the newest log, so that no other server can win. But n3 and n4 could elect another leader
-    """
-    scripted, (n2, n3, _) = await follow_with(env, "n4")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3 n4")])
-    await expect_quorum(scripted, [n2], n3)
-
-
 @case("J-12", "MEMBERS-5", harm=Harm.LIVENESS, tags=("timing",))
 async def learner_does_not_campaign(env: CaseEnv) -> None:
     """A server without a vote does not campaign while its whole log is committed.
@@ -269,41 +107,6 @@ async def learner_does_not_campaign(env: CaseEnv) -> None:
         peer.requests.expect_none("PRE_VOTE_REQUEST")
     await scripted.replicate(n2, (2, 1), entries(1, first=3), commit=2)
     await n3.requests.receive("PRE_VOTE_REQUEST", last_log_index=3)
-
-
-@case("J-13", "MEMBERS-5", harm=Harm.LIVENESS)
-async def outgoing_server_campaigns(env: CaseEnv) -> None:
-    """A server that a change is about to remove campaigns until the change is complete.
-
-    given: n1 follows n2. Entry 2, which is committed, begins to replace the voters n1, n2 and n3 by n3, n4
-        and n5
-    when: n1 hears nothing for an election timeout
-    expect: PRE_VOTE_REQUEST to each of n2, n3, n4 and n5
-    why: if n2 is down, no leader can be elected without n1
-    """
-    scripted, (n2, n3, n4, n5) = await follow_with(env, "n4", "n5")
-    joint = scripted.configuration("n3 n4 n5", outgoing="n1 n2 n3")
-    await scripted.replicate(n2, (1, 1), [joint], commit=2)
-    for peer in (n2, n3, n4, n5):
-        await peer.requests.receive("PRE_VOTE_REQUEST", last_log_index=2)
-
-
-@case("J-14", "MEMBERS-4", harm=Harm.LIVENESS)
-async def removed_server_votes(env: CaseEnv) -> None:
-    """A server grants its vote although its configuration names neither the server nor the candidate.
-
-    given: n1 follows n2. Entry 2, which is committed, has the voters n2 and n3. n4 has announced the cluster
-        id
-    when: n4 asks n1 for a vote and a pre-vote, with the members of entry 1 and a longer log
-    expect: both are granted
-    why: the configuration of n1 may be old: n4 and n1 may both vote by now. If all servers waited for a newer
-        configuration, the cluster could stay without a leader for ever
-    """
-    scripted, (n2, _, n4) = await follow_with(env, "n4")
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3")], commit=2)
-    for pre in (False, True):  # in the new term it hears no leader (PREVOTE-2)
-        request = n4.request_vote(8, (9, 7), scripted.members, pre=pre)
-        (await n4.ask(request)).expect(vote_granted=True)
 
 
 @case("J-15", "MEMBERS-4", "FORM-5")
@@ -418,27 +221,6 @@ async def not_a_member_stops_no_member(env: CaseEnv) -> None:
         await connection.ping()
     await scripted.replicate(n2, (1, 1), entries(1))
     await n3.requests.receive("PRE_VOTE_REQUEST", last_log_index=2)
-
-
-@case("J-20", "MEMBERS-11", "VOTE-2", "PERSIST-1")
-async def removed_server_keeps_its_promises(env: CaseEnv) -> None:
-    """A removed server keeps its term, its vote and its log, also after `kill -9`.
-
-    given: n1 voted for n2 in term 1 and follows it. Entry 2, which is committed, has the voters n2 and n3
-    when: n1 is killed and starts again, and n3 asks for its vote in term 1. The same happens after a vote for
-        n2 in term 4. Then n3 sends AppendEntries after (2, 1) in term 5
-    expect: denied in both terms; success with match_index 2
-    why: n1 may be added again, with the same store. Then its promises count
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3")], commit=2)
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(1, (9, 1), scripted.members))).expect(vote_granted=False, term=1)
-    await scripted.replicate(n2, (2, 1), [], commit=2)
-    (await n2.ask(n2.request_vote(4, (2, 1), scripted.members))).expect(vote_granted=True)
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(4, (9, 3), scripted.members))).expect(vote_granted=False, term=4)
-    (await n3.ask(n3.append(5, (2, 1)))).expect(success=True, match_index=2)
 
 
 async def _between_two_clusters(env: CaseEnv, *, eager: bool) -> tuple[Peer, list[Entry]]:

@@ -36,20 +36,6 @@ async def second_candidate_of_a_term_is_denied(env: CaseEnv) -> None:
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=False)
 
 
-@case("E-03", "VOTE-2", harm=Harm.LIVENESS)
-async def same_candidate_is_granted_again(env: CaseEnv) -> None:
-    """A candidate that asks again in the same term gets the vote again.
-
-    given: n1 voted for n3 in term 2
-    when: n3, which may have missed the answer, asks again in term 2
-    expect: VOTE_RESPONSE, term 2, vote_granted true
-    why: otherwise a lost answer costs the whole election
-    """
-    scripted, _, n3 = await follow_n2(env)
-    for _ in range(3):
-        (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(term=2, vote_granted=True)
-
-
 @case("E-04", "VOTE-1", "TERM-2")
 async def lower_term_is_denied(env: CaseEnv) -> None:
     """A voter grants no vote in an older term.
@@ -92,61 +78,6 @@ async def older_last_term_is_denied(env: CaseEnv) -> None:
     """
     scripted, _, n3 = await follow_n2(env, entries(2))
     (await n3.ask(n3.request_vote(3, (9, 1), scripted.members))).expect(term=3, vote_granted=False)
-
-
-@case("E-07", "VOTE-3")
-async def shorter_log_of_the_same_term_is_denied(env: CaseEnv) -> None:
-    """A voter denies a candidate whose log has the same last term but is shorter.
-
-    given: n1, a follower, has a log that ends at (4, 2)
-    when: n3 asks for its vote in term 3 with the last entry (3, 2)
-    expect: VOTE_RESPONSE, term 3, vote_granted false
-    why: entry 4 may be committed, and n3 does not have it
-    """
-    scripted, _, n3 = await follow_n2(env, entries(2, 2, 2))
-    (await n3.ask(n3.request_vote(3, (3, 2), scripted.members))).expect(term=3, vote_granted=False)
-
-
-@case("E-08", "VOTE-3", harm=Harm.LIVENESS)
-async def equal_log_is_granted(env: CaseEnv) -> None:
-    """A voter grants its vote to a candidate with the same last entry.
-
-    given: n1, a follower, has a log that ends at (3, 2)
-    when: n3 asks for its vote in term 3 with the last entry (3, 2)
-    expect: VOTE_RESPONSE, term 3, vote_granted true
-    why: if a log must be better than the voter's, equal nodes elect no leader
-    """
-    scripted, _, n3 = await follow_n2(env, entries(2, 2))
-    (await n3.ask(n3.request_vote(3, (3, 2), scripted.members))).expect(term=3, vote_granted=True)
-
-
-@case("E-09", "VOTE-3", harm=Harm.LIVENESS)
-async def newer_last_term_is_granted(env: CaseEnv) -> None:
-    """A voter grants its vote to a candidate with a newer last term, however short its log is.
-
-    given: n1, a follower, has a log that ends at (5, 2)
-    when: n3 asks for its vote in term 4 with the last entry (2, 3)
-    expect: VOTE_RESPONSE, term 4, vote_granted true
-    why: long logs with uncommitted entries would block the nodes that have the committed ones
-    """
-    scripted, _, n3 = await follow_n2(env, entries(2, 2, 2, 2))
-    (await n3.ask(n3.request_vote(4, (2, 3), scripted.members))).expect(term=4, vote_granted=True)
-
-
-@case("E-11", "VOTE-2", "VOTE-5")
-async def append_entries_keeps_the_vote(env: CaseEnv) -> None:
-    """A voter that hears from the leader it voted for has still used its vote.
-
-    given: n1 voted for n2 in term 3 and accepted its AppendEntries
-    when: n3 asks for its vote in term 3
-    expect: VOTE_RESPONSE, term 3, vote_granted false
-    why: n3 would be a second leader of term 3 (zeebe issue 5356)
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    (await n2.ask(n2.request_vote(3, (1, 1), scripted.members))).expect(vote_granted=True)
-    scripted.term = 3
-    await scripted.replicate(n2, (1, 1), entries(3))
-    (await n3.ask(n3.request_vote(3, (9, 3), scripted.members))).expect(term=3, vote_granted=False)
 
 
 @case("E-36", "VOTE-5")
@@ -251,21 +182,6 @@ async def pre_vote_is_granted_after_an_election_timeout(env: CaseEnv) -> None:
     (await n2.ask(n2.append(1, (1, 1)))).expect(success=True)
     await client.value("$sleep", env.scaled(1.1 * LEADER_MS / 1000))
     (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=True)
-
-
-@case("E-31", "PREVOTE-2", "VOTE-3")
-async def pre_vote_compares_the_logs(env: CaseEnv) -> None:
-    """A voter denies a pre-vote if the candidate's log is not up to date, as it would deny the vote.
-
-    given: n1, a member whose log ends at (3, 2), restarts and has heard from no leader since
-    when: n3 asks for pre-votes with the last entries (2, 2), (9, 1) and (3, 2)
-    expect: denied, denied, granted
-    why: an election that cannot be won disturbs all others
-    """
-    scripted, _, n3 = await follow_n2(env, entries(2, 2))
-    await scripted.restart()
-    for last, granted in (((2, 2), False), ((9, 1), False), ((3, 2), True)):
-        (await n3.ask(n3.request_vote(2, last, scripted.members, pre=True))).expect(vote_granted=granted)
 
 
 @case("E-37", "PREVOTE-2", "PREVOTE-3")

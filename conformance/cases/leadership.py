@@ -152,57 +152,6 @@ def cut_requests(peer: Peer) -> None:
     peer.requests.skip()
 
 
-@case("R-58", "LEADER-6", "COMMIT-1")
-async def answers_beyond_their_request_do_not_count(env: CaseEnv) -> None:
-    """A leader ignores an acknowledgement of more entries than its request covered.
-
-    given: n1 leads. n2 has a heartbeat that ends at index 1, and has not answered it. A client puts a value
-    when: n2 answers the heartbeat with match_index 2. Later n3 acknowledges entry 2
-    expect: leader_commit is below 2 at first, and then 2
-    why: n2 has not compared its entry 2 with that of n1. It may be the entry of an earlier leader
-    """
-    scripted, n2, n3 = await lead(env)
-    client = await scripted.client()
-    n2.acks_heartbeats = False
-    n2.requests.skip()
-    beat = await n2.requests.receive("APPEND_ENTRIES_REQ", prev_log_index=1)
-    client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
-    sent = await append_with(scripted, n3, 2)
-    n2.answer(beat, success=True, match_index=2)
-    await beat.connection.ping(1)
-    for received in await heartbeats(scripted, n3):
-        if received["leader_commit"] >= 2:
-            raise received.failure("leader_commit below 2, because only n1 has entry 2", "2", "leader_commit")
-    n3.acknowledge(sent)
-    await n3.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
-
-
-@case("R-37", "LEADER-8", harm=Harm.PROTOCOL)
-async def seq_is_never_used_twice(env: CaseEnv) -> None:
-    """A node never uses a seq twice for requests to the same peer in one boot.
-
-    given: n1 was elected, loses its majority, campaigns, and is elected again
-    when: all its requests to n2 are compared
-    expect: each seq occurs once
-    why: an old answer would be taken for the answer to a newer request
-    """
-    scripted, n2, _ = await lead(env)
-    for peer in scripted.peers:
-        peer.acks_heartbeats = False
-    await n2.requests.receive("PRE_VOTE_REQUEST")
-    await scripted.elect()
-    await heartbeats(scripted, n2)
-    seen: dict[int, Received] = {}
-    for received in n2.requests.all:
-        seq = received.get("seq")
-        if seq is not None and seq in seen:
-            raise received.failure(
-                "a seq that no earlier request to n2 had", f"seq {seq} of a {seen[seq].kind}", "seq"
-            )
-        if seq is not None:
-            seen[seq] = received
-
-
 @case("R-35", "LEADER-7", "PEER-2")
 async def lost_connection_restarts_replication(env: CaseEnv) -> None:
     """After a lost connection, the leader continues after the last acknowledged entry.

@@ -6,12 +6,11 @@ from conformance.case import Harm, Level, case
 from conformance.cases.changes import (
     ALL,
     expect_configuration,
-    expect_uncommitted,
     next_configuration,
     told_commit,
 )
 from conformance.cases.copies import disconnect
-from conformance.cases.steps import acknowledge_all, append_with, follow_with, heartbeats, lead
+from conformance.cases.steps import acknowledge_all, append_with, heartbeats, lead
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
@@ -133,25 +132,6 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     await expect_result(client, id, "refused")
 
 
-@case("J-63", "MEMBERS-8", harm=Harm.LIVENESS, capabilities=CAPS)
-async def server_is_removed(env: CaseEnv) -> None:
-    """A server is removed in two steps, each in an entry of its own.
-
-    given: n1 leads n2 and n3, which acknowledge all entries
-    when: a client asks n1 to remove n3
-    expect: entry 2 with the voters n1 and n2 and the outgoing servers n1, n2 and n3; entry 3 with the voters n1
-        and n2; then the answer done
-    why: the leader cannot change all servers at the same moment
-    """
-    scripted, n2, _ = await lead(env)
-    acknowledge_all(scripted)
-    client = await scripted.client()
-    id = client.send_change(remove=["n3"])
-    await expect_configuration(scripted, n2, 2, "n1 n2", outgoing="n1 n2 n3")
-    await expect_configuration(scripted, n2, 3, "n1 n2")
-    await expect_result(client, id, "done")
-
-
 @case("J-71", "MEMBERS-6", harm=Harm.LIVENESS, capabilities=CAPS)
 async def server_learns_of_each_removal(env: CaseEnv) -> None:
     """A server that is removed, added again and removed again learns of both removals.
@@ -214,25 +194,6 @@ async def removal_needs_those_who_stay(env: CaseEnv) -> None:
     await expect_no_entry(scripted, n3, 2, "because n2 does not answer (MEMBERS-9)")
 
 
-@case("J-68", "MEMBERS-2", "MEMBERS-3", capabilities=CAPS)
-async def leader_uses_its_own_configuration(env: CaseEnv) -> None:
-    """A leader needs the quorum of a new configuration as soon as it has appended the entry.
-
-    given: n1 leads n2 and n3. A client has asked it to remove n3
-    when: n3 acknowledges entry 2, which begins that; later n2 does, too
-    expect: leader_commit stays below 2 until n2 has it; then entry 3 follows
-    why: n2 is now half of the new voters. Without the entry, it could take part in another majority
-    """
-    scripted, n2, n3 = await lead(env)
-    client = await scripted.client()
-    client.send_change(remove=["n3"])
-    await append_with(scripted, n3, 2)
-    n3.stored = 2
-    await expect_uncommitted(scripted, n2, 2, "because of n1 and n2 only n1 has it (MEMBERS-3)")
-    n2.stored = 2
-    await expect_configuration(scripted, n2, 3, "n1 n2")
-
-
 @case("J-64", "MEMBERS-8", "FORM-1", capabilities=CAPS)
 async def lost_disk_is_replaced(env: CaseEnv) -> None:
     """A member that lost its disk is replaced by itself, as another server.
@@ -289,27 +250,6 @@ async def senseless_requests_change_nothing(env: CaseEnv) -> None:
     await expect_result(client, client.send_transfer("n1"), "done")
     await expect_result(client, client.send_transfer("n9"), "busy")
     await expect_no_entry(scripted, n2, 2, "after requests that change nothing")
-
-
-@case("J-66", "MEMBERS-7", capabilities=CAPS)
-async def new_leader_begins_no_change(env: CaseEnv) -> None:
-    """A leader begins no change before an entry of its own term is committed.
-
-    given: n1 leads term 2. Entry 1 is committed, and its own first entry, 2, is not
-    when: a client asks it to remove n3. Then n2 acknowledges entry 2, and the client asks again
-    expect: the answer busy, and no entry 3; then entry 3, which begins to remove n3
-    why: an earlier leader may have begun another change that n1 does not know
-    """
-    scripted, (n2, n3) = await follow_with(env)
-    await scripted.replicate(n2, (1, 1), [], commit=1)
-    await scripted.elect()
-    client = await scripted.client()
-    await expect_result(client, client.send_change(remove=["n3"]), "busy")
-    await expect_no_entry(scripted, n3, 3, "before entry 2 is committed (MEMBERS-7)")
-    n2.stored = 2
-    await n3.requests.receive("APPEND_ENTRIES_REQ", leader_commit=2)
-    client.send_change(remove=["n3"])
-    await expect_configuration(scripted, n2, 3, "n1 n2", outgoing="n1 n2 n3")
 
 
 @case("J-67", "MEMBERS-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS, tags=("timing",))

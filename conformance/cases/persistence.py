@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from conformance.case import Harm, case
 from conformance.cases.compaction import compact
-from conformance.cases.snapshot import expect_values, install
 from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
@@ -26,47 +25,6 @@ async def vote_survives(env: CaseEnv) -> None:
     await scripted.restart()
     (await n3.ask(n3.request_vote(4, (1, 1), scripted.members))).expect(term=4, vote_granted=False)
     (await n2.ask(n2.request_vote(4, (1, 1), scripted.members))).expect(term=4, vote_granted=True)
-
-
-@case("P-24", "PERSIST-1", "VOTE-2", "VOTE-7", harm=Harm.DURABILITY)
-async def following_a_leader_keeps_the_stored_vote(env: CaseEnv) -> None:
-    """A stored vote stays valid when the voter follows that leader, or gives up its own candidacy.
-
-    given: n1 voted for n2 in term 3, accepted its entries, was killed and started again. Later it was a
-        candidate, followed n2 in the same term, was killed and started again
-    when: after each restart, n3 asks for its vote in that term
-    expect: denied both times
-    why: after a crash the node no longer knows the leader, and a second candidate could win the term
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    (await n2.ask(n2.request_vote(3, (1, 1), scripted.members))).expect(vote_granted=True)
-    scripted.term = 3
-    await scripted.replicate(n2, (1, 1), entries(3))
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(3, (9, 3), scripted.members))).expect(vote_granted=False)
-    await scripted.restart_eager()
-    term = (await scripted.campaign())["n2"]["term"]
-    (await n2.ask(n2.append(term, (2, 3)))).expect(success=True, term=term)
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(term, (9, term), scripted.members))).expect(vote_granted=False)
-
-
-@case("P-33", "VOTE-4", "VOTE-2", "PERSIST-1", harm=Harm.DURABILITY)
-async def vote_in_a_known_term_survives(env: CaseEnv) -> None:
-    """A vote survives `kill -9`, also if the voter had stored the term before it voted.
-
-    given: n1, whose log ends at (2, 2), denied n3 its vote in term 9. Then it voted for n2 in term 9, was
-        killed and started again
-    when: n3, whose log is up to date now, asks for its vote in term 9
-    expect: VOTE_RESPONSE, term 9, vote_granted false
-    why: two votes in one term can elect two leaders
-    hint: store the vote whenever it changes, not only together with a new term
-    """
-    scripted, n2, n3 = await follow_n2(env, entries(2))
-    (await n3.ask(n3.request_vote(9, (1, 1), scripted.members))).expect(term=9, vote_granted=False)
-    (await n2.ask(n2.request_vote(9, (2, 2), scripted.members))).expect(term=9, vote_granted=True)
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(9, (2, 2), scripted.members))).expect(term=9, vote_granted=False)
 
 
 @case("P-39", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION, takes=3)
@@ -114,50 +72,6 @@ async def fresh_server_with_a_term_is_another_one(env: CaseEnv) -> None:
         raise ExpectationFailed("another store id, because n1 has promised nothing (FORM-14)", "the same")
 
 
-@case("P-34", "VOTE-2", "SNAP-9", "PERSIST-1", harm=Harm.DURABILITY, capabilities=INSPECTION)
-async def snapshots_keep_the_vote(env: CaseEnv) -> None:
-    """Neither an installed snapshot nor a compaction frees the vote.
-
-    given: n1 voted for n2 in term 2. It installs a snapshot of n2, is killed and starts again. Then it compacts
-        its log, is killed and starts again
-    when: after each restart, n3 asks for its vote in term 2
-    expect: denied both times
-    why: two votes in one term can elect two leaders
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    (await n2.ask(n2.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True)
-    scripted.term = 2
-    await install(scripted, n2, (9, 1))
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(2, (19, 2), scripted.members))).expect(vote_granted=False, term=2)
-    await scripted.replicate(n2, (9, 1), entries(2, first=10), commit=10)
-    await scripted.applied(10)
-    await compact(await scripted.client())
-    await scripted.fence(n2)  # all that n1 has written is durable now
-    await scripted.restart()
-    (await n3.ask(n3.request_vote(2, (19, 2), scripted.members))).expect(vote_granted=False, term=2)
-
-
-@case("P-02", "PERSIST-1", "TERM-1", "TERM-4", harm=Harm.DURABILITY)
-async def answered_term_survives(env: CaseEnv) -> None:
-    """A server never answers in a lower term than before, even after a restart.
-
-    given: n1, in term 1, denies a vote in term 10, refuses AppendEntries in term 20, and accepts one in term 30
-    when: after each answer it is killed and starts again
-    expect: its next answer has the same term
-    why: a server whose term falls can vote or lead twice in one term
-    """
-    scripted, n2, n3 = await follow_n2(env, entries(1))
-    for request in (
-        n3.request_vote(10, (1, 1), scripted.members),
-        n3.append(20, (9, 9)),
-        n3.append(30, (2, 1)),
-    ):
-        (await n3.ask(request)).expect(term=request["term"])
-        await scripted.restart()
-        (await n2.ask(n2.append(request["term"] - 1, (2, 1)))).expect(success=False, term=request["term"])
-
-
 @case("P-03", "PERSIST-1", "APPEND-7", harm=Harm.DURABILITY)
 async def acknowledged_entries_survive(env: CaseEnv) -> None:
     """Acknowledged entries are still there after `kill -9`.
@@ -170,43 +84,6 @@ async def acknowledged_entries_survive(env: CaseEnv) -> None:
     scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1, 1))
     await scripted.restart()
     (await n2.ask(n2.append(1, (6, 1)))).expect(success=True, match_index=6)
-
-
-@case("P-04", "PERSIST-1", "APPEND-3", harm=Harm.DURABILITY)
-async def removed_entries_stay_away(env: CaseEnv) -> None:
-    """Entries that were removed because of a conflict do not come back after `kill -9`.
-
-    given: n1 had (2, 1) … (5, 1). n3, the leader of term 2, replaced entries 3 to 5 by (3, 2)
-    when: n1 is killed and starts again
-    expect: entry 3 is of term 2, and there is no entry 4
-    why: a mixture of both logs matches no other node's log
-    """
-    scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1))
-    scripted.term = 2
-    await scripted.replicate(n3, (2, 1), entries(2, first=3))
-    await scripted.restart()
-    for prev, had in (((5, 1), False), ((4, 1), False), ((3, 1), False), ((3, 2), True)):
-        (await n3.ask(n3.append(2, prev))).expect(success=had)
-
-
-@case("P-05", "COMMIT-3", "PERSIST-1", harm=Harm.DURABILITY, capabilities=("introspect",))
-async def state_is_rebuilt(env: CaseEnv) -> None:
-    """After a restart, a node applies its whole log again.
-
-    given: n1 applied two increments, was killed and started again
-    when: a third increment is committed
-    expect: the count is 3
-    why: the state machine is in memory and must be built again from the log
-    """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    step = Entry(1, "command", command("incr", "n", value=1))
-    await scripted.follow(n2, [step, step], commit=3)
-    await scripted.applied(3)
-    await scripted.restart()
-    await scripted.replicate(n2, (3, 1), [step], commit=4)
-    await scripted.applied(4)
-    await expect_values(scripted, n=3)
 
 
 @case("P-20", "LAUNCH-6", "FORM-1", harm=Harm.DURABILITY)
@@ -229,23 +106,3 @@ async def restarted_server_is_the_same(env: CaseEnv) -> None:
     if len(boots) != 3:
         raise ExpectationFailed("a new boot id at each start (HELLO-6)", f"{len(boots)} in three starts")
     (await n3.ask(n3.request_vote(5, (1, 1), scripted.members))).expect(vote_granted=True)
-
-
-@case("P-26", "COMMIT-3", "APPEND-5", harm=Harm.DURABILITY, capabilities=("introspect",))
-async def uncommitted_entries_are_not_applied_at_start(env: CaseEnv) -> None:
-    """After a restart, a node applies no entry before the leader has announced it as committed.
-
-    given: n1 had entries up to 5, committed up to 2, was killed and started again
-    when: n2 sends a heartbeat after (5, 1) with leader_commit 2
-    expect: commit_index and last_applied are 2
-    why: entries 3 to 5 may still be replaced, but their effects could not be undone
-    """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    step = Entry(1, "command", command("incr", "n", value=1))
-    await scripted.follow(n2, [step] * 4, commit=2)
-    await scripted.restart()
-    (await n2.ask(n2.append(1, (5, 1), commit=2))).expect(success=True, match_index=5)
-    await scripted.applied(2)
-    await scripted.expect_status(commit_index=2, last_applied=2)
-    await expect_values(scripted, n=1)

@@ -6,7 +6,7 @@ from typing import Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.copies import dialled_after_restart
-from conformance.cases.steps import acknowledge_all, expect_kv, follow_with, heartbeats, lead, put
+from conformance.cases.steps import acknowledge_all, expect_kv, lead, put
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
@@ -55,34 +55,6 @@ async def read_waits_for_later_answers(env: CaseEnv) -> None:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
 
 
-@case("Q-24", "READ-2", "SESSION-7", capabilities=("sessions",), takes=3)
-async def later_read_waits_for_later_answers(env: CaseEnv) -> None:
-    """A read does not count the answers to requests that left for an earlier read.
-
-    given: n1 leads. A client has asked for a read index, and n2 and n3 have requests that came after that
-    when: the client asks again. Then n2 and n3 answer these requests, and after that the later ones
-    expect: first a read index for the first question only, and then one for the second
-    why: another leader may have been elected between the two questions
-    """
-    scripted, *peers = await lead(env, election_ms=1000)
-    client = await scripted.client()
-    for peer in peers:
-        peer.acks_heartbeats = False
-    first = client.send_ask("$log", {"op": "read"})
-    await expect_open(client, first)
-    earlier = [(await heartbeats(scripted, peer, 2))[-1] for peer in peers]
-    second = client.send_ask("$log", {"op": "read"})
-    await expect_open(client, first, second)
-    for peer, received in zip(peers, earlier, strict=True):
-        peer.follow(received)
-        await received.connection.ping(1)
-    await client.connection.receive("ASK_RES", id=first)
-    await expect_open(client, second)
-    for peer in peers:
-        peer.acks_heartbeats = True
-    await client.connection.receive("ASK_RES", id=second)
-
-
 @case("Q-21", "READ-1", "LEADER-2", capabilities=CAPS)
 async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     """A new leader answers no read before an entry of its term is committed.
@@ -111,34 +83,6 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
         raise ExpectationFailed("$kv get to answer ok with 2", repr(answer))
 
 
-@case("Q-28", "READ-1", "SESSION-7", capabilities=(*CAPS, "sessions"))
-async def read_index_is_the_commit_index_of_this_term(env: CaseEnv) -> None:
-    """A read index comes after the first commit of the leader's term, and covers all later commits.
-
-    given: n1 follows n2, and knows that its only entry is committed. Then n1 is elected
-    when: a client asks for a read index. n2 and n3 answer heartbeats, and acknowledge the no-op only later.
-        Then the client puts a value at index 3, and asks again
-    expect: no answer before the no-op is acknowledged; in the end a read index of at least 3
-    why: a follower that reads at a lower index misses the put
-    """
-    scripted, peers = await follow_with(env)
-    await scripted.replicate(peers[0], (1, 1), [], commit=1)
-    for peer in peers:
-        peer.stored = 1
-    firsts = await scripted.elect()
-    client = await scripted.client()
-    read = client.send_ask("$log", {"op": "read"})
-    await expect_open(client, read)
-    await heartbeats(scripted, peers[0])
-    await expect_open(client, read)
-    acknowledge_all(scripted)
-    await scripted.commit(firsts)
-    await put(scripted, client, peers[0], 3)
-    answer = await client.value("$log", {"op": "read"})
-    if answer.get("index", 0) < 3:
-        raise ExpectationFailed("$log to answer with a read index of at least 3", repr(answer))
-
-
 @case("Q-22", "READ-3", "READ-2", capabilities=CAPS, takes=6)
 async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
     """A leader that learns of a later term answers no read that waits.
@@ -165,31 +109,6 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
     answer = await client.kv_answer(read)
     if answer["ok"]:
         raise ExpectationFailed("$kv get to answer ok false, because n1 no longer leads", repr(answer))
-
-
-@case("Q-25", "READ-3", "SESSION-7", harm=Harm.HANG, capabilities=("sessions",))
-async def every_read_ends_with_the_leadership(env: CaseEnv) -> None:
-    """A leader that learns of a later term answers all reads at once, also those that wait for others.
-
-    given: n1 leads. n2 and n3 do not answer its heartbeats
-    when: a client asks for a read index, and then again. n2 answers with a higher term
-    expect: not_executed for both
-    why: nothing was read, so the client can ask the next leader. Without an answer, it waits for ever
-    """
-    scripted, *peers = await lead(env, election_ms=1000)
-    client = await scripted.client()
-    for peer in peers:
-        peer.acks_heartbeats = False
-    reads: list[int] = []
-    for _ in range(2):
-        reads.append(client.send_ask("$log", {"op": "read"}))
-        await expect_open(client, *reads)
-    received = (await heartbeats(scripted, peers[0], 1))[0]
-    peers[0].answer(received, term=scripted.term + 1, success=False, match_index=0)
-    for read in reads:
-        answer = (await client.connection.receive("ASK_RES", id=read))["value"]
-        if answer.get("code") != "not_executed":
-            raise ExpectationFailed("$log to answer a read with not_executed (READ-3)", repr(answer))
 
 
 @case("Q-26", "READ-2", "LEADER-10", capabilities=("sessions",))

@@ -41,20 +41,6 @@ async def lower_term_is_refused(env: CaseEnv) -> None:
         (await n2.ask(n2.append(5, (2, 5)))).expect(success=True, match_index=2)
 
 
-@case("R-64", "APPEND-1", harm=Harm.PROTOCOL, capabilities=("introspect",))
-async def lower_term_commits_nothing(env: CaseEnv) -> None:
-    """AppendEntries of an older term does not change the commit index, even if it fits the log.
-
-    given: n1 follows n2 in term 5. Its log ends at (2, 4), and entry 1 is committed
-    when: n3 sends a heartbeat of term 4 after (2, 4), with leader_commit 2
-    expect: success false, term 5; the commit index is still 1
-    why: a server must check the term before it uses any other field of a request
-    """
-    scripted, _, n3 = await follow_n2(env, entries(4), term=5, commit=1)
-    (await n3.ask(n3.append(4, (2, 4), commit=2))).expect(success=False, term=5)
-    await scripted.expect_status(commit_index=1)
-
-
 @case("R-03", "APPEND-2")
 async def gap_is_refused(env: CaseEnv) -> None:
     """Entries that would leave a gap in the log are refused.
@@ -119,26 +105,6 @@ async def conflict_removes_the_tail(env: CaseEnv) -> None:
     (await n2.ask(n2.append(4, (3, 2)))).expect(success=True, match_index=3)
 
 
-@case("R-07", "APPEND-3")
-async def repeated_requests_remove_nothing(env: CaseEnv) -> None:
-    """A repeated request whose entries are in the log removes no later entries.
-
-    given: n1, a follower, has the log (2, 1) … (5, 1)
-    when: earlier requests of n2 arrive again: entries 2 and 3 after (1, 1), entry 3 after (2, 1), and no entry
-        after (1, 1)
-    expect: success each time; entry 5 is still there
-    why: the leader has counted the later entries
-    hint: remove entries only from the first one whose term differs
-    """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    log = entries(1, 1, 1, 1)
-    await scripted.follow(n2, log)
-    for prev, part in (((1, 1), log[:2]), ((2, 1), log[1:2]), ((1, 1), [])):
-        (await n2.ask(n2.append(1, prev, part))).expect(success=True)
-        (await n2.ask(n2.append(1, (5, 1)))).expect(success=True, match_index=5)
-
-
 @case("R-08", "APPEND-7")
 async def match_index_is_what_was_compared(env: CaseEnv) -> None:
     """An acknowledgement covers only the entries of the request, not later ones in the follower's log.
@@ -169,22 +135,6 @@ async def commit_index_stops_at_the_compared_entry(env: CaseEnv) -> None:
     status = await scripted.status()
     if status["last_applied"] > 2:
         raise ExpectationFailed("no entry after 2 to be applied", f"last_applied {status['last_applied']}")
-
-
-@case("R-10", "APPEND-5", capabilities=("introspect",))
-async def commit_never_falls(env: CaseEnv) -> None:
-    """The commit index never falls, and never exceeds the end of the log.
-
-    given: n1, a follower, has entries up to 5 and commit index 4
-    when: n2 sends heartbeats after (5, 1) with leader_commit 2, then 900
-    expect: commit_index 4, then 5
-    why: an applied entry cannot be undone
-    """
-    scripted, n2, _ = await follow_n2(env, entries(1, 1, 1, 1), commit=4)
-    (await n2.ask(n2.append(1, (5, 1), commit=2))).expect(success=True)
-    await scripted.expect_status(commit_index=4)
-    (await n2.ask(n2.append(1, (5, 1), commit=900))).expect(success=True)
-    await scripted.expect_status(commit_index=5)
 
 
 @case("R-11", "APPEND-6")

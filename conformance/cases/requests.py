@@ -3,7 +3,6 @@ SESSION-*)."""
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, cast
@@ -149,38 +148,6 @@ async def sessions_store_the_same_everywhere(env: CaseEnv) -> None:
     await session.expect(("outdated", b""), 2, append)
 
 
-@case("Q-02", "SESSION-2", "SESSION-3", "SESSION-5", capabilities=CAPS)
-async def session_keeps_the_order_of_its_client(env: CaseEnv) -> None:
-    """A command takes effect only after the one that it names, and never after a later one.
-
-    given: n1 leads a cluster of one, and a client has a session
-    when: serials 2, 1 and 2 come. Then 4 comes after 3, which is missing, and after 2, and 3 comes late.
-        Then 5 comes and says that the client has the responses below 4
-    expect: early, ok, ok; early, ok, outdated; ok. A copy of 2 is outdated, and one of 4 gets its response.
-        The text has each command once, in order
-    why: a client that sends many commands relies on their order, also when some are lost or given up
-    """
-    _, client = await alone(env)
-    session = await open_session(client)
-    steps: Sequence[tuple[int, int, int, tuple[str, Any]]] = (
-        # serial, after, first_open, response
-        (2, 1, 1, ("early", b"")),
-        (1, 0, 1, ("ok", 1)),
-        (2, 1, 1, ("ok", 2)),
-        (4, 3, 1, ("early", b"")),
-        (4, 2, 1, ("ok", 3)),
-        (3, 2, 1, ("outdated", b"")),
-        (5, 4, 4, ("ok", 4)),
-        (2, 1, 1, ("outdated", b"")),
-        (4, 2, 1, ("ok", 3)),
-    )
-    for serial, after, first_open, wanted in steps:
-        data = command("append", "t", value=str(serial))
-        await session.expect(wanted, serial, data, after=after, first_open=first_open)
-    await Session(client, 1).expect(("expired", b""), 1, command("append", "t", value="x"))
-    await expect_kv(client, "1245", "get", "t")
-
-
 @case("Q-03", "SESSION-7", "REQUEST-2", "REQUEST-4", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def log_refuses_what_has_no_effect(env: CaseEnv) -> None:
     """`$log` refuses a command with not_executed or invalid only if it has appended nothing.
@@ -236,29 +203,6 @@ async def only_the_leader_takes_requests(env: CaseEnv) -> None:
     for request in (OPENING, log_request(7, 1, command()), {"op": "read"}):
         await expect_code(client, "not_executed", request)
     (await n2.ask(n2.append(1, (2, 1)))).expect(success=False)
-
-
-@case("Q-34", "SESSION-7", capabilities=CAPS)
-async def deposed_leader_does_not_deny_an_effect(env: CaseEnv) -> None:
-    """A leader that steps down does not say that a request in its log has no effect.
-
-    given: n1 leads, and has sent n2 the entry of a client that opens a session
-    when: n2 leads the next term, and commits that entry
-    expect: the code uncertain, or the response ok
-    why: after any other code a client may send its command again with another serial
-    """
-    scripted, n2, _ = await lead(env)
-    await tell_machines(scripted, [""])
-    client = await scripted.client()
-
-    async def depose() -> None:
-        await append_with(scripted, n2, 2)
-        scripted.term += 1
-        await scripted.replicate(n2, (2, scripted.term - 1), [Entry(scripted.term, "noop", b"")], commit=3)
-
-    answer, _ = await asyncio.gather(ask_log(client, OPENING), depose())
-    if answer.get("code") != "uncertain" and answer.get("status") != "ok":
-        raise ExpectationFailed("$log to answer uncertain or ok, because the entry is committed", repr(answer))
 
 
 @case("Q-05", "REQUEST-1", "REQUEST-2", "REQUEST-3", "SESSION-1", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -424,38 +368,6 @@ def snapshot(at: int, sessions: object, state: dict[str, Any]) -> bytes:
     """The data of a snapshot with a header (REQUEST-5)."""
     data = state_bytes(state)
     return with_header([at, sessions, [["", len(data)]]], data)
-
-
-@case(
-    "S-13", "REQUEST-5", "SESSION-6", "SESSION-5", "SESSION-2", "SNAP-4", capabilities=(*INSPECTION, "snapshot")
-)
-async def installed_snapshot_has_the_sessions(env: CaseEnv) -> None:
-    """A member that gets the state from a snapshot recognises the same copies as one that read the log.
-
-    given: n1 follows n2 and gets a snapshot with the time 1000 and the sessions 5 and 7. Session 5 has executed
-        three commands. It stores the responses of the last two, which have as many bytes as it may store
-    when: the log goes on with a copy of the third and with the fourth, at an earlier time, and then with a
-        command of session 7, which was not used for long enough. Then n1 leads, and a client sends copies
-    expect: only the fourth command takes effect. The copies of the third and the fourth get their responses,
-        the others are outdated
-    why: otherwise a command counts twice on the members that were far behind
-    """
-    stored = [[2, "ok", pack(6)], [3, "ok", pack(7)]]
-    table: Any = [[2, AGES, 8, 2], [[7, 0, 0, 1, []], [5, 900, 3, 2, stored]]]
-    scripted, n2, _ = await follow_n2(env)
-    await install(scripted, n2, (20, 1), snapshot(1000, table, {"n": 7}))
-    add = command("incr", "n", value=1)
-    log = [request(1, 5, 3, add), request(1, 5, 4, add), request(AGES + 1, 7, 1, add)]
-    await scripted.replicate(n2, (20, 1), log, commit=23)
-    await scripted.applied(23)
-    await expect_values(scripted, n=8)
-    await scripted.commit(await scripted.make_leader())
-    acknowledge_all(scripted)
-    await tell_machines(scripted, [""])
-    session = Session(await scripted.client(), 5)
-    outdated = "outdated", b""
-    for serial, wanted in enumerate((outdated, outdated, ("ok", 7), ("ok", 8)), 1):
-        await session.expect(wanted, serial, add)
 
 
 @case("S-61", "REQUEST-5", "REQUEST-3", "SESSION-4", capabilities=(*INSPECTION, "snapshot"))

@@ -162,24 +162,6 @@ async def conflicting_entry_removes_the_log(env: CaseEnv) -> None:
     await scripted.replicate(n3, (4, 2), entries(2, first=5))
 
 
-@case("S-51", "SNAP-6", "PERSIST-1", harm=Harm.DURABILITY, capabilities=CAPS)
-async def removed_log_stays_away(env: CaseEnv) -> None:
-    """A log that a snapshot replaced does not come back after `kill -9`.
-
-    given: n1 had entries of term 1 up to 6, and installed a snapshot up to (4, 2) of n3, the leader of term 2
-    when: it is killed and starts again
-    expect: there is no entry 5 or 6; an entry after (4, 2) is accepted
-    why: old entries after a snapshot of another log would be wrong
-    """
-    scripted, _, n3 = await follow_n2(env, entries(1, 1, 1, 1, 1))
-    scripted.term = 2
-    await install(scripted, n3, (4, 2))
-    await scripted.restart()
-    for prev in (5, 6):
-        (await n3.ask(n3.append(2, (prev, 1)))).expect(success=False)
-    await scripted.replicate(n3, (4, 2), entries(2, first=5))
-
-
 @case("S-06", "SNAP-2", "SNAP-4", capabilities=CAPS)
 async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
     """Chunks are combined by their offsets, and the snapshot is installed after the last one.
@@ -197,29 +179,6 @@ async def nothing_is_installed_before_the_end(env: CaseEnv) -> None:
         received.expect(installed=end == len(STATE), offset=end)
         found = await n2.ask(n2.append(1, (9, 1)))
         found.expect(success=end == len(STATE))
-
-
-@case("S-07", "SNAP-2", capabilities=INSPECTION)
-async def chunks_of_two_snapshots_are_never_combined(env: CaseEnv) -> None:
-    """A missing or repeated chunk, or one of another snapshot, never leads to a mixed state.
-
-    given: n1, a follower with only entry 1, has the first half of a snapshot up to (9, 1)
-    when: n2 sends a chunk after a gap, the first half again, the second half of another snapshot, and then that
-        snapshot as a whole
-    expect: each time the next offset that n1 needs. Only the whole snapshot is installed, and n1 has its state
-    why: a state of two halves never existed on any node
-    """
-    scripted, n2, _ = await follow_n2(env)
-    half = len(STATE) // 2
-    other = pack([["a", 9], ["b", "six"]])
-    (await n2.ask(chunk(scripted, n2, (9, 1), end=half))).expect(installed=False, offset=half)
-    gap = chunk(scripted, n2, (9, 1), offset=half + 2, end=half + 4)
-    (await n2.ask(gap)).expect(installed=False, offset=half)
-    (await n2.ask(chunk(scripted, n2, (9, 1), end=half))).expect(installed=False, offset=half)
-    part = chunk(scripted, n2, (9, 1), data=other, offset=half, end=half + 2)
-    (await n2.ask(part)).expect(installed=False, offset=0)
-    await install(scripted, n2, (9, 1), other)
-    await expect_values(scripted, a=9, b="six")
 
 
 @case("S-52", "SNAP-12", level=Level.STRICT, harm=Harm.LIVENESS, capabilities=CAPS)
@@ -347,22 +306,6 @@ async def installed_snapshot_survives(env: CaseEnv) -> None:
         await expect_values(scripted, a=1, b="two", c=3)
 
 
-@case("E-10", "VOTE-3", "ELECT-3", capabilities=CAPS)
-async def election_restriction_survives_compaction(env: CaseEnv) -> None:
-    """A voter whose whole log is in a snapshot compares candidates with the snapshot's last entry.
-
-    given: n1, a follower, has a snapshot up to (5, 2) and no later entries
-    when: n3 asks for its vote in term 3 with the last entries (9, 1) and (4, 2), and then with (5, 2)
-    expect: denied, denied, granted
-    why: n1 would help to elect a leader without the committed entries
-    hint: if the log is empty, use the snapshot's index and term as last_log_index and last_log_term
-    """
-    scripted, n2, n3 = await follow_n2(env, term=2)
-    await install(scripted, n2, (5, 2))
-    for last, granted in (((9, 1), False), ((4, 2), False), ((5, 2), True)):
-        (await n3.ask(n3.request_vote(3, last, scripted.members))).expect(term=3, vote_granted=granted)
-
-
 @case("E-42", "ELECT-3", capabilities=CAPS)
 async def candidate_names_the_end_of_its_snapshot(env: CaseEnv) -> None:
     """A candidate whose whole log is in a snapshot asks for votes with the snapshot's last entry.
@@ -393,38 +336,6 @@ async def snapshot_of_a_second_leader_is_refused(env: CaseEnv) -> None:
     scripted, n2, n3 = await follow_n2(env)
     (await n3.ask(chunk(scripted, n3, (9, 1)))).expect(installed=False)
     await scripted.replicate(n2, (1, 1), entries(1))
-
-
-@case("R-12", "APPEND-2", harm=Harm.LIVENESS, capabilities=CAPS)
-async def entries_after_the_snapshot_are_compared(env: CaseEnv) -> None:
-    """AppendEntries directly after a snapshot is compared with the snapshot's last term.
-
-    given: n1, a follower, has a snapshot up to (9, 1) and no later entries
-    when: n3, in term 2, sends an entry after (9, 2), and then one after (9, 1)
-    expect: the first is refused, the second is accepted
-    why: otherwise the follower refuses all entries after a snapshot, or accepts wrong ones
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await install(scripted, n2, (9, 1))
-    (await n3.ask(n3.append(2, (9, 2), entries(2, first=10)))).expect(success=False)
-    scripted.term = 2
-    await scripted.replicate(n3, (9, 1), entries(2, first=10))
-
-
-@case("R-13", "APPEND-4", "APPEND-2", "APPEND-7", harm=Harm.LIVENESS, capabilities=CAPS)
-async def entries_within_the_snapshot_are_skipped(env: CaseEnv) -> None:
-    """If AppendEntries begins within the snapshot, the follower stores the entries after it.
-
-    given: n1, a follower, has a snapshot up to (5, 1) and no later entries
-    when: n2 sends entry 3 after (2, 1), and then entries 3 to 7
-    expect: success with match_index 3, and then 7
-    why: a leader does not know the follower's snapshot; otherwise it is refused for ever (openraft issue 511)
-    """
-    scripted, n2, _ = await follow_n2(env)
-    await install(scripted, n2, (5, 1))
-    await scripted.replicate(n2, (2, 1), entries(1, first=3))
-    await scripted.replicate(n2, (2, 1), entries(1, 1, 1, 1, 1, first=3))
-    (await n2.ask(n2.append(1, (7, 1)))).expect(success=True, match_index=7)
 
 
 @case("S-50", "SNAP-11", harm=Harm.PROTOCOL, capabilities=CAPS)

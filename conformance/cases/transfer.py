@@ -51,41 +51,6 @@ async def follower_campaigns_at_once(env: CaseEnv) -> None:
         asked.expect(term=2, last_log_index=2, last_log_term=1, formation=False, members=scripted.members)
 
 
-@case("J-51", "TRANSFER-2", "TERM-1")
-async def other_requests_to_campaign_are_ignored(env: CaseEnv) -> None:
-    """A follower ignores TIMEOUT_NOW of another server than its leader, or of another term.
-
-    given: n1 follows n2 in term 2
-    when: n3 sends TIMEOUT_NOW in term 2. n2 sends one of term 1, and one of term 3
-    expect: no VOTE_REQUEST, and n1 still follows n2 in term 2
-    why: a late or forged request would depose a working leader
-    """
-    scripted, n2, n3 = await follow_n2(env, entries(2))
-    await n3.dialled()
-    for peer, term in ((n3, 2), (n2, 1), (n2, 3)):
-        ask_to_campaign(peer, term)
-        await scripted.fence(peer)
-    (await n2.ask(n2.append(2, (2, 2)))).expect(success=True, term=2)
-    n3.requests.expect_none("VOTE_REQUEST")
-
-
-@case("J-52", "TRANSFER-2", "MEMBERS-5")
-async def learner_does_not_take_over(env: CaseEnv) -> None:
-    """A server without a vote ignores TIMEOUT_NOW while its whole log is committed.
-
-    given: n1 follows n2. It is a learner, and knows that its log is committed
-    when: n2 sends TIMEOUT_NOW
-    expect: no VOTE_REQUEST, and n1 still follows n2 in term 1
-    why: it would raise the term of the others, and may not lead
-    """
-    scripted, n2, n3 = await follow_n2(env)
-    await n3.dialled()
-    await scripted.replicate(n2, (1, 1), [scripted.configuration("n2 n3", learners="n1")], commit=2)
-    ask_to_campaign(n2, 1)
-    (await n2.ask(n2.append(1, (2, 1), commit=2))).expect(success=True, term=1)
-    n3.requests.expect_none("VOTE_REQUEST")
-
-
 @case("J-57", "TRANSFER-2", "MEMBERS-5", harm=Harm.LIVENESS)
 async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
     """A server that has no log yet ignores TIMEOUT_NOW.

@@ -70,7 +70,7 @@ def test_each_fake_node_with_a_golden_text_is_run() -> None:
     ("name", "states"),
     [
         ("always_grants", {"E-01": "PASS", "E-06": "FAIL"}),
-        ("ignores_sigterm", {"E-01": "PASS", "E-03": "PASS"}),
+        ("ignores_sigterm", {"E-01": "PASS", "R-01": "PASS"}),
     ],
 )
 def test_a_run_ends_with_the_status_of_its_worst_case(
@@ -174,7 +174,7 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
 ) -> None:
     node = fake_node("ignores_sigterm")
     command = suite(
-        "run", "E-01", "R-26", "--workers", workers, "--scale", "5", f"--out={tmp_path}", "--", *node
+        "run", "E-01", "R-25", "--workers", workers, "--scale", "5", f"--out={tmp_path}", "--", *node
     )
     command = [sys.executable, "-c", STARTS[where], *command]
     with marked() as mark:
@@ -186,8 +186,8 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
             text=True,
             start_new_session=True,
         ) as process:
-            # R-26 waits for a leader that this node never becomes, far longer than a test may.
-            trace = tmp_path / "cases" / "R-26" / "wire.jsonl"
+            # R-25 waits for a leader that this node never becomes, far longer than a test may.
+            trace = tmp_path / "cases" / "R-25" / "wire.jsonl"
             until(lambda: trace.exists() and '"from": "n1"' in trace.read_text(), "a word of the node")
             assert any("ignores_sigterm" in command for command in strays_of(mark))
             if number == signal.SIGINT:
@@ -197,7 +197,7 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
             out, err = process.communicate(timeout=30)
         until(lambda: not strays_of(mark), "the end of all processes", 10)
     assert process.returncode == (-9 if number == signal.SIGKILL else 130)
-    assert json.loads((tmp_path / "cases" / "R-26" / "case.json").read_text())["outcome"] is None
+    assert json.loads((tmp_path / "cases" / "R-25" / "case.json").read_text())["outcome"] is None
     if number != signal.SIGKILL:
         assert "conformance: interrupted after" in err
         assert "Traceback" not in out + err
@@ -208,7 +208,7 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
 @pytest.mark.needs("proc")
 @pytest.mark.timeout(120)
 def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
-    command = suite("run", "E-01", "R-26", "--workers", "2", "--scale", "5", f"--out={tmp_path}", "--")
+    command = suite("run", "E-01", "R-25", "--workers", "2", "--scale", "5", f"--out={tmp_path}", "--")
     with marked() as mark:
         with subprocess.Popen(
             [*command, *fake_node("ignores_sigterm")],
@@ -217,7 +217,7 @@ def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
             stderr=subprocess.PIPE,
             text=True,
         ) as process:
-            trace = tmp_path / "cases" / "R-26" / "wire.jsonl"
+            trace = tmp_path / "cases" / "R-25" / "wire.jsonl"
             until(lambda: trace.exists() and '"from": "n1"' in trace.read_text(), "a word of the node")
             for worker in (tmp_path / ".work").glob("*.worker"):
                 os.kill(int(worker.stem), signal.SIGKILL)
@@ -226,7 +226,7 @@ def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
         assert strays_of(mark) == []
     assert process.returncode == 3
     assert "the suite failed" in out
-    assert "conformance: R-26: worker 'gw" in err
+    assert "conformance: R-25: worker 'gw" in err
     assert "had to be ended after the run: " in err
 
 

@@ -23,7 +23,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], str]:
 
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("id", ["F-01", "F-13", "D-10", "E-03", "E-06", "R-06", "R-22", "R-51", "P-03", "K-06"])
+@pytest.mark.parametrize("id", ["F-01", "F-13", "D-10", "E-02", "E-06", "R-06", "R-22", "R-51", "P-03", "K-06"])
 def test_it_passes_what_every_node_must(run: Callable[[str], str], id: str) -> None:
     assert run(id) == "PASS"
 
