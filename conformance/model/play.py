@@ -227,6 +227,8 @@ class Play:
         leadership = ask.leadership
         if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:
             return
+        if ask.read is not None and not self.may_step_down:
+            return  # it may give up a read that has waited long
         if answer.get("code") == "not_leader" and self.server.role == "leader" and not self.in_flight:
             self.steps_down()
 
