@@ -32,7 +32,7 @@ LEADING: Final = {
     "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
     "straggle": 0.8,
 }  # fmt: skip
-TIMERS: Final = {"timeout": 3, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
+TIMERS: Final = {"timeout": 6, "straw_poll": 5, "check_quorum": 1.5, "ballot": 1, "pre_vote": 2, "rival": 1}
 
 
 @case("Z-01", "APPEND-3", "APPEND-5", "VOTE-3", "SNAP-2", "PERSIST-1", seconds=SECONDS, takes=60)
@@ -68,7 +68,7 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     expect: elections and leaderships begin and end as conformance/model/server.py says
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 6), (CAMPAIGNING, 5), (TIMERS, 4), (LEADING, 2)], sessions=1, pace=8)
+    await Search(env).run([(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], sessions=1, pace=8)
 
 
 @case("Z-04", "COMMIT-3", "SESSION-2", "SESSION-6", "REQUEST-3", "SNAP-8", seconds=SECONDS, takes=60)

@@ -39,6 +39,9 @@ SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "command": ("minority", "", ""),
     "change": ("minority", "quorum", "answer", ""),
     "void_answer": ("minority", "", ""),
+    "straggle": ("higher_term", "higher_term", "reconnect", ""),
+    "timeout": ("rival usurp", "usurp rival", "late", "stray_timeout_now", ""),
+    "straw_poll": ("rival", "usurp", "pre_vote", ""),
 }
 """One of these sequences follows a step. They are the events that show what a node has got wrong in it."""
 

@@ -304,7 +304,7 @@ async def timeout(play: Play, dice: Dice) -> None:
     if not play.stage.is_hasty or server.role == "leader":
         return
     await play.linger(election * dice.pick("before", 0, 0.7, 0.7, 1.3))
-    step = dice.pick("restart", following.append, following.append, following.vote, following.snapshot)
+    step = dice.pick("restart", following.append, following.probe, following.vote, following.snapshot)
     if step is not following.snapshot or "snapshot" in play.caps:
         await step(play, dice)
     await play.finish()
@@ -355,7 +355,10 @@ async def higher_term(play: Play, dice: Dice) -> None:
     asked = [it for it, _ in play.asked if it.kind != "TIMEOUT_NOW" and play.stage.is_ours(it.connection)]
     if not asked:
         return
-    received = dice.pick("request", *asked[-8:], asked[0])
+    latest = {it.kind: it for it in asked}  # so that rare kinds are answered, too
+    received = dice.pick(
+        "request", *latest.values(), *latest.values(), dice.pick("recent", *asked[-8:]), asked[0]
+    )
     peer, term = play.sender(received), play.server.term + dice.pick("by", 1, 1, 3)
     refusal: dict[str, object] = {"vote_granted": False}
     if received.kind == "APPEND_ENTRIES_REQ":

@@ -92,6 +92,14 @@ async def append(play: Play, dice: Dice) -> None:
     await _send(play, dice, peer, entries_request(peer, reign, max(0, min(prev, last)), count))
 
 
+async def probe(play: Play, dice: Dice) -> None:
+    """A leader asks for an entry that the node lacks."""
+    peer, reign = await leader(play, dice)
+    while shared(reign.log, play.server.log) == len(reign.log):
+        reign.log += (Entry(reign.term, "noop", b""),)
+    await _send(play, dice, peer, entries_request(peer, reign, len(reign.log), 0))
+
+
 async def replicate(play: Play, dice: Dice) -> None:
     """A leader brings the node up to date, and often commits all of it."""
     peer, reign = await leader(play, dice, change=0.1)
