@@ -38,6 +38,7 @@ KINDS: Final = {
         *map(Kind, (leading.backlog, leading.check_quorum, following.overthrow, following.challenge)),
         *map(Kind, (following.reconfigure, campaigning.split_vote)),
         Kind(leading.straggle, ("snapshot", "introspect")),
+        Kind(following.supplant, ("snapshot",)),
         Kind(leading.execute, ("sessions",)),
         Kind(leading.change, ("members",)),
         Kind(leading.transfer, ("members",)),

@@ -158,6 +158,18 @@ async def snapshot(play: Play, dice: Dice) -> None:
             return
 
 
+async def supplant(play: Play, dice: Dice) -> None:
+    """A leader with the shortest possible log replaces all that is not committed, by a snapshot."""
+    await play.calm_down()
+    peer, world = speaker(play, dice), play.world
+    reign = world.elect(dice, play.server.term + 1, peer.node_id, world.committed)
+    play.send(peer, peer.append(reign.term, (0, 0)))
+    await play.finish()
+    world.commit(reign, len(reign.log))
+    reign.snapshot, reign.offset = len(reign.log), 0
+    await snapshot(play, dice)
+
+
 def vote_request(play: Play, dice: Dice, peer: Peer, *, pre: bool) -> Message:
     """A candidate whose log is about as up to date as the node's, or as the node's once was."""
     server = play.server
