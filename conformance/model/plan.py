@@ -37,7 +37,8 @@ SEQUELS: Final[Mapping[str, Sequence[str]]] = {
     "backlog": ("minority overthrow minority", "minority overthrow minority", "quorum", "overthrow"),
     "read": ("minority", "answer", "", ""),
     "command": ("minority", "", ""),
-    "change": ("minority", "quorum", "answer", ""),
+    "change": ("minority", "quorum", "answer", "read minority", "command answer answer", ""),
+    "quorum": ("change read minority", "", "", "", ""),
     "void_answer": ("minority", "", ""),
     "reconfigure": (
         "reconfigure supplant ballot",
