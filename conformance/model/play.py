@@ -117,6 +117,8 @@ class Play:
         """Requests of the leader that continue entries which the model has not seen yet."""
         self._seqs = set[int]()
         self._inspected: object = None
+        self._unsure: list[Ask] = []
+        """Asks that ended without an outcome. Their entries may be in the node's log, and in no request."""
 
     def tell(self, text: str, about: Message | None = None) -> None:
         """Adds a sentence to the story. It ends with the message, if there is one."""
@@ -225,6 +227,8 @@ class Play:
     def _read_reply(self, ask: Ask, answer: dict[str, Any]) -> None:
         check_answer(self.server, ask, answer)
         leadership = ask.leadership
+        if answer.get("code") == "uncertain" or answer.get("result") == "uncertain":
+            self._unsure.append(ask)
         if leadership is None or leadership is not self.leadership or leadership.is_asked_to_transfer:
             return
         if ask.read is not None and not self.may_step_down:
@@ -416,7 +420,8 @@ class Play:
         log = self.server.log
         members = configuration(log)
         is_due = (members.outgoing or members.newcomers) and configuration_index(log) <= self.server.commit_max
-        waiting = [ask for ask in self.asks.values() if ask.read is None and ask.leadership is self.leadership]
+        asks = [*self.asks.values(), *self._unsure]
+        waiting = [ask for ask in asks if ask.read is None and ask.leadership is self.leadership]
         return bool(is_due or self._early) or not all(ask.is_appended(log) for ask in waiting)
 
     async def calm_down(self) -> None:
