@@ -479,6 +479,7 @@ async def heartbeats_are_answered_during_a_sync(env: CaseEnv) -> None:
         n3.request(n3.append(2, (3, 1), entries(2, 2, first=4)))
         await n3.raft.ping()
         await client.value("$sleep", 0.1)  # the write of term 2 begins
-        early = await n3.ask(n3.append(2, (5, 2)))
+        beat = n3.request(n3.append(2, (5, 2)))
+        early = await n3.raft.receive("APPEND_ENTRIES_RES", seq=beat)
         early.expect(term=1, request_term=2, success=True, match_index=3)
     await n3.raft.receive("APPEND_ENTRIES_RES", seq=early["seq"], term=2, success=True, match_index=5)
