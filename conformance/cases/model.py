@@ -18,7 +18,7 @@ SECONDS: Final = 150.0
 FOLLOWING: Final = {
     "append": 10, "replicate": 2.5, "snapshot": 3, "vote": 4, "pre_vote": 1.5, "rival": 1.5, "late": 2,
     "compact": 1.5, "usurp": 0.5, "contradict": 0.7, "stray_timeout_now": 0.6, "misdirected": 0.3,
-    "higher_term": 0.4, "restart": 0.5, "crash": 0.15, "tear": 0.4, "reconnect": 0.1, "flurry": 0.8,
+    "higher_term": 0.4, "restart": 0.5, "crash": 0.15, "tear": 0.4, "reconnect": 0.1, "flurry": 2,
     "overthrow": 1, "challenge": 0.5, "reconfigure": 0.6, "supplant": 0.3,
 }  # fmt: skip
 CAMPAIGNING: Final = {
