@@ -53,7 +53,7 @@ class Leadership:
         self.match = Counter[Server]()
         """What each follower has acknowledged in this term."""
         self.answered = Counter[Server]()
-        """The number of the last AppendEntries that each follower has answered."""
+        """The number of the last request that each follower has answered."""
         self.told = Counter[Server]()
         """The commit index that each follower knows."""
         self.removed: dict[Server, int] = {}
@@ -69,7 +69,7 @@ class Leadership:
     # What the followers answer
 
     def on_answer(self, follower: Server, number: int, match: int = 0) -> None:
-        """An answer to the AppendEntries with this number; to a snapshot, the number is 0."""
+        """An answer to the request with this number."""
         self.answered[follower] = max(self.answered[follower], number)
         self.match[follower] = max(self.match[follower], match)  # LEADER-6
         self._advance()

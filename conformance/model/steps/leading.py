@@ -60,7 +60,7 @@ def _reply(play: Play, leadership: Leadership, peer: Peer, *, is_partial: bool =
     number, request = follower.open.pop(0)
     if request.kind == "INSTALL_SNAPSHOT_REQ":
         fields = _take_chunk(play, leadership, follower, request)
-        leadership.on_answer(peer.server, 0, request["last_included_index"] * fields["installed"])
+        leadership.on_answer(peer.server, number, request["last_included_index"] * fields["installed"])
     elif term_at(follower.log, prev := request["prev_log_index"]) != request["prev_log_term"]:
         has_hints = Dice(play.plan.seed, peer.node_id).chance("hints", 0.7)
         fields = {"success": False, "match_index": 0, **(_hints(follower.log, prev) if has_hints else {})}
