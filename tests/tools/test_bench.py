@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -13,12 +14,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from bench import compare, systems
-from bench.chart import chart_of
-from bench.cli import main, parse
+from bench import compare, counters, systems, targets
+from bench.chart import chart_of, sections_in, sections_of
+from bench.cli import Run, main, parse
 from bench.results import Quartiles, Result
 from bench.table import factor, shown, table_of
-from bench.worker import Sample
+from bench.worker import Request, Roles, Sample
 from tests.support import ROOT
 
 COMMAND = [sys.executable, str(ROOT / "tools" / "bench")]
@@ -71,15 +72,63 @@ def test_the_table_has_a_line_for_each_system() -> None:
 
 def test_the_chart_shows_the_fastest_first() -> None:
     """And is valid XML, whatever the names are."""
-    root = ElementTree.fromstring(chart_of([RESULT], ["a < b"]))
+    root = ElementTree.fromstring(chart_of(sections_of([RESULT], lambda _: ["a < b"])))
     texts = [text.text for text in root.iter("{http://www.w3.org/2000/svg}text")]
     assert texts == ["append_command, 64 at a time", "Casty", "200", "etcd & co", "100", "a < b"]
+
+
+def test_a_run_of_one_group_keeps_the_others_in_the_chart(tmp_path: Path) -> None:
+    """The group `client` comes first, and its measurement of execute does not replace the group `log`."""
+    file = tmp_path / "a.svg"
+    file.write_bytes((ROOT / "casty" / "docs" / "figures" / "speed.svg").read_bytes())
+    before = sections_in(file.read_text(encoding="utf-8"))
+    run = Run(parse(["client"]))
+    run.results = [Result("client", "add", 1, RESULT.samples), Result("log", "execute", 1000, RESULT.samples)]
+    run.draw(file)
+    after = sections_in(file.read_text(encoding="utf-8"))
+    assert list(after) == ["client", "local", "remote", "log"]
+    assert after == before | {"client": after["client"]}
+    assert list(after["client"]["panels"].values()) == [{"Casty": 200, "etcd & co": 100}]
+
+
+def test_a_target_is_met_missed_or_not_measured() -> None:
+    samples = {"Casty": [sample(400)], "PostgreSQL": [sample(100)], "least work": [sample(2000)]}
+    figures = list(targets.ratios_of([Result("client", "add", 64, samples)]))
+    assert [figure.value for figure in figures] == [4, 0.2, None, None, None]
+    assert [str(figure).rpartition(": ")[2] for figure in figures[:3]] == ["met", "MISSED", "not measured"]
+
+
+@pytest.mark.parametrize("work", ["add", "add_to_one", "query"])
+@pytest.mark.parametrize("amount", [0, 2])
+def test_a_lost_or_repeated_increment_fails_the_measurement(work: str, amount: int) -> None:
+    totals = [0] * counters.KEYS
+
+    async def add(key: int) -> None:
+        totals[key] += 1
+
+    async def read(key: int) -> int:
+        return totals[key]
+
+    async def servers() -> Roles:
+        return {}
+
+    async def measure() -> None:
+        measured = counters.Counters(add, read, servers)
+        request = Request(work=work, batch=5, in_flight=1, seconds=0)
+        await measured.measure(request)
+        assert sum(totals) == counters.KEYS + (0 if work == "query" else 5)
+        for key in range(counters.KEYS) if work == "query" else [-1]:
+            totals[key] += amount - 1
+        with pytest.raises(RuntimeError, match=f"is {amount} after 1 increments"):
+            await measured.measure(request)
+
+    asyncio.run(measure())
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["nothing"], "no group 'nothing'; expected local, remote, log"),
+        (["nothing"], "no group 'nothing'; expected client, local, remote, log"),
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
@@ -107,8 +156,9 @@ def test_each_system_has_a_module_with_its_groups() -> None:
         assert system.groups
         for group in system.groups:
             assert f"async def {group}(options: Options)" in text
+            works = Path(counters.__file__).read_text(encoding="utf-8") if group == "client" else text
             for operation in compare.GROUPS[group]:
-                assert (f'"{operation.name}"' in text) != (operation.name in system.lacks), (system, operation)
+                assert (f'"{operation.name}"' in works) != (operation.name in system.lacks), (system, operation)
 
 
 @pytest.mark.slow
@@ -122,15 +172,19 @@ def test_a_short_run_measures_everything(
     for variable in ("PYTHONPATH", "PYTHONSAFEPATH", "TMPDIR"):
         monkeypatch.setenv(variable, os.environ.get(variable, ""))  # `main` sets them for its processes
     arguments = ["--rounds", "1", "--tls", "--json", str(tmp_path / "a.json"), "--svg", str(tmp_path / "a.svg")]
-    assert (main(arguments), capfd.readouterr().err) == (0, "")
+    assert (main([*arguments, "--clients", "3"]), capfd.readouterr().err) == (0, "")
     told: dict[str, Any] = json.loads((tmp_path / "a.json").read_text(encoding="utf-8"))
     measured = {(each["group"], each["work"], each["in_flight"]) for each in told["results"]}
     assert measured == {(g, each.name, each.in_flight) for g, all_ in compare.GROUPS.items() for each in all_}
     for each in told["results"]:
         assert set(each["systems"]) == {"Casty", "least work"}
         assert all(one["operations_per_second"]["median"] > 0 for one in each["systems"].values())
-        roles = {"local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
+        roles = (
+            {"client": 3, "local": 1, "remote": 2, "log": 2}[each["group"]] if sys.platform == "linux" else 1
+        )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
+    known = [each["value"] is not None for each in told["targets"]]
+    assert known == [False, True, False, True, False, sys.platform == "linux"]
     ElementTree.parse(tmp_path / "a.svg")
 
 
@@ -152,7 +206,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
 def test_an_interrupted_run_keeps_what_it_has(tmp_path: Path) -> None:
     """Ctrl-C ends it with status 130, and the file has the operations that were measured."""
     file = tmp_path / "a.json"
-    command = [*COMMAND, "--rounds", "1", "--json", str(file)]
+    command = [*COMMAND, "local", "remote", "log", "--rounds", "1", "--json", str(file)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, encoding="utf-8") as run:
         assert run.stdout is not None
         assert "local send" in "".join(run.stdout.readline() for _ in range(2))

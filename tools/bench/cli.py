@@ -14,11 +14,11 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from bench import replicated
-from bench.chart import chart_of
+from bench import replicated, targets
+from bench.chart import chart_of, sections_in, sections_of
 from bench.compare import GROUPS, Comparison
-from bench.results import Result
-from bench.systems import CASTY, LEAST, PEERS, ROOT, System, version_of
+from bench.results import Figure, Result
+from bench.systems import CASTY, LEAST, PEERS, ROOT, MissingError, System, version_of
 from bench.table import table_of
 from bench.worker import Options
 from casty_console import complain, program
@@ -30,9 +30,13 @@ NAMES: Final = (*GROUPS, "replicated")
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside the least work that each operation needs and other projects (--peers).
 
+  client   increments and queries of counters, from one client process to a durable cluster
   local    send, ask and spawn in one process
   remote   ask between two processes
   log      append_command, execute and read_barrier on the leader of a cluster
+
+The group `client` checks all counters after each measurement. It ends with its targets, for which it also
+measures execute on the leader and idle clients (one second a round). Add --peers=postgres,etcd for all targets.
 
 The group `replicated` runs only if you name it, and takes some minutes. It measures the memory, snapshots,
 tables and timers of replicated actors, and compares them with their targets.
@@ -69,10 +73,21 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         metavar="N",
         help="how many replicated actors; a tenth as many rows and timers (default: %(default)s)",
     )
+    add(
+        "--clients",
+        type=positive,
+        default=targets.IDLE_CLIENTS,
+        metavar="N",
+        help="how many idle clients (default: %(default)s)",
+    )
     add("--tls", action="store_true", help="encrypt the connections; not with --peers")
-    add("--uvloop", action="store_true", help="run Casty and the least work on uvloop")
+    add(
+        "--uvloop",
+        action="store_true",
+        help="run Casty, the least work and the clients of etcd and PostgreSQL on uvloop",
+    )
     add("--json", type=Path, metavar="FILE", help="write all samples to this file")
-    add("--svg", type=Path, metavar="FILE", help="draw the results into this file")
+    add("--svg", type=Path, metavar="FILE", help="draw the results into this file; other groups in it are kept")
     parsed = parser.parse_args(arguments)
     if unknown := [group for group in parsed.groups if group not in NAMES]:
         parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
@@ -112,19 +127,38 @@ class Run:
         self.parsed = parsed
         self.systems = (CASTY, LEAST, *parsed.peers)
         self.results: list[Result] = []
-        self.figures: list[replicated.Figure] = []
+        self.figures: list[Figure] = []
+        self.targets: list[Figure] = []
 
     async def measure(self) -> None:
         folder = str(ROOT / "conformance" / "certificates") if self.parsed.tls else ""
         command = {"op": "put", "key": "key-000001", "value": "x" * self.parsed.command}
-        options = Options(nodes=self.parsed.nodes, command=command, tls=folder, uvloop=self.parsed.uvloop)
-        for group in self.parsed.groups or GROUPS:
+        nodes, rounds, groups = self.parsed.nodes, self.parsed.rounds, self.parsed.groups or GROUPS
+        options = Options(
+            nodes=nodes, command=command, tls=folder, uvloop=self.parsed.uvloop, clients=self.parsed.clients
+        )
+        for group in groups:
             if group in GROUPS:
-                await Comparison(group, self.parsed.rounds, complain).run(self.systems, options, self.show)
+                await Comparison(group, GROUPS[group], rounds, complain).run(self.systems, options, self.show)
             else:
-                await replicated.measure(self.parsed.actors, self.parsed.nodes, self.parsed.rounds, self.note)
+                await replicated.measure(self.parsed.actors, nodes, rounds, self.note)
+        if "client" in groups:
+            if "log" not in groups:
+                execute = [each for each in GROUPS["log"] if (each.name, each.in_flight) == ("execute", 1000)]
+                await Comparison("log", execute, rounds, complain).run((CASTY, LEAST), options, self.show)
+            await self._measure_targets(options)
 
-    def note(self, figure: replicated.Figure) -> None:
+    async def _measure_targets(self, options: Options) -> None:
+        self.targets += targets.ratios_of(self.results)
+        print("", *self.targets, sep="\n", flush=True)
+        try:
+            self.targets.append(await targets.idle_clients(options, min(self.parsed.rounds, 30)))
+        except MissingError as error:
+            complain(f"the idle clients are left out: {error}")
+        else:
+            print(self.targets[-1], flush=True)
+
+    def note(self, figure: Figure) -> None:
         self.figures.append(figure)
         print(figure, flush=True)
 
@@ -135,17 +169,33 @@ class Run:
     def notes(self) -> list[str]:
         """What the systems are, and what differs from Casty."""
         peers = [system for system in self._measured() if system.note]
-        return [f"{peer.name}, version {version_of(peer)}: {peer.note}" for peer in peers]
+        return [
+            f"{peer.name}, version {version_of(peer)}: {peer.note}" for peer in peers
+        ] + self._client_notes()
 
-    def chart_notes(self) -> list[str]:
-        """How the figures in the chart were measured, and what the other logs do differently."""
-        machine = f"{os.cpu_count()} cores and Python {platform.python_version()}"
-        logs = [system for system in self._measured() if "log" in system.groups and system.note]
-        lines = [f"Operations a second, on one machine with {machine}. A log has {self.parsed.nodes} nodes"]
+    def chart_notes(self, group: str) -> list[str]:
+        """How the figures of a group were measured, and what the other systems do differently."""
+        machine = f"one machine with {os.cpu_count()} cores and Python {platform.python_version()}"
+        if group == "client":
+            servers = f"{self.parsed.nodes} servers that sync each commit"
+            return [f"A client is one Python process that calls {servers}, on {machine}", *self._client_notes()]
+        logs = [system for system in self._measured("log") if group == "log" and system.note]
+        lines = [f"Operations a second, on {machine}. A log has {self.parsed.nodes} nodes"]
         return lines + [f"{system.name}: {system.note}" for system in logs]
 
-    def _measured(self) -> list[System]:
-        names = {name for result in self.results for name in result.samples}
+    def draw(self, file: Path) -> None:
+        """Replaces the measured groups in the picture."""
+        kept = sections_in(file.read_text(encoding="utf-8")) if file.is_file() else {}
+        file.write_text(chart_of(kept | sections_of(self.results, self.chart_notes)), encoding="utf-8")
+
+    def _client_notes(self) -> list[str]:
+        return [f"{each.name}: {each.client_note}" for each in self._measured("client") if each.client_note]
+
+    def _measured(self, *groups: str) -> list[System]:
+        """In these groups, or else in any."""
+        names = {
+            name for result in self.results if result.group in (groups or GROUPS) for name in result.samples
+        }
         return [system for system in self.systems if system.name in names]
 
     def as_json(self) -> dict[str, Any]:
@@ -165,6 +215,7 @@ class Run:
             },
             "results": [result.as_json() for result in self.results],
             "replicated": [figure._asdict() for figure in self.figures],
+            "targets": [figure._asdict() for figure in self.targets],
         }
 
 
@@ -178,6 +229,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     reaper = ProcessReaper.start()
     with tempfile.TemporaryDirectory(prefix="casty-bench-") as folder:
         os.environ["TMPDIR"] = folder
+        Path(folder).chmod(0o711)  # under root, PostgreSQL runs as another user
         try:
             asyncio.run(run.measure())
         except KeyboardInterrupt:
@@ -190,7 +242,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if run.parsed.json:
             run.parsed.json.write_text(json.dumps(run.as_json(), indent=1), encoding="utf-8")
         if run.parsed.svg:
-            run.parsed.svg.write_text(chart_of(run.results, run.chart_notes()), encoding="utf-8")
+            run.draw(run.parsed.svg)
     return status
 
 

@@ -11,6 +11,7 @@ from typing import IO, Final, NamedTuple, cast
 
 from child import Child, start
 
+from bench.counters import IN_FLIGHT
 from bench.results import Result
 from bench.systems import MissingError, System, python_of
 from bench.worker import TIMEOUT_SECONDS, Options, Request, Sample, ask
@@ -26,6 +27,10 @@ class Operation(NamedTuple):
 
 
 GROUPS: Final = {
+    "client": (
+        Operation("add", seconds=0.5),
+        *(Operation(name, IN_FLIGHT, seconds=0.5) for name in ("add", "add_to_one", "query")),
+    ),
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
     "remote": (Operation("ask"), Operation("ask", 64)),
     "log": tuple(
@@ -66,7 +71,8 @@ class Running(NamedTuple):
 async def running(system: System, group: str, options: Options) -> AsyncIterator[Running]:
     """Runs a system until the end of the block. Raises MissingError if it does not start."""
     python = await asyncio.to_thread(python_of, system)
-    settings = options if not system.package else {**options, "uvloop": system.name == "xoscar"}
+    can_choose = not system.package or "uvloop" in system.package.split()
+    settings = options if can_choose else {**options, "uvloop": system.name == "xoscar"}
     with tempfile.TemporaryFile() as errors:
         arguments = ("-m", "bench.peers", system.module, group, json.dumps({"options": settings}))
         child = await start(*arguments, python=python, errors=errors)
@@ -84,10 +90,13 @@ async def running(system: System, group: str, options: Options) -> AsyncIterator
 
 
 class Comparison:
-    """Measures the operations of one group in several systems."""
+    """Measures operations of one group in several systems."""
 
-    def __init__(self, group: str, rounds: int, complain: Callable[[str], None]) -> None:
+    def __init__(
+        self, group: str, operations: Iterable[Operation], rounds: int, complain: Callable[[str], None]
+    ) -> None:
         self._group = group
+        self._operations = operations
         self._rounds = rounds
         self._complain = complain
         self._running: list[Running] = []
@@ -103,7 +112,7 @@ class Comparison:
                         self._complain(f"{system.name} is left out: {error}")
                     else:
                         self._running.append(found)
-            for operation in GROUPS[self._group]:
+            for operation in self._operations:
                 samples: dict[str, list[Sample]] = {each.system.name: [] for each in self._running}
                 try:
                     await self._measure(operation, samples)

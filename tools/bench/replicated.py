@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 from child import Child, read_line, start
 
+from bench.results import Figure
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table
 from casty_console import program
 
@@ -33,19 +34,6 @@ MESSAGES: Final = 200
 """In one round with a table."""
 
 TIMEOUT_SECONDS: Final = 120.0
-
-
-class Figure(NamedTuple):
-    """One result, and the highest value that meets its target."""
-
-    title: str
-    value: float
-    target: float
-    unit: str
-
-    def __str__(self) -> str:
-        verdict = "met" if self.value <= self.target else "MISSED"
-        return f"{self.title:<72}{self.value:>9,.2f} {self.unit:<4}target {self.target:g}: {verdict}"
 
 
 class Device(ReplicatedActor[float]):

@@ -29,6 +29,25 @@ class Quartiles(NamedTuple):
                 return cls(*statistics.quantiles(several, method="inclusive"))
 
 
+class Figure(NamedTuple):
+    """One result and its target."""
+
+    title: str
+    value: float | None
+    """None if it was not measured."""
+    target: float
+    unit: str
+    is_minimum: bool = False
+    """Whether the target is the lowest value that is good enough, and not the highest."""
+
+    def __str__(self) -> str:
+        if self.value is None:
+            return f"{self.title:<72}{'':>14}target {self.target:g}: not measured"
+        is_met = self.value >= self.target if self.is_minimum else self.value <= self.target
+        verdict = "met" if is_met else "MISSED"
+        return f"{self.title:<72}{self.value:>9,.2f} {self.unit:<4}target {self.target:g}: {verdict}"
+
+
 @dataclass(frozen=True)
 class Result:
     """The samples of one operation by the name of the system, at least one each, in the order of the rounds."""

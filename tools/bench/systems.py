@@ -5,13 +5,14 @@ Each peer has an environment of its own, because several of them are named `cast
 
 from __future__ import annotations
 
-import shutil
+import re
 import subprocess
 import sys
 from importlib.metadata import distributions
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from bench.worker import find_program
 from casty import __version__
 
 ROOT: Final = Path(__file__).resolve().parent.parent.parent
@@ -30,17 +31,38 @@ class System(NamedTuple):
     """In `bench/peers/`. It has a function for each group."""
     groups: tuple[str, ...]
     package: str = ""
-    """What pip installs; empty if the environment of this tool has it."""
+    """What pip installs, separated by spaces; empty if the environment of this tool has it."""
     program: str = ""
     """A program that must be installed."""
     lacks: tuple[str, ...] = ()
     """Operations of its groups that it does not have."""
     note: str = ""
     """What differs from Casty."""
+    client_note: str = ""
+    """How it does the work of the group `client`."""
 
 
-CASTY: Final = System("Casty", "casty", ("local", "remote", "log"))
-LEAST: Final = System("least work", "least_work", ("local", "remote", "log"))
+CASTY: Final = System("Casty", "casty", ("client", "local", "remote", "log"))
+LEAST: Final = System("least work", "least_work", ("client", "local", "remote", "log"))
+ETCD: Final = System(
+    "etcd",
+    "etcd",
+    ("client", "log"),
+    "grpcio uvloop",
+    "etcd",
+    lacks=("execute",),
+    note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader",
+    client_note="a put stands for an increment; a query is a linearizable range",
+)
+POSTGRES: Final = System(
+    "PostgreSQL",
+    "postgres",
+    ("client",),
+    "asyncpg uvloop",
+    "postgres",
+    note="a commit waits for a majority; its client is asyncpg",
+    client_note="an UPDATE waits for a majority; a query is a SELECT on the primary, which asks no standby",
+)
 PEERS: Final = (
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
     System(
@@ -60,15 +82,8 @@ PEERS: Final = (
         lacks=("spawn", "execute", "read"),
         note="another project; writes its whole log for each command",
     ),
-    System(
-        "etcd",
-        "etcd",
-        ("log",),
-        "grpcio",
-        "etcd",
-        lacks=("execute",),
-        note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader",
-    ),
+    ETCD,
+    POSTGRES,
     System(
         "PySyncObj",
         "pysyncobj",
@@ -85,7 +100,7 @@ def python_of(system: System) -> str:
 
     Raises MissingError if a program is missing or the installation fails.
     """
-    if system.program and shutil.which(system.program) is None:
+    if system.program and find_program(system.program) is None:
         raise MissingError(f"the program {system.program} is not installed")
     if not system.package:
         return sys.executable
@@ -94,7 +109,8 @@ def python_of(system: System) -> str:
     if not done.exists() or done.read_text(encoding="utf-8") != system.package:
         print(f"installing {system.package} into {folder.relative_to(ROOT)}", flush=True)
         _run(sys.executable, "-m", "venv", "--clear", str(folder))
-        _run(str(folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "install", system.package)
+        pip = (str(folder / "bin/python"), "-m", "pip", "--disable-pip-version-check")
+        _run(*pip, "install", *system.package.split())
         done.write_text(system.package, encoding="utf-8")
     return str(folder / "bin/python")
 
@@ -102,8 +118,9 @@ def python_of(system: System) -> str:
 def version_of(system: System) -> str:
     """As the package or the program tells it; empty if it has none."""
     if system.program:
-        told = subprocess.run([system.program, "--version"], capture_output=True, encoding="utf-8", check=False)
-        return told.stdout.partition("\n")[0].split()[-1]
+        command = [find_program(system.program) or system.program, "--version"]
+        told = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
+        return next(iter(re.findall(r"\d+\.[\d.]+", told.stdout)), "")
     if not system.package:
         return __version__ if system == CASTY else ""
     name = system.package.partition("=")[0]

@@ -8,6 +8,9 @@ from bench.results import Result
 from bench.systems import CASTY
 
 TITLES: Final = {
+    ("client", "add"): "client: add to 1,000 keys",
+    ("client", "add_to_one"): "client: add to one key",
+    ("client", "query"): "client: query 1,000 keys",
     ("local", "send"): "local send",
     ("local", "ask"): "local ask",
     ("local", "spawn"): "spawn, ask, stop",
@@ -25,7 +28,7 @@ def title_of(result: Result) -> str:
 
 def table_of(result: Result) -> str:
     """A line for each system."""
-    lines = [f"\n{title_of(result):<31}{'a second':>10}{'one takes':>11}   {'Casty is':<25}CPU time of one"]
+    lines = [f"\n{title_of(result):<40}{'a second':>10}{'one takes':>11}   {'Casty is':<25}CPU time of one"]
     for name in result.samples:
         cpu = ", ".join(f"{role} {shown(seconds)}" for role, seconds in result.cpu(name).items())
         ratio = ""
@@ -33,7 +36,7 @@ def table_of(result: Result) -> str:
             low, middle, high = map(factor, result.ratio(CASTY.name, name))
             ratio = f"{middle} × ({low} to {high})"
         rate, duration = result.rate(name).median, shown(result.duration(name))
-        lines.append(f"  {name:<29}{rate:>10,.0f}{duration:>11}   {ratio:<25}{cpu}")
+        lines.append(f"  {name:<38}{rate:>10,.0f}{duration:>11}   {ratio:<25}{cpu}")
     return "\n".join(lines)
 
 

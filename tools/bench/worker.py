@@ -1,7 +1,7 @@
 """A process of a system that is measured. It does operations when it is told to, and says what they cost.
 
 `python -m bench.peers MODULE ROLE OPTIONS` runs the function ROLE of `bench/peers/MODULE.py`. Such a function
-is an async context manager that yields a `Worker` or a `Cluster`. This module uses the standard library only,
+is an async context manager that yields something `Measured`. This module uses the standard library only,
 because the systems have environments of their own.
 """
 
@@ -9,14 +9,17 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import shutil
 import signal
 import socket
 import statistics
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, ExitStack
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
+from glob import glob
 from typing import Any, Final, Protocol, TypedDict, cast
 
 from child import Child, read_line, start
@@ -27,6 +30,9 @@ TIMEOUT_SECONDS: Final = 60
 type Work = Callable[[int], Awaitable[object]]
 """Does an operation this many times, one after the other."""
 
+type Roles = Mapping[str, Sequence[int | tuple[int, ...]]]
+"""The ids of processes by their role. A tuple is one server that consists of several processes."""
+
 
 class Options(TypedDict):
     """What the command line says about the operations."""
@@ -36,6 +42,8 @@ class Options(TypedDict):
     tls: str
     """The folder of the certificates; empty without TLS."""
     uvloop: bool
+    clients: int
+    """How many idle clients."""
 
 
 class Request(TypedDict):
@@ -78,8 +86,8 @@ class Worker:
 
     works: Mapping[str, Work] = field(default_factory=dict[str, "Work"])
     ready: str = "ready"
-    others: Mapping[str, Sequence[int]] = field(default_factory=dict[str, "Sequence[int]"])
-    """The ids of other processes that take part, by role."""
+    others: Roles = field(default_factory=dict[str, "Sequence[int]"])
+    """The other processes that take part."""
     role: str = "caller"
     leads: Callable[[], bool] = lambda: True
 
@@ -141,20 +149,25 @@ async def ask(child: Child, request: Request) -> Sample | None:
 class CpuTimes:
     """The processor time that other processes take from now on. Only Linux tells it."""
 
-    def __init__(self, pids: Mapping[str, Iterable[int]]) -> None:
-        self._pids = pids if sys.platform == "linux" else {}
-        self._before = self._now()
+    def __init__(self, roles: Roles) -> None:
+        self._roles = roles if sys.platform == "linux" else {}
+        self._before = {role: self._now(role) for role in self._roles}
 
     def spent(self) -> dict[str, float]:
-        """In seconds, by role."""
-        return {role: now - self._before[role] for role, now in self._now().items()}
+        """In seconds, by role: the mean of its servers. A process that has ended counts as zero."""
+        return {
+            role: sum(now - self._before[role][pid] for pid, now in self._now(role).items()) / len(servers)
+            for role, servers in self._roles.items()
+            if servers
+        }
 
-    def _now(self) -> dict[str, float]:
-        return {role: statistics.mean(map(self._of, pids)) for role, pids in self._pids.items()}
-
-    @staticmethod
-    def _of(pid: int) -> float:
-        return time.clock_gettime((~pid << 3) | 2)  # the clock that clock_getcpuclockid(3) gives
+    def _now(self, role: str) -> dict[int, float]:
+        times: dict[int, float] = {}
+        for server in self._roles[role]:
+            for pid in server if isinstance(server, tuple) else (server,):
+                with suppress(OSError):
+                    times[pid] = time.clock_gettime((~pid << 3) | 2)  # the clock of clock_getcpuclockid(3)
+        return times
 
 
 async def colleague(module: str, role: str, options: Options, **details: Any) -> Child:
@@ -167,6 +180,12 @@ def free_ports(count: int) -> list[int]:
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
         return [each.getsockname()[1] for each in sockets]
+
+
+def find_program(name: str) -> str | None:
+    """The path of a program. Debian keeps those of PostgreSQL outside of PATH."""
+    folders = [*os.get_exec_path(), *sorted(glob("/usr/lib/postgresql/*/bin"), reverse=True)]
+    return shutil.which(name, path=os.pathsep.join(folders))
 
 
 async def serve(opened: AbstractAsyncContextManager[Measured]) -> None:

@@ -2,13 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
 import tempfile
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from typing import Any
 
-from bench.worker import Cluster, Options, Worker, colleague
-from casty import TLS, Actor, ActorRef, ActorSystem, Context, DistributedActorSystem
+from child import Child
+
+from bench.counters import KEYS, Counters
+from bench.worker import Cluster, Options, Roles, Worker, ask, colleague
+from casty import (
+    TLS,
+    Actor,
+    ActorRef,
+    ActorSystem,
+    Context,
+    DistributedActorSystem,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+)
 
 
 class Counter(Actor[int]):
@@ -22,6 +38,78 @@ class Counter(Actor[int]):
             ctx.reply(self.count)
         else:
             self.count += 1
+
+
+@dataclass(frozen=True)
+class Add(Request[int]):
+    """Replies with the new total."""
+
+    amount: int
+
+
+@dataclass(frozen=True)
+class Total(Query[int]):
+    """Replies with the total."""
+
+
+class KeyedCounter(ReplicatedActor[Add | Total]):
+    """A counter of the group `client`."""
+
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: Add | Total, ctx: ReplicatedContext[Add | Total]) -> None:
+        if isinstance(msg, Add):
+            self.total += msg.amount
+        ctx.reply(self.total)
+
+
+@asynccontextmanager
+async def connected(members: list[Child], keys: int, options: Options) -> AsyncIterator[list[Any]]:
+    """One client. Yields its references to this many counters."""
+    seeds = [each.listen for each in members]
+    async with DistributedActorSystem("127.0.0.1", 0, seeds, member=False, tls=certificates(options)) as node:
+        yield [await node.lookup(f"c/k{key}", KeyedCounter, timeout=30) for key in range(keys)]
+
+
+@asynccontextmanager
+async def client(options: Options) -> AsyncIterator[Counters]:
+    async with cluster("host", options) as members:
+        await roles_of(members)
+        async with connected(members, KEYS, options) as refs:
+            yield Counters(
+                lambda key: refs[key].ask(Add(1)), lambda key: refs[key].ask(Total()), lambda: roles_of(members)
+            )
+
+
+@asynccontextmanager
+async def idle(options: Options) -> AsyncIterator[Worker]:
+    """Many clients in this process. Each has made one call, so that it is connected to the leader."""
+    async with cluster("host", options) as members, AsyncExitStack() as stack:
+        await roles_of(members)
+        for _ in range(options["clients"]):
+            [counter] = await stack.enter_async_context(connected(members, 1, options))
+            await counter.ask(Add(1))
+        yield Worker({"idle": lambda _: asyncio.sleep(0.5)}, others=await roles_of(members))
+
+
+@asynccontextmanager
+async def host(options: Options, number: int, seeds: list[str]) -> AsyncIterator[Worker]:
+    """A member with counters. Its only work tells whether it leads."""
+    with tempfile.TemporaryDirectory() as folder:
+        node = node_of(options, number, seeds, folder)
+        node.replicate("c", KeyedCounter)
+        async with node:
+            yield Worker({"lead": lambda _: asyncio.sleep(0)}, str(node.listen), leads=lambda: node.is_leader)
+
+
+async def roles_of(hosts: list[Child]) -> Roles:
+    """Waits until one of them leads."""
+    while True:
+        for each in hosts:
+            if await ask(each, {"work": "lead", "batch": 1, "in_flight": 1, "seconds": 0}):
+                return {"leader": [each.pid], "follower": [other.pid for other in hosts if other is not each]}
+        await asyncio.sleep(0.1)
 
 
 @asynccontextmanager
@@ -44,11 +132,11 @@ async def local(options: Options) -> AsyncIterator[Worker]:
 
 
 def asking(counter: ActorRef[int]) -> Any:
-    async def ask(count: int) -> None:
+    async def work(count: int) -> None:
         for _ in range(count):
             await counter.ask(-1)
 
-    return ask
+    return work
 
 
 @asynccontextmanager
@@ -74,29 +162,39 @@ async def server(options: Options) -> AsyncIterator[Worker]:
 
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Cluster]:
+    async with cluster("member", options) as members:
+        yield Cluster(members)
+
+
+@asynccontextmanager
+async def cluster(role: str, options: Options) -> AsyncIterator[list[Child]]:
     async with AsyncExitStack() as stack:
         seeds: list[str] = []
         members = []
         for number in range(options["nodes"]):
-            member = await colleague("casty", "member", options, number=number, seeds=seeds[:1])
+            member = await colleague("casty", role, options, number=number, seeds=seeds[:1])
             members.append(await stack.enter_async_context(member))
             seeds.append(member.listen)
-        yield Cluster(members)
+        yield members
+
+
+def node_of(options: Options, number: int, seeds: list[str], folder: str) -> DistributedActorSystem:
+    return DistributedActorSystem(
+        "127.0.0.1",
+        0,
+        seeds,
+        options["nodes"],
+        node_id=f"n{number}",
+        persistence_dir=folder,
+        tls=certificates(options),
+    )
 
 
 @asynccontextmanager
 async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterator[Worker]:
     command = options["command"]
     with tempfile.TemporaryDirectory() as folder:
-        async with DistributedActorSystem(
-            "127.0.0.1",
-            0,
-            seeds,
-            options["nodes"],
-            node_id=f"n{number}",
-            persistence_dir=folder,
-            tls=certificates(options),
-        ) as node:
+        async with node_of(options, number, seeds, folder) as node:
             node.set_apply_callback(lambda command: None)
 
             async def append(count: int) -> None:

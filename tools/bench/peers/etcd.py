@@ -8,33 +8,79 @@ import tempfile
 import urllib.request
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from typing import Any
 
 import grpc
 
-from bench.worker import Options, Worker, free_ports
+from bench.counters import KEYS, Counters
+from bench.worker import Options, Roles, Worker, free_ports
+
+
+@asynccontextmanager
+async def client(options: Options) -> AsyncIterator[Counters]:
+    """etcd has no increment, so a put stands for it. The version of a key counts its puts."""
+    gets = [field(1, f"c/k{key}") for key in range(KEYS)]
+    puts = [get + field(2, "1") for get in gets]
+    async with connected(options) as (call_put, call_range, roles):
+
+        async def read(key: int) -> int:
+            version: int = value_of(value_of(await call_range(gets[key]), 2), 4)  # RangeResponse.kvs.version
+            return version
+
+        async def processes() -> Roles:
+            return roles
+
+        yield Counters(lambda key: call_put(puts[key]), read, processes)
 
 
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Worker]:
     key, value = options["command"]["key"], options["command"]["value"]
     put, get = field(1, key) + field(2, value), field(1, key)
+    async with connected(options) as (call_put, call_range, roles):
+
+        async def append(count: int) -> None:
+            for _ in range(count):
+                await call_put(put)
+
+        async def read(count: int) -> None:
+            for _ in range(count):
+                await call_range(get)
+
+        yield Worker({"append": append, "read": read}, others=roles, role="client")
+
+
+@asynccontextmanager
+async def connected(options: Options) -> AsyncIterator[tuple[Any, Any, Roles]]:
+    """Runs a cluster. Yields the calls Put and Range of its leader, which take and return bytes."""
     ports = free_ports(options["nodes"])
     async with servers(ports) as pids:
         leader = await asyncio.to_thread(leading, ports)
         roles = {"leader": [pids.pop(leader)], "follower": pids}
         async with grpc.aio.insecure_channel(f"127.0.0.1:{ports[leader]}") as channel:
-            call_put = channel.unary_unary("/etcdserverpb.KV/Put")
-            call_range = channel.unary_unary("/etcdserverpb.KV/Range")
+            yield (
+                channel.unary_unary("/etcdserverpb.KV/Put"),
+                channel.unary_unary("/etcdserverpb.KV/Range"),
+                roles,
+            )
 
-            async def append(count: int) -> None:
-                for _ in range(count):
-                    await call_put(put)
 
-            async def read(count: int) -> None:
-                for _ in range(count):
-                    await call_range(get)
-
-            yield Worker({"append": append, "read": read}, others=roles, role="client")
+def value_of(message: bytes, wanted: int) -> Any:
+    """The first field with this number, as an int or as bytes. Raises ValueError if there is none."""
+    at = 0
+    while at < len(message):
+        tag, number, shift = message[at], 0, 0
+        at += 1
+        while message[at] > 127:
+            number |= (message[at] & 127) << shift
+            at, shift = at + 1, shift + 7
+        number |= message[at] << shift
+        at += 1
+        has_length = tag & 7 == 2
+        if tag >> 3 == wanted:
+            return message[at : at + number] if has_length else number
+        at += number if has_length else 0
+    raise ValueError(f"the answer of etcd has no field {wanted}")
 
 
 def field(number: int, text: str) -> bytes:

@@ -7,13 +7,149 @@ import os
 import ssl
 import tempfile
 from collections import deque
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, cast
 
 import msgpack
 
-from bench.worker import Options, Worker, colleague
+from bench.counters import KEYS, Counters
+from bench.worker import Options, Roles, Worker, colleague
+
+
+@asynccontextmanager
+async def client(options: Options) -> AsyncIterator[Counters]:
+    """One frame, one entry and one fdatasync on each server for all calls of a loop iteration.
+
+    Each message, state and reply is encoded by itself, as for an actor. There are no elections or sessions.
+    """
+    async with AsyncExitStack() as stack:
+        followers = [
+            await stack.enter_async_context(await colleague("least_work", "follower", options))
+            for _ in range(options["nodes"] - 1)
+        ]
+        first = await colleague("least_work", "leader", options, followers=[each.listen for each in followers])
+        await stack.enter_async_context(first)
+        calls, names = Calls(), [f"c/k{key}" for key in range(KEYS)]
+        await _connect(first.listen, options, calls.link)
+
+        async def servers() -> Roles:
+            return {"leader": [first.pid], "follower": [each.pid for each in followers]}
+
+        yield Counters(lambda key: calls.ask(names[key], 1), lambda key: calls.ask(names[key], None), servers)
+
+
+@asynccontextmanager
+async def leader(options: Options, followers: list[str]) -> AsyncIterator[Worker]:
+    with tempfile.TemporaryFile() as file:
+        node = Leader(file.fileno())
+        node.followers = [await _connect(each, options, Link(node.confirm)) for each in followers]
+        yield Worker(ready=await _listen(options, lambda: Link(node.run)))
+
+
+@asynccontextmanager
+async def follower(options: Options) -> AsyncIterator[Worker]:
+    states: dict[str, bytes] = {}
+    with tempfile.TemporaryFile() as file:
+
+        def store(link: Link, message: Any) -> None:
+            index, entry = message
+            if entry:
+                _save(file.fileno(), entry)
+            link.send(index)
+            if entry:
+                states.update(msgpack.unpackb(entry))
+
+        yield Worker(ready=await _listen(options, lambda: Link(store)))
+
+
+class Link(asyncio.Protocol):
+    """A connection that gives each message to a function."""
+
+    def __init__(self, receive: Callable[[Link, Any], None]) -> None:
+        self._receive = receive
+        self._unpacker = msgpack.Unpacker()
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._unpacker.feed(data)
+        for message in self._unpacker:
+            self._receive(self, message)
+
+    def send(self, message: object) -> None:
+        assert self._transport is not None
+        self._transport.write(msgpack.packb(message))
+
+
+class Calls:
+    """Sends the calls of one loop iteration together. Their replies come in the same order."""
+
+    def __init__(self) -> None:
+        self.link = Link(self._answer)
+        self._loop = asyncio.get_running_loop()
+        self._batch: list[tuple[str, bytes]] = []
+        self._open: deque[asyncio.Future[Any]] = deque()
+
+    def ask(self, name: str, amount: int | None) -> asyncio.Future[Any]:
+        """Without an amount, it is a query."""
+        if not self._batch:
+            self._loop.call_soon(self._flush)
+        self._batch.append((name, msgpack.packb(amount)))
+        self._open.append(self._loop.create_future())
+        return self._open[-1]
+
+    def _flush(self) -> None:
+        self.link.send(self._batch)
+        self._batch.clear()
+
+    def _answer(self, _: Link, replies: list[bytes]) -> None:
+        for reply in replies:
+            self._open.popleft().set_result(msgpack.unpackb(reply))
+
+
+class Leader:
+    """Answers a batch when a majority has synced it. For queries, a majority only answers."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.followers: list[Link] = []
+        self._descriptor = descriptor
+        self._states: dict[str, bytes] = {}
+        self._index = 0
+        self._waiting: dict[int, tuple[Link, list[bytes], set[Link]]] = {}
+
+    def run(self, caller: Link, batch: list[tuple[str, bytes]]) -> None:
+        changed: dict[str, bytes] = {}
+        replies: list[bytes] = []
+        for name, message in batch:
+            state: Any = msgpack.unpackb(self._states[name]) if name in self._states else {"total": 0}
+            if amount := msgpack.unpackb(message):
+                state["total"] += amount
+                self._states[name] = changed[name] = msgpack.packb(state)
+            replies.append(msgpack.packb(state["total"]))
+        self._index += 1
+        self._waiting[self._index] = (caller, replies, set())
+        entry = msgpack.packb(changed) if changed else b""
+        for each in self.followers if entry else self.followers[: len(self.followers) // 2]:
+            each.send((self._index, entry))
+        if entry:
+            _save(self._descriptor, entry)
+        self.confirm(caller, self._index)  # the caller's link stands for this server
+
+    def confirm(self, server: Link, index: int) -> None:
+        if index in self._waiting:
+            caller, replies, confirmed = self._waiting[index]
+            confirmed.add(server)
+            if len(confirmed) > len(self.followers) // 2:
+                del self._waiting[index]
+                caller.send(replies)
+
+
+def _save(descriptor: int, data: bytes) -> None:
+    os.write(descriptor, data)
+    os.fdatasync(descriptor)
 
 
 @asynccontextmanager
@@ -55,7 +191,7 @@ async def _spawn(count: int) -> None:
 async def remote(options: Options) -> AsyncIterator[Worker]:
     """A server that unpacks each message, packs it again and sends it back."""
     async with await colleague("least_work", "server", options) as server:
-        echo = await _connect(server.listen, options)
+        echo = await _connect(server.listen, options, EchoClient())
 
         async def ask(count: int) -> None:
             for _ in range(count):
@@ -66,20 +202,24 @@ async def remote(options: Options) -> AsyncIterator[Worker]:
 
 @asynccontextmanager
 async def server(options: Options) -> AsyncIterator[Worker]:
+    yield Worker(ready=await _listen(options, EchoServer))
+
+
+async def _listen(options: Options, protocol: Callable[[], asyncio.Protocol]) -> str:
     context = None
     if folder := options["tls"]:
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
         context.load_cert_chain(f"{folder}/n1.pem")
-    listener = await asyncio.get_running_loop().create_server(EchoServer, "127.0.0.1", 0, ssl=context)
+    listener = await asyncio.get_running_loop().create_server(protocol, "127.0.0.1", 0, ssl=context)
     host, port = listener.sockets[0].getsockname()
-    yield Worker(ready=f"{host}:{port}")
+    return f"{host}:{port}"
 
 
 @asynccontextmanager
 async def log(options: Options) -> AsyncIterator[Worker]:
     """One echoed message and one fdatasync for all commands that wait. For a read, one echoed message."""
     async with await colleague("least_work", "server", options) as server:
-        echo = await _connect(server.listen, options)
+        echo = await _connect(server.listen, options, EchoClient())
         with tempfile.TemporaryFile() as file:
             works = {name: Batches(echo, file.fileno(), options).commit for name in ("append", "execute")}
             reads = Batches(echo, None, options)
@@ -112,8 +252,7 @@ class Batches:
             else:
                 commands = [self._command] * len(batch)
                 await self._echo.ask(commands)
-                os.write(self._descriptor, msgpack.packb(commands))
-                os.fdatasync(self._descriptor)
+                _save(self._descriptor, msgpack.packb(commands))
             for done in batch:
                 done.set_result(None)
         self._sending = None
@@ -160,8 +299,8 @@ class EchoClient(asyncio.Protocol):
         return await future
 
 
-async def _connect(address: str, options: Options) -> EchoClient:
+async def _connect[P: asyncio.Protocol](address: str, options: Options, protocol: P) -> P:
     host, port = address.split(":")
     context = ssl.create_default_context(cafile=f"{options['tls']}/authority.pem") if options["tls"] else None
-    _, client = await asyncio.get_running_loop().create_connection(EchoClient, host, int(port), ssl=context)
-    return client
+    await asyncio.get_running_loop().create_connection(lambda: protocol, host, int(port), ssl=context)
+    return protocol

@@ -1,0 +1,142 @@
+"""PostgreSQL: a primary and its standbys. A commit waits until a majority of them has synced it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import secrets
+import signal
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
+
+import asyncpg
+
+from bench.counters import IN_FLIGHT, KEYS, Counters
+from bench.worker import TIMEOUT_SECONDS, Options, Roles, find_program, free_ports
+
+TABLE: Final = f"""
+    create table counters (key int primary key, total bigint not null);
+    insert into counters select generate_series(0, {KEYS - 1}), 0;
+    analyze counters
+"""
+ADD: Final = "update counters set total = total + 1 where key = $1 returning total"
+READ: Final = "select total from counters where key = $1"
+STANDBYS: Final = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
+
+
+@asynccontextmanager
+async def client(options: Options) -> AsyncIterator[Counters]:
+    """Each call in flight has a connection with prepared statements. That is cheaper than asyncpg's pool."""
+    async with AsyncExitStack() as stack:
+        servers = Servers(Path(stack.enter_context(tempfile.TemporaryDirectory())), options["nodes"])
+        stack.callback(servers.stop)
+        async with asyncio.timeout(TIMEOUT_SECONDS):
+            await servers.start()
+        free = []
+        for _ in range(IN_FLIGHT):
+            connection = await servers.connect()
+            stack.callback(connection.terminate)
+            free.append({text: await connection.prepare(text) for text in (ADD, READ)})
+
+        async def call(text: str, key: int) -> int:
+            statements = free.pop()
+            total: int = await statements[text].fetchval(key)
+            free.append(statements)
+            return total
+
+        yield Counters(lambda key: call(ADD, key), lambda key: call(READ, key), servers.roles)
+
+
+class Servers:
+    """The primary and the standbys, with default settings and their data in a folder."""
+
+    def __init__(self, folder: Path, count: int) -> None:
+        self._folder = folder
+        self._ports = free_ports(count)
+        self._password = secrets.token_hex()
+        self._running: list[subprocess.Popen[bytes]] = []
+        self._account: dict[str, Any] = {}
+        if os.geteuid() == 0:  # PostgreSQL refuses to run as root
+            user = pwd.getpwnam("nobody")
+            self._account = {"user": user.pw_uid, "group": user.pw_gid, "extra_groups": []}
+            os.chown(folder, user.pw_uid, user.pw_gid)
+
+    async def start(self) -> None:
+        """Returns when the table exists and all standbys follow. Raises RuntimeError if a program fails."""
+        primary, *standbys = self._ports
+        (self._folder / "password").write_text(self._password, encoding="utf-8")
+        (self._folder / "password").chmod(0o644)  # the folder is private
+        self._run("initdb", f"--pgdata={primary}", "--auth=scram-sha-256", "--pwfile=password", "--locale=C")
+        quorum = [f"--synchronous_standby_names=ANY {len(self._ports) // 2} (*)"] if standbys else []
+        self._serve(primary, *quorum)
+        connection = await self.connect()
+        for port in standbys:
+            self._run("pg_basebackup", f"--pgdata={port}", "--write-recovery-conf", "--checkpoint=fast")
+            self._serve(port)
+        while await connection.fetchval(STANDBYS) < len(standbys):
+            await self._pause()
+        await connection.execute(TABLE)
+        await connection.close()
+
+    async def connect(self) -> Any:
+        """Waits until the primary accepts a connection."""
+        user = pwd.getpwuid(self._account.get("user", os.geteuid())).pw_name
+        while True:
+            with suppress(OSError, asyncpg.CannotConnectNowError):
+                return await asyncpg.connect(
+                    f"postgresql://{user}:{self._password}@127.0.0.1:{self._ports[0]}/postgres?sslmode=disable"
+                )
+            await self._pause()
+
+    async def roles(self) -> Roles:
+        primary, *standbys = (family_of(server.pid) for server in self._running)
+        return {"leader": [primary], "follower": standbys}
+
+    def stop(self) -> None:
+        for server in self._running:
+            server.send_signal(signal.SIGQUIT)  # without a checkpoint
+        for server in self._running:
+            server.wait()
+
+    async def _pause(self) -> None:
+        if any(server.poll() is not None for server in self._running):
+            raise RuntimeError("a server of PostgreSQL has ended")
+        await asyncio.sleep(0.05)
+
+    def _serve(self, port: int, *settings: str) -> None:
+        listen = (f"--port={port}", "--listen_addresses=127.0.0.1", "--unix_socket_directories=")
+        self._running.append(self._open("postgres", "-D", str(port), *listen, *settings))
+
+    def _run(self, name: str, *arguments: str) -> None:
+        process = self._open(name, *arguments, errors=subprocess.PIPE)
+        _, errors = process.communicate()
+        if process.returncode:
+            raise RuntimeError(f"{name} failed: {' '.join(errors.decode(errors='replace').split())}")
+
+    def _open(self, name: str, *arguments: str, errors: int | None = None) -> subprocess.Popen[bytes]:
+        own = {variable: value for variable, value in os.environ.items() if not variable.startswith("PG")}
+        primary = {"PGHOST": "127.0.0.1", "PGPORT": str(self._ports[0]), "PGPASSWORD": self._password}
+        return subprocess.Popen(
+            [find_program(name) or name, *arguments],
+            cwd=self._folder,
+            env=own | primary,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=errors,
+            **self._account,
+        )
+
+
+def family_of(parent: int) -> tuple[int, ...]:
+    """A process and its children, where `/proc` tells them."""
+    family = [parent]
+    for status in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if int((status / "stat").read_bytes().rpartition(b")")[2].split()[1]) == parent:
+                family.append(int(status.name))
+    return tuple(family)

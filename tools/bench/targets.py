@@ -1,0 +1,47 @@
+"""The targets of the group `client`: ratios from one run, and the cost of idle clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from bench.compare import Operation, running
+from bench.results import Figure, Result
+from bench.systems import CASTY, ETCD, LEAST, POSTGRES
+from bench.table import title_of
+from bench.worker import Options
+
+RATIOS: Final = (
+    ("client", "add", 64, POSTGRES, 3),
+    ("client", "add", 64, LEAST, 0.3),
+    ("client", "add", 1, POSTGRES, 0.6),
+    ("log", "execute", 1000, LEAST, 0.2),
+    ("client", "query", 64, ETCD, 4),
+)
+"""A group, a work, the calls in flight, another system, and the lowest ratio of Casty's rate to its rate."""
+
+IDLE_CLIENTS: Final = 200
+IDLE_PERCENT: Final = 2
+
+
+def ratios_of(results: Sequence[Result]) -> Iterator[Figure]:
+    """A figure for each target. It has no value unless both systems were measured."""
+    measured = {(result.group, result.work, result.in_flight): result for result in results}
+    for group, work, in_flight, other, target in RATIOS:
+        result = measured.get((group, work, in_flight), Result(group, work, in_flight, {}))
+        has_both = CASTY.name in result.samples and other.name in result.samples
+        ratio = result.ratio(CASTY.name, other.name).median if has_both else None
+        yield Figure(f"{title_of(result)}, against {other.name}", ratio, target, "×", is_minimum=True)
+
+
+async def idle_clients(options: Options, seconds: float) -> Figure:
+    """All processor time of the leader counts, also that of its heartbeats. Only Linux tells it.
+
+    Raises MissingError if the cluster or a client fails.
+    """
+    async with running(CASTY, "idle", options) as process:
+        sample = await process.measure(Operation("idle", seconds=seconds))
+    share = 100 * sample["cpu"]["leader"] / sample["seconds"] if "leader" in sample["cpu"] else None
+    return Figure(
+        f"{options['clients']:,} idle clients: share of a core for the leader", share, IDLE_PERCENT, "%"
+    )
