@@ -51,11 +51,20 @@ class Ask:
         return any(map(self.is_in, log[self.after :]))
 
 
+def is_ahead(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> bool:
+    """Whether a leader's answer may depend on entries that no peer has seen. The only voter needs none."""
+    if _says_changed(ask, answer):
+        return configuration(server.log).voters == (server.me,) and not _is_changed(server, ask)
+    return bool(answer.get("index", 0) > len(server.log))
+
+
 def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
-    """Checks the answer to a client. The model must know the log up to the index in it."""
+    """Checks the answer to a client, unless it `is_ahead`."""
     if ask.actor == "$cluster":
-        if answer.get("result") == "done" and ask.request["op"] == "change":
-            _check_change(server, ask)
+        if _says_changed(ask, answer):
+            is_right = _is_changed(server, ask)
+            require(is_right, "MEMBERS-7", "done only when a new entry with these members is committed")
+            server.events.append("change done")
     elif "index" not in answer:
         is_unique = ask.request.get("machine") != SESSIONS and ask.request["op"] != "get"
         if ask.is_command and is_unique and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
@@ -104,7 +113,11 @@ def _check_command(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None
     server.events.append("command answered" if ask.actor == "$kv" else f"session answers {status}")
 
 
-def _check_change(server: RaftServer, ask: Ask) -> None:
+def _says_changed(ask: Ask, answer: dict[str, Any]) -> bool:
+    return ask.request["op"] == "change" and answer.get("result") == "done"
+
+
+def _is_changed(server: RaftServer, ask: Ask) -> bool:
     """A change is done when its last entry is committed (MEMBERS-7)."""
     request = ask.request
     for index in range(ask.after + 1, server.commit_max + 1):
@@ -116,6 +129,5 @@ def _check_change(server: RaftServer, ask: Ask) -> None:
             and {*request["learn"]} <= {each.node_id for each in members.learners}
             and {*request["remove"]}.isdisjoint(each.node_id for each in listed(members))
         ):
-            server.events.append("change done")
-            return
-    require(False, "MEMBERS-7", "done only when a new entry with these members is committed")
+            return True
+    return False

@@ -18,7 +18,7 @@ from typing import Any, Final
 from conformance.harness.connection import Connection, Received
 from conformance.harness.peer.peer import Peer
 from conformance.model.basics import Log, Violation, configuration, configuration_index, require, require_equal
-from conformance.model.clients import Ask, check_answer
+from conformance.model.clients import Ask, check_answer, is_ahead
 from conformance.model.leader import Leadership
 from conformance.model.machine import Machine
 from conformance.model.plan import Dice, Plan
@@ -144,7 +144,7 @@ class Play:
         for id in [id for id in self.asks if id in self._replies]:
             with judging(self._replies[id]):
                 answer = self._value(id)
-                if answer.get("index", 0) <= len(self.server.log) or self.server.role != "leader":
+                if self.server.role != "leader" or not is_ahead(self.server, self.asks[id], answer):
                     self._read_reply(self.asks.pop(id), answer)
 
     def _read(self, received: Received, at: float) -> None:
