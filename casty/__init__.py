@@ -24,6 +24,8 @@ if TYPE_CHECKING:
         Terminated,
         Timer,
     )
+    from casty.client.blocking import BlockingClient, BlockingRef, BlockingReplicatedRef, connect_blocking
+    from casty.client.client import Client, connect
     from casty.cluster.network.tls import TLS
     from casty.cluster.services.admin import Member
     from casty.cluster.services.events import (
@@ -86,8 +88,12 @@ __all__ = [
     "ActorUnavailableError",
     "ApplyError",
     "AskTimeoutError",
+    "BlockingClient",
+    "BlockingRef",
+    "BlockingReplicatedRef",
     "CastyError",
     "ChangeRefusedError",
+    "Client",
     "ClusterEvent",
     "CommandRefusedError",
     "CommitUncertainError",
@@ -139,6 +145,8 @@ __all__ = [
     "Timer",
     "UnknownTypeError",
     "UnusableStoreError",
+    "connect",
+    "connect_blocking",
 ]
 
 
@@ -156,6 +164,8 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "cluster.services.admin",
         "cluster.services.leases",
         "cluster.system",
+        "client.client",
+        "client.blocking",
     )
     """The modules that define the public names, those that load fast first."""
 

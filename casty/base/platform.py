@@ -45,6 +45,10 @@ class Platform:
         """Seconds on a clock that never jumps, and that also counts while the computer is suspended."""
         return time.clock_gettime(_UPTIME)
 
+    def pid(self) -> int:
+        """The id of this process."""
+        return os.getpid()
+
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         """A daemon thread that has not been started."""
         return Thread(target=run, name=name, daemon=True)

@@ -24,6 +24,7 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.cluster.arguments import checked_duration, checked_keys, own_machine, own_name
 from casty.cluster.node.address import Address
 from casty.cluster.node.options import checked_node_id
 from casty.cluster.parts import Parts
@@ -37,9 +38,6 @@ from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSna
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
 from casty.system import ActorSystem, check_class
-
-DURATION_MIN = 0.1
-"""Seconds. A shorter lease would end while it is renewed."""
 
 
 class ClusterSystem(ActorSystem):
@@ -360,7 +358,7 @@ class LogReplicationMixin(ClusterSystem):
         cannot work, and otherwise the errors of `set_apply_callback`.
         """
         self._parts.node.require_not_over("replicate()")
-        _own_name("state machine", name)
+        own_name("state machine", name)
         kind: Any = get_origin(machine) or machine
         if isinstance(kind, type) and issubclass(kind, ReplicatedActor):
             self._parts.types.admit_commands(cast("object", kind), message_hint(machine))
@@ -381,11 +379,7 @@ class LogReplicationMixin(ClusterSystem):
         It reads a page at a time, and raises NotExecutedError if no leader answers within `timeout` seconds.
         Raises the common errors, too (see `DistributedActorSystem`).
         """
-        if "/" in _own_name("class of replicated actors", name):
-            raise ValueError(f"keys() takes a name without a key, not {name!r}; see `prefix`")
-        if checked_text("prefix", prefix):
-            check_name(f"{name}/{prefix}")
-        return self._parts.replica_client.keys(name, prefix, checked_seconds("timeout", timeout))
+        return self._parts.replica_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
 
     def retire(self, name: str) -> None:
         """Removes a state machine that earlier versions of your program had. Call it instead of `replicate`.
@@ -397,7 +391,7 @@ class LogReplicationMixin(ClusterSystem):
         `set_apply_callback`.
         """
         self._parts.node.require_not_over("retire()")
-        self._parts.raft_host.applier.retire(_own_name("state machine", name))
+        self._parts.raft_host.applier.retire(own_name("state machine", name))
 
     @overload
     async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
@@ -429,7 +423,7 @@ class LogReplicationMixin(ClusterSystem):
         - the common errors (see `DistributedActorSystem`).
         """
         return await self._parts.log_client.execute(
-            command, _own_machine(to), checked_seconds("timeout", timeout)
+            command, own_machine(to), checked_seconds("timeout", timeout)
         )
 
     async def execute_many(
@@ -442,7 +436,7 @@ class LogReplicationMixin(ClusterSystem):
         effect" says that none has one; if some may have, it becomes CommitUncertainError.
         """
         seconds = checked_seconds("timeout", timeout)
-        return await self._parts.log_client.execute_many(commands, _own_machine(to), seconds)
+        return await self._parts.log_client.execute_many(commands, own_machine(to), seconds)
 
     async def read_barrier(self, *, timeout: float = 5.0) -> None:
         """Waits until this member has applied everything that was committed before this call.
@@ -454,7 +448,7 @@ class LogReplicationMixin(ClusterSystem):
         Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
         callback of a state machine, and otherwise the errors of `wait_ready`.
         """
-        await self._parts.log_client.read_barrier(checked_seconds("timeout", timeout))
+        await self._parts.barriers.wait(checked_seconds("timeout", timeout))
 
     async def wait_applied(self, index: int, *, timeout: float | None = None) -> None:
         """Waits until this member has applied the log up to `index`.
@@ -516,7 +510,9 @@ class LogReplicationMixin(ClusterSystem):
 
         Raises TypeError or ValueError for an invalid argument.
         """
-        return self._parts.leases.hold(_own_name("lease", name), _duration(duration), checked_timeout(timeout))
+        return self._parts.leases.hold(
+            own_name("lease", name), checked_duration(duration), checked_timeout(timeout)
+        )
 
     async def singleton[T](
         self,
@@ -544,7 +540,7 @@ class LogReplicationMixin(ClusterSystem):
         strategy = checked_strategy(supervision) if supervision is not None else None
         checked_callable("make", make)
         return await self._parts.singletons.add(
-            _own_name("singleton", name), make, _duration(duration), strategy
+            own_name("singleton", name), make, checked_duration(duration), strategy
         )
 
 
@@ -578,27 +574,6 @@ class SnapshotMixin(ClusterSystem):
           `DistributedActorSystem`).
         """
         return await self._parts.raft_host.create_snapshot()
-
-
-def _own_machine(to: str) -> str:
-    """The name of a state machine. Raises ValueError for one of Casty's own."""
-    if to != "" and checked_text("to", to).startswith("$"):
-        msg = f"names with $ belong to Casty; no state machine of yours is {to!r}"
-        raise ValueError(msg)
-    return to
-
-
-def _own_name(what: str, name: str) -> str:
-    """The name. Raises ValueError for one that no user may give, and TypeError."""
-    check_name(checked_text("name", name))
-    if name.startswith("$"):
-        msg = f"names with $ belong to Casty; a {what} needs another one than {name!r}"
-        raise ValueError(msg)
-    return name
-
-
-def _duration(duration: float) -> float:
-    return checked_seconds("duration", duration, least=DURATION_MIN)
 
 
 def _parameter_types(callback: ApplyCallback) -> tuple[Any, ...]:

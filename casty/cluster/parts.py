@@ -22,21 +22,23 @@ from casty.cluster.node.options import (
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.groups import RemoteGroups
 from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.remote.relay import Relay
 from casty.cluster.remote.service import ActorService
 from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
 from casty.cluster.replicas.reads import Reads
-from casty.cluster.replicas.refs import ReplicaClient
+from casty.cluster.replicas.refs import Proxy, ReplicaClient
 from casty.cluster.replicas.replicas import Replicas
 from casty.cluster.replicas.service import ReplicaService
 from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
 from casty.cluster.services.batches import RequestHandler, RequestSender
 from casty.cluster.services.events import Events
-from casty.cluster.services.leader import Leader
-from casty.cluster.services.leases import LeaseClient
-from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.leader import NodeLeader
+from casty.cluster.services.leases import NodeLeases
+from casty.cluster.services.log_client import NodeLogClient
 from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
 from casty.cluster.services.log_service import LogService
+from casty.cluster.services.read_barriers import ReadBarriers
 from casty.cluster.services.singletons import Singletons
 from casty.entities.actor import ReplicatedRef
 from casty.entities.executor import Executor, StateTypes
@@ -65,10 +67,10 @@ class Parts:
 
     def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
         self.types = types
-        values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref)
+        values = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref)
         commands = ValueCodec(
             CommonTypes(types),
-            ref_parts=_ref_parts,
+            ref_parts=ref_parts,
             make_ref=self._make_ref,
             replicated=True,
             marks_defaults=True,
@@ -81,22 +83,24 @@ class Parts:
         self.raft_host = RaftHost(node, self.mesh, commands, types)
         checked = commands
         if not options.member:  # it does not know which types all members admit
-            checked = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, marks_defaults=True)
-        self.leader = Leader(node, self.remote, self.raft_host.peers)
-        states = ValueCodec(StateTypes(types), ref_parts=_ref_parts, make_ref=self._make_ref, stored=True)
-        messages = ValueCodec(types, ref_parts=_ref_parts, make_ref=self._make_ref, stored=True)
+            checked = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, marks_defaults=True)
+        self.leader = NodeLeader(node, self.remote, self.raft_host.peers)
+        states = ValueCodec(StateTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
+        messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
         executor, host = Executor(states, messages, values, registry.tracing), self.raft_host
         self.replicas = replicas = Replicas(node, host, self.remote, executor)
         sender = RequestSender(node.wire)
-        self.mesh.handlers[p.REQUESTS] = RequestHandler(node, host, replicas.runner.submit).take
-        self.mesh.handlers[p.RESPONSES] = sender.take
-        self.mesh.observers.append(sender)
-        self.log_client = LogClient(node, self.leader, host, replicas.runner.submit, sender, checked, values)
-        self.reads = Reads(node, host, self.remote, self.leader, self.log_client, executor, replicas.versions)
-        self.replica_client = ReplicaClient(
-            node, host, self.log_client, self.reads, executor, replicas.class_at
-        )
-        self.leases = LeaseClient(node, self.raft_host, self.log_client)
+        submit, leader = replicas.runner.submit, self.leader
+        self.log_client = log = NodeLogClient(node, leader, host, submit, sender, checked, values)
+        self.barriers = ReadBarriers(node, host, leader)
+        self.reads = Reads(node, host, self.remote, leader, log, self.barriers, executor, replicas.versions)
+        handler = RequestHandler(node, host, submit, self.reads.submit)
+        self.mesh.handlers[p.REQUESTS], self.mesh.handlers[p.RESPONSES] = handler.take, sender.take
+        self.mesh.observers += sender, handler
+        self.replica_client = ReplicaClient(node, log, self.reads, messages)
+        registry.elsewhere = Proxy(node, self.replica_client, replicas.class_at).take
+        self._relay = Relay(node, self.remote, executor.in_context)
+        self.leases = NodeLeases(node, host, leader, log)
         self.singletons = Singletons(node, self.remote, self.leases)
         self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)
         self.cluster_events = Events(self.mesh, self.raft_host)
@@ -123,11 +127,13 @@ class Parts:
         self.replicas.executor.adopt_context()
         self.raft_host.start()
         node.tick()
-        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.spawning, self.replicas.deliver)
+        await self._spawn(
+            ACTORS_ACTOR, ActorService, node.registry, self.spawning, self.replicas.deliver, self._relay
+        )
         if options.member:
             runner = self.replicas.runner
             await self._spawn(ACTOR, Operations, self.raft_host, self.remote, self.leader_calls)
-            await self._spawn(LOG_ACTOR, LogService, self.raft_host, runner.submit)
+            await self._spawn(LOG_ACTOR, LogService, self.raft_host, runner.submit, self.leases.watch)
             await self._spawn(
                 REPLICAS, ReplicaService, self.raft_host, self.reads, runner, self.replicas.deliveries
             )
@@ -160,7 +166,7 @@ class Parts:
         """Fails open calls, ends Raft, sends what is queued, and closes the connections and the store."""
         self.leases.end(SystemStoppedError("this node has shut down"))
         await self.leases.drain()
-        await self.replica_client.drain()
+        await self.replica_client.sends.drain()
         self.node.is_ending = True
         if self._watchdog is not None:
             self._watchdog.end()
@@ -180,7 +186,7 @@ class Parts:
         await self.raft_host.close()
 
 
-def _ref_parts(value: object) -> tuple[str, str] | None:
+def ref_parts(value: object) -> tuple[str, str] | None:
     """The node id and address of a ref; None for any other value."""
     if not isinstance(value, ActorRef):
         return None

@@ -8,12 +8,13 @@ import logging
 import os
 from collections.abc import Iterable
 from types import TracebackType
-from typing import Any, Self, cast, get_origin
+from typing import Any, Self, get_origin
 
 from casty.base import platform
-from casty.base.arguments import checked_text, checked_texts, shown_value
+from casty.base.arguments import checked_text, checked_texts
 from casty.base.exceptions import for_log
 from casty.base.platform import absolute
+from casty.cluster.arguments import checked_tls
 from casty.cluster.mixins import (
     ElectionMixin,
     LogReplicationMixin,
@@ -144,7 +145,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         trusted = (
             checked_texts("trusted_modules", trusted_modules, "names") if trusted_modules is not None else None
         )
-        self._parts = Parts(options, self._registry, TypeRegistry(trusted), _checked_tls(tls))
+        self._parts = Parts(options, self._registry, TypeRegistry(trusted), checked_tls(tls))
         self._parts.node.failure.listen(self._on_failure)
 
     _scope: CancelScope | None = None
@@ -241,13 +242,6 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         await self._parts.end()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
-
-
-def _checked_tls(tls: TLS | None) -> TLS | None:
-    if tls is not None and not isinstance(cast("object", tls), TLS):
-        msg = f"tls must be a casty.TLS, not {shown_value(tls)}"
-        raise TypeError(msg)
-    return tls
 
 
 def parts_of(system: DistributedActorSystem) -> Parts:

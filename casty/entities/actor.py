@@ -22,7 +22,7 @@ class Query[R](Request[R]):
         def _queried(self) -> tuple[Self, R]: ...
 
 
-class _QueryOf[M, R](Protocol):
+class QueryOf[M, R](Protocol):
     """A `Query[R]` that is also an M."""
 
     def _queried(self) -> tuple[M, R]: ...
@@ -164,7 +164,7 @@ class ReplicatedRef[M](ActorRef[M]):
         return None
 
     @abstractmethod
-    def observe[R](self, query: _QueryOf[M, R]) -> AsyncGenerator[R]:
+    def observe[R](self, query: QueryOf[M, R]) -> AsyncGenerator[R]:
         """Yields the answer to the query now, and again after each change of the actor (ACTOR-60).
 
         A slow reader skips to the latest answer, and never gets an older one. While there is no leader, it

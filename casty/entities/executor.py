@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextvars
 import logging
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
@@ -69,6 +70,20 @@ def failure(kind: str, text: str) -> Response:
     return Response(Status.FAILED, (f"{kind}: {text[:TEXT_MAX]}" if text else kind).encode(errors="replace"))
 
 
+def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
+    """The caller's variables that travel; None if there are none. Those that cannot be sent are left out."""
+    headers = tracing.headers() if tracing is not None else None
+    if not headers:
+        return None
+    for name, value in list(headers.items()):
+        try:
+            codec.encode(value)
+        except SerializationError as error:
+            logger.debug("the context variable %s is left out: %s", name, error)
+            del headers[name]
+    return codec.encode(headers)
+
+
 class Executor:
     """The classes of replicated actors that this node has."""
 
@@ -77,7 +92,9 @@ class Executor:
     ) -> None:
         """The codecs are those of `Environment`."""
         self.entity_types: dict[str, EntityType] = {}
-        self.environment = Environment(self.entity_types, states, messages, replies, self.encode_context)
+        self.environment = Environment(
+            self.entity_types, states, messages, replies, partial(encode_context, tracing, replies)
+        )
         self.on_error: Callable[[str, object, BaseException], None] = lambda address, message, error: None
         """Called when `receive` has failed."""
         self._tracing = tracing
@@ -97,21 +114,6 @@ class Executor:
         for variable, value in contextvars.copy_context().items():
             if variable not in travelling:
                 self._variables.run(variable.set, value)
-
-    def encode_context(self) -> bytes | None:
-        """The caller's variables that travel; None if there are none. Those that cannot be sent are left
-        out."""
-        headers = self._tracing.headers() if self._tracing is not None else None
-        if not headers:
-            return None
-        encode = self.environment.replies.encode
-        for name, value in list(headers.items()):
-            try:
-                encode(value)
-            except SerializationError as error:
-                logger.debug("the context variable %s is left out: %s", name, error)
-                del headers[name]
-        return encode(headers)
 
     def in_context[T](self, context: bytes | None, function: Callable[..., T], *arguments: object) -> T:
         """Calls a function with the variables that came with a message. Its own changes do not stay."""

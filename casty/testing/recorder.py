@@ -40,8 +40,7 @@ class Recorder:
     def attach(self, system: DistributedActorSystem, *, is_member: bool) -> None:
         """Records what this node does from now on."""
         parts, name = parts_of(system), str(system.node_id)
-        client: Any = parts.log_client  # its methods are replaced
-        session, reads = client.session, cast("Any", parts.reads)
+        session, barriers = cast("tuple[Any, Any]", (parts.log_client.session, parts.barriers))
         begin = session.begin
 
         def recorded(command: bytes, machine: str, seconds: float, done: Done) -> object:
@@ -53,8 +52,7 @@ class Recorder:
 
         session.begin, session.on_request = recorded, self._note_request
         if is_member:
-            client.read_barrier = self._checked(client.read_barrier, system)
-            reads.answer = self._checked(reads.answer, system)
+            barriers.wait = self._checked(barriers.wait, system)
             machines = parts.raft_host.applier.machines
             machines.on_command = lambda index, request: self._note_command(index, request, name)
             machines.actors.on_effect = lambda run: self._note_run(run, name)

@@ -163,6 +163,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("client_of", "bin16", optional=True),
             Field("clock", "u63", optional=True),
             Field("frame_max", "u63", optional=True),
+            Field("light", "bool", optional=True),
         ),
         "PEER_LIST.peers": (
             Field("peers", "list<peer>"),

@@ -83,6 +83,8 @@ class Hello(NamedTuple):
     """The member's clock, in milliseconds since 1970 (PEER-21)."""
     frame_max: int | None = None
     """The member's limit for frames in bytes, if it is lower than the usual one."""
+    light: bool = False
+    """The connection is that of a light client. The node that accepts it repeats this (CLIENT-3)."""
 
 
 class Peer(NamedTuple):
@@ -345,7 +347,7 @@ class MessageCodec:
         version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
             :11
         ]
-        ancestors, volatile, client_of, clock, frame_max = fields[11:]
+        ancestors, volatile, client_of, clock, frame_max, light = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
         return Hello(
@@ -366,6 +368,7 @@ class MessageCodec:
             client_of,
             clock,
             frame_max,
+            bool(light),
         )
 
     def _value(self, data: bytes) -> object:
@@ -464,6 +467,7 @@ def _hello_payload(hello: Hello) -> bytes:
             client_of=hello.client_of,
             clock=hello.clock,
             frame_max=hello.frame_max,
+            light=hello.light or None,
         )
     )
 

@@ -46,6 +46,7 @@ LAYERS = (
     {"casty.cluster.services"},
     {"casty.cluster.replicas"},
     {"casty.cluster"},
+    {"casty.client"},
     {"casty"},
     {"casty.cli.exit_status"},
     {"casty.cli.arguments"},

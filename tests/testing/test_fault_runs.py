@@ -58,7 +58,7 @@ def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def lie(client: object, request: object, seconds: object, done: Done) -> None:
         done(Applied(Index(1), Response(Status.OK, pack(1))))
 
-    monkeypatch.setattr("casty.cluster.services.log_client.LogClient.send", lie)
+    monkeypatch.setattr("casty.cluster.services.log_client.NodeLogClient.send", lie)
     with pytest.raises(AssertionError, match="an acknowledged command is not lost"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
 
@@ -86,7 +86,7 @@ def test_a_stale_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def any_index(*call: object) -> Index:
         return Index(1)
 
-    monkeypatch.setattr("casty.cluster.services.log_client.LogClient._read_index", any_index)
+    monkeypatch.setattr("casty.cluster.services.read_barriers.ReadBarriers._read_index", any_index)
     with pytest.raises(AssertionError, match="a read is not stale"):
         run_with_faults(prepare, add, seeds=range(5))
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from casty.cluster.network.handshake import check_hello
-from casty.cluster.node.node import Identity
+from casty.cluster.node.endpoint import Identity
 from casty.errors import ProtocolError, SerializationError, UnknownTypeError
 from casty.raft.types import NodeId, StoreId
 from casty.wire import _protocol as p

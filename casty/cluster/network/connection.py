@@ -35,6 +35,10 @@ BATCH_MAX = 4
 """Limit of frames that are handled together. Their answers may be sent together, too. With many, a lot would be
 answered before this node notices that the peer does not read (spec MSG-10)."""
 
+FRAMES_MAX = 32
+"""After so many frames of one accepted connection, other work runs. So a peer that sends many asks holds up no
+other one, and this node notices in time that the peer does not read the answers (spec MSG-10)."""
+
 COMPLAINTS_MAX = 300
 """Limit of different mistakes that are remembered of one peer. The peer may invent more."""
 
@@ -75,6 +79,7 @@ class Connection(asyncio.BufferedProtocol):
         """The id of the peer's cluster, once the peer has announced it (spec FORM-7)."""
         self.node_id = NodeId("")
         self.server: ServerId | None = None
+        """None before the hello, and for a light client."""
         self.heard_at = 0.0
         """When bytes last arrived, on the loop's clock."""
         self.pinged_at: float | None = None
@@ -103,6 +108,8 @@ class Connection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._held = False
         self._held_bytes = 0
+        self._is_resting = False
+        """It has handled FRAMES_MAX frames in this loop iteration."""
         self._ended = asyncio.Event()
 
     def __repr__(self) -> str:
@@ -142,9 +149,14 @@ class Connection(asyncio.BufferedProtocol):
 
     # ---------------------------------------------------------------------------------------------- ending
 
+    def open(self, hello: Hello, frame_bytes_max: int) -> None:
+        """Notes that the peer's hello is accepted."""
+        self.hello, self.node_id, self.cluster_id = hello, hello.node_id, hello.cluster_id
+        self.out.peer, self.is_open = hello.node_id, True
+        self.accept_frames_up_to(frame_bytes_max)
+
     def accept_frames_up_to(self, frame_bytes_max: int) -> None:
-        """Allows larger frames, because the peer's hello is accepted."""
-        self.out.peer = self.node_id
+        """Allows frames that are larger than a hello."""
         self._decoder.frame_bytes_max = frame_bytes_max
         self._room = memoryview(bytearray(READ_BYTES))
 
@@ -250,7 +262,9 @@ class Connection(asyncio.BufferedProtocol):
         was_due = out.cork()
         count = 0
         try:
-            while not (out.is_closed or self._held or (out.is_paused and self._is_read_later())):
+            while not (
+                out.is_closed or self._held or self._is_resting or (out.is_paused and self._is_read_later())
+            ):
                 frame = decoder.next_frame()
                 if frame is None:
                     break
@@ -261,11 +275,22 @@ class Connection(asyncio.BufferedProtocol):
                 owner.frame_received(self, frame)
                 if not has_more:
                     break
+                if count == FRAMES_MAX and self.dial is None:
+                    self._is_resting = True
+                    self._read_or_wait()
+                    self._loop.call_soon(self._end_rest)
+                    break
         except ProtocolError as fault:
             owner.close_with_error(self, fault)
         finally:
             self.is_single = False
             out.uncork(was_due)
+
+    def _end_rest(self) -> None:
+        self._is_resting = False
+        self._handle_frames()
+        if not self._is_resting:
+            self._read_or_wait()
 
     def hold(self) -> None:
         """Stops handling frames until `release`."""
@@ -284,7 +309,9 @@ class Connection(asyncio.BufferedProtocol):
         On a connection that this node dialled, the second reason does not count. Otherwise two busy nodes could
         wait for each other for ever.
         """
-        return self._held_bytes > HELLO_BYTES_MAX or (self.out.is_paused and self.dial is None)
+        return (
+            self._is_resting or self._held_bytes > HELLO_BYTES_MAX or (self.out.is_paused and self.dial is None)
+        )
 
     def _read_or_wait(self) -> None:
         if self._transport is None or self.is_over:

@@ -11,6 +11,7 @@ waits for at exit, and a TLS handshake that hangs blocks all other addresses.
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import ssl
 from collections import OrderedDict
@@ -121,6 +122,23 @@ class Dialler:
         for host in useless.keys() - {place.host for place in places}:
             del useless[host]  # DNS no longer lists it
         return sorted(interleaved(places), key=lambda place: useless.get(place.host, 0))[:PLACES_MAX]
+
+
+def failure_of(address: Address, error: Exception) -> str:
+    """Why `Dialler.connect` has failed, for people."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{address} cannot be a peer: its certificate is not trusted: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS with {address} fails: {error}; check that the node there uses TLS"
+    return f"{address} cannot be reached: {_reason(error)}"
+
+
+def _reason(error: Exception) -> str:
+    """The system's error text. asyncio replaces it by the arguments of the call."""
+    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
+        return os.strerror(error.errno)
+    return said or type(error).__name__
 
 
 def _abort(transport: asyncio.Transport) -> None:

@@ -11,8 +11,9 @@ from casty.cluster.network.connection import Connection
 from casty.cluster.network.routes import Routes
 from casty.cluster.network.tls import TLS, certificate_names
 from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.endpoint import Identity
 from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.node.node import Identity, Node
+from casty.cluster.node.node import Node
 from casty.cluster.node.options import JOIN_ONLY
 from casty.errors import HandshakeError, ProtocolError
 from casty.raft.types import ClusterId, NodeId
@@ -75,7 +76,7 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
         return mismatch
     if hello.boot_id == me.boot_id:
         return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialled itself")
-    if hello.node_id == me.node_id:
+    if hello.node_id == me.node_id and not hello.light:
         text = f"both nodes have the node id {me.node_id}"
         return ProtocolError("NODE_ID_IN_USE", "HELLO-6", text)
     is_formation = hello.cluster_id is None and cluster_id is None
@@ -91,6 +92,15 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
             text = f"node {joining} only joins a cluster, and node {other} is in none yet"
         return ProtocolError("SIZE_MISMATCH", "HELLO-4", text)
     return None
+
+
+def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
+    """Raises ProtocolError if the peer's certificate must name its node id, and does not (spec HELLO-9)."""
+    if tls is not None and tls.check_node_id:
+        names = certificate_names(connection.certificate)
+        if hello.node_id not in names:
+            text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
 
 
 def cluster_mismatch(
@@ -110,6 +120,8 @@ class ClusterView(Protocol):
     def cluster_id(self) -> ClusterId | None: ...
     @property
     def leader_id(self) -> NodeId | None: ...
+    @property
+    def member_ids(self) -> list[NodeId]: ...
     @property
     def readable_commands(self) -> bytes | None:
         """The commands that this node can read (spec PEER-16)."""
@@ -161,7 +173,7 @@ class Handshakes:
         self._refuse = refuse
         self._found_own = found_own
 
-    def hello(self, lane: str) -> bytes:
+    def hello(self, lane: str, *, light: bool = False) -> bytes:
         me = self._node.identity
         return self._node.wire.encode(
             self._cluster.complete(
@@ -177,6 +189,7 @@ class Handshakes:
                     member=me.member,
                     revision=self._cluster.revision,
                     boots=me.boots,
+                    light=light,
                 )
             )
         )
@@ -194,11 +207,11 @@ class Handshakes:
             if rejection.code == "NODE_ID_IN_USE":
                 self._routes.note_twin(connection, hello, self._node.loop.time())
             raise rejection
-        if self._tls is not None and self._tls.check_node_id:
-            names = certificate_names(connection.certificate)
-            if hello.node_id not in names:
-                text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
-                raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
+        check_certificate(self._tls, connection, hello)
+        if hello.light and connection.dial is None:
+            self._accept(connection, hello)
+            return
+        hello = hello._replace(light=False)
         self._cluster.check_cluster(connection, hello)
         self._admit(connection, hello)
 

@@ -23,14 +23,13 @@ What must never happen:
 from __future__ import annotations
 
 import logging
-import os
 import ssl
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from casty.cluster.network.address_book import LANES, AddressBook, Dial
 from casty.cluster.network.connection import Connection
-from casty.cluster.network.dialler import Dialler, hand_over
+from casty.cluster.network.dialler import Dialler, failure_of, hand_over
 from casty.cluster.network.handshake import (
     FAULT_CHARS_MAX,
     ClusterView,
@@ -39,6 +38,7 @@ from casty.cluster.network.handshake import (
     level_of,
     shown_error,
 )
+from casty.cluster.network.light_clients import FRAME_TYPES, LightClients
 from casty.cluster.network.listener import Listener
 from casty.cluster.network.pings import Pings
 from casty.cluster.network.routes import Routes, address_of, remove_connection
@@ -120,6 +120,7 @@ class Mesh:
         self.node = node
         self.routes = Routes()
         self.pings = Pings(node)
+        self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
         self.observers: list[MeshObserver] = []
@@ -182,7 +183,7 @@ class Mesh:
         self._dial_timer.cancel()
         if self.listener is not None:
             await self.listener.close()
-        await self.routes.close()
+        await self.routes.close(self.clients.connections)
 
     def _note_certificates(self, text: str, is_trouble: bool) -> None:
         if not is_trouble:
@@ -216,14 +217,10 @@ class Mesh:
 
     def _on_failed_dial(self, dial: Dial, error: Exception) -> None:
         where = dial.address
-        if isinstance(error, ssl.SSLCertVerificationError):
-            level, said = logging.WARNING, f"{where} cannot be a peer: its certificate is not trusted: "
-            said += error.verify_message
-        elif isinstance(error, ssl.SSLError):
-            level = logging.WARNING
-            said = f"TLS with {where} fails: {error}; check that the node there uses TLS"
-        else:
-            level, said = logging.INFO, f"{where} cannot be reached: {_reason(error)}"
+        level, said = (
+            logging.WARNING if isinstance(error, ssl.SSLError) else logging.INFO,
+            failure_of(where, error),
+        )
         if self.address_book.lasts(where):
             self.refusals.trouble(where, said)
             self._log.log(level, said, key=("dial", where), on_change=True)
@@ -284,11 +281,12 @@ class Mesh:
     def _accept(self, connection: Connection, hello: Hello) -> None:
         """Opens the connection: the peer's hello is accepted."""
         loop = self.node.loop
-        connection.hello, connection.node_id, connection.cluster_id = hello, hello.node_id, hello.cluster_id
-        connection.server = ServerId(hello.node_id, StoreId(hello.store_id))
-        connection.accept_frames_up_to(self.node.options.max_frame_size)
-        connection.is_open = True
         self.routes.pending.discard(connection)
+        if hello.light:
+            self.clients.accept(connection, hello, self._handshakes.hello(hello.lane, light=True))
+            return
+        connection.open(hello, self.node.options.max_frame_size)
+        connection.server = ServerId(hello.node_id, StoreId(hello.store_id))
         self.address_book.greet(
             hello.node_id, address_of(connection, hello), member=hello.member, now=loop.time()
         )
@@ -334,6 +332,13 @@ class Mesh:
                 return self.node.wire.encode(Peers(me, known, None, *state))
             except MessageTooLargeError:  # an empty list fits every frame, so this ends
                 known = known[: len(known) * 3 // 4]
+
+    def _view_for_clients(self) -> Peers:
+        """A PEER_LIST with the other members and the leader (spec CLIENT-4)."""
+        me, cluster = self.node.identity.node_id, self._cluster
+        addresses = {who: self.address_book.address_of(who) for who in cluster.member_ids if who != me}
+        members = tuple(Peer(who, str(address)) for who, address in addresses.items() if address is not None)
+        return Peers(me, members, None, cluster.cluster_id, cluster.leader_id)
 
     # ------------------------------------------------------------------------------------- one-way dialling
 
@@ -386,7 +391,7 @@ class Mesh:
                 self._handshakes.read(connection, frame)
             return
         handler = self.handlers.get(frame.type)
-        if handler is None:
+        if handler is None or (connection.server is None and frame.type not in FRAME_TYPES):
             self._skip(connection, frame.type)
             return
         try:
@@ -542,6 +547,7 @@ class Mesh:
     def connection_ended(self, connection: Connection) -> None:
         """Removes a connection that has ended. If this node dialled it, it dials again."""
         self.routes.pending.discard(connection)
+        self.clients.connections.discard(connection)
         now = self.node.loop.time()
         if connection.hello is None or connection.server is None:
             if connection.dial is not None:
@@ -597,11 +603,3 @@ class Mesh:
                 connection.pinged_at = connection.pinged_at or now
                 connection.send(ping)
         self._dial_due()
-
-
-def _reason(error: Exception) -> str:
-    """The system's error text. asyncio replaces it by the arguments of the call."""
-    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
-    if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
-        return os.strerror(error.errno)
-    return said or type(error).__name__

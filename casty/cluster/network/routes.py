@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from casty.base.containers import OrderedSet
@@ -52,9 +53,10 @@ class Routes:
         both = [*self.dialled.items(), *self.accepted.items()]
         return [connection for (who, _), connection in both if who == node_id]
 
-    async def close(self) -> None:
-        """Closes all connections. Waits up to LINGER_SECONDS until their queued frames are sent."""
-        connections = self.all()
+    async def close(self, others: Iterable[Connection] = ()) -> None:
+        """Closes all connections, and the others. Waits up to LINGER_SECONDS until their queued frames are
+        sent."""
+        connections = [*self.all(), *others]
         for connection in connections:
             connection.close()
         try:

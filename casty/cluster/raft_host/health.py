@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 from casty.base import platform
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.node.endpoint import TICK_SECONDS
 from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.node.node import TICK_SECONDS, Node
+from casty.cluster.node.node import Node
 from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.log_store import LogStore
 from casty.cluster.raft_host.loop import RaftLoop

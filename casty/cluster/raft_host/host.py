@@ -27,8 +27,9 @@ from casty.base.exceptions import is_cancelled
 from casty.base.futures import fail, settle
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh
+from casty.cluster.node.endpoint import Identity
 from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.node.node import Identity, Node
+from casty.cluster.node.node import Node
 from casty.cluster.node.options import random_from
 from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.health import Health

@@ -200,12 +200,6 @@ class RaftPeers(MeshObserver):
             frame_max=options.max_frame_size if options.max_frame_size < p.FRAME_BYTES_MAX else None,
         )
 
-    @property
-    def leader_frame_max(self) -> int | None:
-        """The leader's limit for frames, if it has told one."""
-        connection = self._mesh.routes.to(self.leader_id, "actor") if self.leader_id is not None else None
-        return connection.hello.frame_max if connection is not None and connection.hello is not None else None
-
     def check_cluster(self, connection: Connection, hello: Hello) -> None:
         """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1).
 
@@ -267,6 +261,11 @@ class RaftPeers(MeshObserver):
     def configuration(self) -> Configuration | None:
         """The cluster's id and servers, as far as this node knows them."""
         return self._loop.raft.configuration if self._loop.raft is not None else None
+
+    @property
+    def member_ids(self) -> list[NodeId]:
+        """The node ids in the configuration, sorted."""
+        return sorted({server.node_id for server in self.configuration.servers}) if self.configuration else []
 
     @property
     def cluster_id(self) -> ClusterId | None:
@@ -413,6 +412,7 @@ class RaftPeers(MeshObserver):
             self._log_store.write(write)
 
     def _notify_leader_observers(self) -> None:
+        self._mesh.clients.announce()
         for observer in self.leader_observers:
             observer()
 

@@ -7,10 +7,9 @@ import contextlib
 from functools import partial
 from typing import cast
 
-from casty.base.futures import fail, settle
+from casty.base.futures import settle
+from casty.cluster.node.deadlines import OverdueError
 from casty.cluster.node.node import Node
-from casty.cluster.node.open_requests import OpenRequests
-from casty.cluster.node.timer import Timer
 from casty.cluster.raft_host.applier import Applier
 from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.loop import RaftLoop
@@ -37,6 +36,13 @@ START_TICKS = 2
 
 COMMAND_OVERHEAD = 1024
 """Bytes that an AppendEntries request with one entry needs besides the command, its header included."""
+
+
+def check_size(command: bytes, frame_max: int) -> None:
+    """Raises MessageTooLargeError for a command that would not fit a frame of that size."""
+    limit = frame_max - COMMAND_OVERHEAD
+    if len(command) > limit:
+        raise MessageTooLargeError(f"the command has {len(command):,} bytes; the limit is {limit:,}")
 
 
 class _Proposal:
@@ -82,9 +88,8 @@ class Proposals:
         self._health = health
         self._commands = commands
         self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
-        self._open: OpenRequests[asyncio.Future[Applied]] = OpenRequests()
-        self._timer = Timer(self._end_overdue)
-        """For all deadlines, because a timer for each call would cost as much as its entry in the log."""
+        self._appending: set[object] = set()
+        """The futures that the callers of `_append` wait for."""
         node.on_tick(self._end_deadlocks)
         node.on_tick(self._compare_results)
 
@@ -114,9 +119,7 @@ class Proposals:
             return await self._append(request, deadline)
         except NotExecutedError:
             return None
-        except CastyError:  # some of them are TimeoutErrors, too
-            raise
-        except TimeoutError:
+        except OverdueError:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
             raise CommitUncertainError(text) from None
 
@@ -208,21 +211,13 @@ class Proposals:
             self._refuse_load(None)
             await self._append(check.at(self._health.now()), None)
 
-    def check_size(self, command: bytes, frame_max: int | None = None) -> None:
-        """Raises MessageTooLargeError for a command that would not fit a frame: of that size, or of this
-        node."""
-        limit = self.bytes_max if frame_max is None else frame_max - COMMAND_OVERHEAD
-        if len(command) > limit:
-            text = f"the command has {len(command):,} bytes; the limit is {limit:,}"
-            raise MessageTooLargeError(text)
-
     def check(self, machine: str, data: bytes) -> None:
         """Checks a command that another node has encoded.
 
         Raises SerializationError if some member could not read it, or if the state machine does not take it,
         and MessageTooLargeError.
         """
-        self.check_size(data)
+        check_size(data, self._node.wire.frame_bytes_max)
         if machine == REPLICAS:  # only the leader reads it
             return
         command = self._commands.decode(data)
@@ -237,7 +232,7 @@ class Proposals:
 
     def _check_readable(self, machine: str, command: bytes) -> None:
         """Raises what `Compatibility` raises, and MessageTooLargeError."""
-        self.check_size(command)
+        check_size(command, self._node.wire.frame_bytes_max)
         self._compatibility.check_machine(machine, self._node.loop.time())
         self._compatibility.check_types(command)
 
@@ -249,20 +244,18 @@ class Proposals:
         is_awaited: bool = False,
         lease: tuple[str, int] | None = None,
     ) -> Applied:
-        loop, calls = self._node.loop, self._applier.calls.open
-        outcome: asyncio.Future[Applied] = loop.create_future()
-        number = self._open.open(None, outcome, deadline)
+        calls = self._applier.calls.open
+        outcome: asyncio.Future[Applied] = self._node.loop.create_future()
         calls[outcome] = asyncio.current_task()
-        if deadline is not None and deadline < self._timer.when:
-            self._timer.set(loop, deadline)
+        self._appending.add(outcome)
         proposal = self._post(request, partial(settle, outcome), is_awaited=is_awaited)
         if lease is not None:
             self._applier.renewals[proposal] = lease
         try:
-            return await outcome
+            return await self._node.deadlines.wait(outcome, deadline)
         finally:
             del calls[outcome]
-            self._open.close(None, number)
+            self._appending.remove(outcome)
 
     def _post(self, request: ClientRequest, done: Done, *, is_awaited: bool) -> object:
         proposal = _Proposal(self._applier, done)
@@ -291,14 +284,8 @@ class Proposals:
 
     def end(self, error: CastyError) -> None:
         """Ends all calls with this error."""
-        self._timer.cancel()
         for proposal in list(self._applier.proposed):
             settle(proposal, error)
-
-    def _end_overdue(self) -> None:
-        for proposal in self._open.overdue(self._node.loop.time()):
-            fail(proposal, TimeoutError())
-        self._timer.set(self._node.loop, self._open.next_deadline())
 
     def _end_deadlocks(self) -> None:
         """Ends calls that wait for the apply callback while the callback waits for their caller (ACTOR-36)."""
@@ -306,7 +293,7 @@ class Proposals:
             text = (
                 "deadlock: the apply callback asks the actor that makes this call, which waits for the callback"
             )
-            if any(call is proposal for _, proposal in self._open.waiting.values()):
+            if call in self._appending:
                 error = CommitUncertainError(f"{text}; the command is appended, and may be committed")
                 call.set_exception(error)
             else:

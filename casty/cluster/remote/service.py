@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 from casty.actor import Actor, Context
 from casty.base.containers import OrderedSet
 from casty.base.text import shown
+from casty.cluster.remote.relay import Relay, Relayed
 from casty.cluster.remote.spawning import Spawning
 from casty.cluster.remote.watches import ACTOR
 from casty.errors import CastyError, OverloadedError
@@ -99,12 +100,15 @@ class OpenAsks:
 class ActorService(Service):
     """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
 
-    def __init__(self, registry: Registry, spawning: Spawning, deliver: Deliver) -> None:
+    def __init__(self, registry: Registry, spawning: Spawning, deliver: Deliver, relay: Relay) -> None:
         super().__init__()
+        self._relay = relay
         self._deliver = deliver
         self._registry = registry
         self._spawning = spawning
-        self.watches, self.groups, self.spawns, self.deliveries = (OpenAsks(self, registry) for _ in range(4))
+        self.watches, self.groups, self.spawns, self.deliveries, self.relays = (
+            OpenAsks(self, registry) for _ in range(5)
+        )
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -126,11 +130,20 @@ class ActorService(Service):
                 self.deliveries.answer(
                     ("", ctx), ctx, partial(self._deliver, address, data, msg["context"], name)
                 )
+            case {
+                "op": "relay",
+                "kind": "send" | "ask" | "watch",
+                "actor": str(),
+                "node": str() | None,
+                "message": bytes(),
+                "context": bytes() | None,
+                "timeout_ms": int() | None,
+            }:
+                request = Relayed(*(msg[field] for field in Relayed._fields))
+                self.relays.answer(("", ctx), ctx, partial(self._relay.answer, request))
             case _:
-                error = (
-                    f"{ACTOR} takes the ops watch, group, spawn and deliver with their fields, not {shown(msg)}"
-                )
-                raise ValueError(error)
+                ops = "watch, group, spawn, deliver and relay"
+                raise ValueError(f"{ACTOR} takes the ops {ops} with their fields, not {shown(msg)}")
 
     async def _end_of(self, address: str) -> list[str]:
         cell = self._registry.find(address)
@@ -148,8 +161,8 @@ class ActorService(Service):
             await groups.changed(name)
 
     async def on_stop(self) -> None:
-        """Answers the open watches first, because all actors of this node have ended."""
-        watches = [task for _, task in self.watches.open.values()]
+        """Answers the open watches and relayed messages first, because all actors of this node have ended."""
+        watches = [task for asks in (self.watches, self.relays) for _, task in asks.open.values()]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)
         await super().on_stop()

@@ -1,6 +1,6 @@
 """`Reads`: queries and lists of replicated actors. They use the committed state, and no entry in the log.
 
-A member reads its own copy after a read barrier. Every other node asks the leader's actor `$replicas` (spec
+A member reads its own copy after a read barrier. Other nodes and light clients ask the leader (spec
 REPLICA-11).
 """
 
@@ -10,25 +10,31 @@ import asyncio
 import contextlib
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Any, Final
 
 from casty.base.containers import OrderedSet
 from casty.base.futures import resolve
 from casty.base.sorted_map import end_of
+from casty.cluster.node.endpoint import Endpoint
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
+from casty.cluster.replicas.runner import RUN_SECONDS
 from casty.cluster.replicas.versions import Versions
 from casty.cluster.services.leader import Leader
 from casty.cluster.services.log_client import LogClient
 from casty.cluster.services.log_service import error_of
+from casty.cluster.services.read_barriers import ReadBarriers
 from casty.entities.executor import Executor, failure
 from casty.entities.transaction import UnreadableError
-from casty.errors import ActorUnavailableError, NotExecutedError
+from casty.errors import ActorUnavailableError, CastyError, NotExecutedError
+from casty.raft.types import Millis
 from casty.replication import layout
 from casty.replication.layout import Call
-from casty.replication.requests import REPLICAS
+from casty.replication.requests import REPLICAS, ClientRequest
 from casty.replication.runs import version_of
+from casty.replication.sessions import Applied, Done, Response, Status
 from casty.wire.packing import is_map
 
 WAIT_SECONDS = 10.0
@@ -40,8 +46,34 @@ PAGE_SIZE = 1000
 type Message = dict[str, Any]
 
 
-class Reads:
-    """Answers the ops `query` and `keys`, here or through the leader."""
+class LeaderReads:
+    """Lets the leader answer."""
+
+    def __init__(self, endpoint: Endpoint, leader: Leader, log: LogClient) -> None:
+        self._endpoint = endpoint
+        self._leader = leader
+        self._log = log
+
+    async def read(self, request: Message, seconds: float | None) -> Message:
+        """The answer to a request for `$replicas`, whichever node leads. Raises NotExecutedError after
+        `seconds`."""
+        await self._endpoint.require_running("a read")
+        return await self._leader.retry(partial(self._attempt, request), seconds)
+
+    async def _attempt(self, request: Message) -> Message:
+        return checked(await self._leader.ask(REPLICAS, request))
+
+    async def query(self, command: bytes, seconds: float) -> Response:
+        """Like `read` for a query, but it shares a frame and a barrier with others (spec SESSION-9)."""
+        await self._endpoint.require_running("a read")
+        return (await self._leader.request(partial(self._send, command), seconds)).response
+
+    def _send(self, command: bytes, done: Done) -> None:
+        self._log.send(ClientRequest(command, machine=REPLICAS), None, done)
+
+
+class Reads(LeaderReads):
+    """The reads of a node. A member answers from its own copy, also for others."""
 
     def __init__(
         self,
@@ -49,36 +81,77 @@ class Reads:
         host: RaftHost,
         remote: RemoteMessaging,
         leader: Leader,
-        client: LogClient,
+        log: LogClient,
+        barriers: ReadBarriers,
         executor: Executor,
         versions: Versions,
     ) -> None:
+        super().__init__(node, leader, log)
         self._node = node
         self._host = host
         self._remote = remote
-        self._leader = leader
-        self._client = client
+        self._barriers = barriers
         self._executor = executor
         self._versions = versions
         self._store = host.applier.machines.actors
         self._changes: dict[bytes, OrderedSet[asyncio.Future[None]]] = {}
         """The queries that wait for a change, by the key of their actor."""
+        self._queries: list[tuple[Call, Done]] = []
+        """Those that share the next barrier."""
 
-    async def read(self, request: Message, seconds: float | None) -> Message:
-        """The answer to a request for `$replicas`, whichever node leads. Raises NotExecutedError after
-        `seconds`."""
-        await self._node.require_running("a read")
-        return await self._leader.retry(partial(self._attempt, request), seconds)
+    @property
+    def _has_copy(self) -> bool:
+        host = self._host
+        is_able = host.peers.gets_log and not host.health.impairment and bool(self._executor.entity_types)
+        return is_able or host.proposals.leads
 
     async def _attempt(self, request: Message) -> Message:
-        host = self._host
-        if host.peers.gets_log and not host.health.impairment and self._executor.entity_types:
-            return await self.answer(request)
-        return checked(await self._leader.ask(REPLICAS, request))
+        return await (self.answer(request) if self._has_copy else super()._attempt(request))
+
+    def _send(self, command: bytes, done: Done) -> None:
+        if self._has_copy:
+            self.submit(command, done)
+        else:
+            super()._send(command, done)
+
+    def submit(self, command: bytes, done: Done) -> None:
+        """Answers a query from this member's copy. Raises SerializationError if it has another form."""
+        self._queries.append((Call.decode(command), done))
+        if len(self._queries) == 1:
+            self._node.create_task(self._answer_all())
+
+    async def _answer_all(self) -> None:
+        queries, self._queries = self._queries, []
+        try:
+            await self.barrier()
+        except CastyError as error:
+            for _, done in queries:
+                done(error)
+            return
+        time, end = self._node.loop.time, -inf
+        index, now = self._host.applier.last_applied, Millis(0)
+        for call, done in queries:
+            if time() > end:
+                if now:
+                    await asyncio.sleep(0)
+                end, now = time() + RUN_SECONDS, self._host.health.now()
+            try:
+                done(Applied(index, self._executor.run(self._store.data, call, now, None).response))
+            except UnreadableError:
+                self._node.create_task(self._answer_slowly(call, done))
+
+    async def _answer_slowly(self, call: Call, done: Done) -> None:
+        """Answers a query that another member may have to run."""
+        try:
+            answer = await self.answer({"op": "query", "command": call.encode()})
+        except CastyError as error:
+            done(error)
+        else:
+            done(Applied(self._host.applier.last_applied, response_in(answer)))
 
     async def barrier(self) -> None:
         """Waits until this member has applied all that was committed. Raises NotExecutedError."""
-        await self._client.read_barrier(BARRIER_SECONDS)
+        await self._barriers.wait(BARRIER_SECONDS)
         if self._host.applier.lack and not self._host.applier.machines.is_active:
             raise NotExecutedError(f"node {self._node.known_as} applies nothing: {self._host.applier.lack}")
 
@@ -140,6 +213,11 @@ class Reads:
 def _resolve_all(waiters: OrderedSet[asyncio.Future[None]]) -> None:
     for waiter in waiters:
         resolve(waiter, None)
+
+
+def response_in(answer: Message) -> Response:
+    """The response in the answer to a query."""
+    return Response(Status(answer["status"]), answer["data"])
 
 
 def checked(answer: object) -> Message:

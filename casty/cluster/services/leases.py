@@ -1,7 +1,8 @@
 """`Lease`, and `LeaseClient`, which gets the leases of this node, renews them and gives them back.
 
-The log has the table of all leases (`casty.replication.lease_table`). This node waits for a lease by watching
-its own copy of the table. `casty.cluster.services.lease_times` says why two nodes never hold one lease.
+The log has the table of all leases (`casty.replication.lease_table`). A member waits for a lease by watching
+its own copy of the table, and a light client asks the leader to do that.
+`casty.cluster.services.lease_times` says why two nodes never hold one lease.
 
 What must never happen: a lease is given back while its user may still act. So this is done only after the block
 has ended that uses it.
@@ -13,16 +14,20 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, Callable
+from functools import partial
 from typing import Final
 
 from casty.base import platform
 from casty.base.arguments import SECONDS_MAX
 from casty.base.containers import OrderedSet
 from casty.base.futures import fail
+from casty.cluster.node.endpoint import Endpoint
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.services.leader import Leader
 from casty.cluster.services.lease_times import LeaseDeadlines, free_at
 from casty.cluster.services.log_client import LogClient
+from casty.cluster.services.log_service import ACTOR, error_of
 from casty.errors import CastyError, LeaseLostError
 from casty.raft.events import Role
 from casty.replication.lease_table import LEASES, Grant
@@ -34,6 +39,9 @@ CHECK_SECONDS: Final = 1.0
 
 JOIN_SECONDS: Final = 0.05
 """A node without the log waits so long before it checks again whether it is a member."""
+
+WATCH_SECONDS: Final = 10.0
+"""How long one request waits for a lease. So that of a client that has gone does not stay."""
 
 RETRY: Final = 0.05
 """Until the next attempt after an error, in parts of the duration."""
@@ -85,7 +93,7 @@ class _Renewer:
         self.reason = "there is no answer yet"
         """Why the lease could not be renewed, or was lost."""
         self._timer: asyncio.TimerHandle | None = None
-        self._task = client.node.create_task(self._renew())
+        self._task = client.endpoint.create_task(self._renew())
         self._check()
 
     def _check(self) -> None:
@@ -93,7 +101,7 @@ class _Renewer:
         if left <= 0:
             self.lose(f"it was not renewed in time: {self.reason}")
         else:
-            self._timer = self._client.node.loop.call_later(min(left, CHECK_SECONDS), self._check)
+            self._timer = self._client.endpoint.loop.call_later(min(left, CHECK_SECONDS), self._check)
 
     async def _renew(self) -> None:
         name, token, deadlines = self._lease.name, self._lease.token, self.deadlines
@@ -117,7 +125,7 @@ class _Renewer:
         self.end()
         if self._scope.when() is None:
             self.reason = reason
-            self._scope.reschedule(self._client.node.loop.time())
+            self._scope.reschedule(self._client.endpoint.loop.time())
 
     def end(self) -> None:
         """Renews the lease no more."""
@@ -127,61 +135,25 @@ class _Renewer:
 
 
 class LeaseClient:
-    """The leases that this node holds and waits for."""
+    """The leases that one node or light client holds and waits for."""
 
-    def __init__(self, node: Node, host: RaftHost, log: LogClient) -> None:
-        self.node = node
+    def __init__(self, endpoint: Endpoint, leader: Leader, log: LogClient) -> None:
+        self.endpoint = endpoint
         self.now = platform.current().uptime
-        self._host = host
+        self._leader = leader
         self._log = log
         self.renew = log.renew
-        self.table = host.applier.machines.leases
-        self.table.on_change = self._note_change
-        self.table.on_restored = self._wake_waiters
-        self._applied_at: dict[str, float] = {}
-        """When this node has applied the last renewal of each lease, or restored a snapshot with it. The oldest
-        is first."""
-        self._changes: dict[str, asyncio.Future[None]] = {}
-        """The next change of each lease that calls wait for."""
         self._renewers: OrderedSet[_Renewer] = OrderedSet()
         self._in_use = 0
         """The leases that were granted and not given back yet."""
         self._unused = asyncio.Event()
         self._unused.set()
-        self._forgetting: asyncio.Task[None] | None = None
         self._ended: CastyError | None = None
-        node.on_tick(self._free_abandoned)
-        node.on_tick(self._end_if_removed)
-
-    def _note_change(self, name: str) -> None:
-        self._applied_at.pop(name, None)
-        if name in self.table.grants:
-            self._applied_at[name] = self.now()
-        change = self._changes.pop(name, None)
-        if change is not None:
-            change.set_result(None)
-
-    def next_change(self, name: str) -> asyncio.Future[None]:
-        """A future that is done when the lease changes in this node's table, or when this node ends. It is
-        shared."""
-        if name not in self._changes:
-            self._changes[name] = self.node.loop.create_future()
-        return self._changes[name]
 
     async def execute(self, what: str, name: str, *values: object, seconds: float = SECONDS_MAX) -> int:
         """Executes a command of the table. Returns 0 if it has changed nothing."""
         index: int = await self._log.execute([what, name, *values], LEASES, seconds)
         return index
-
-    async def require_log(self, call: str) -> None:
-        """Raises RuntimeError on a node that does not get the log, and what `Node.require_running` raises."""
-        await self.node.require_running(call)
-        if self._host.raft is None:
-            msg = (
-                f"{call} needs a node that has the log. Start this one without member=False; with "
-                "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
-            )
-            raise RuntimeError(msg)
 
     # --------------------------------------------------------------------------------------------- getting one
 
@@ -189,15 +161,19 @@ class LeaseClient:
     async def hold(self, name: str, duration: float, timeout: float | None) -> AsyncGenerator[Lease]:
         """See `LogReplicationMixin.lease`."""
         await self.require_log("lease()")
+        holder: str | None = None
         try:
             async with asyncio.timeout(timeout):
-                token, deadlines = await self._acquire(name, duration)
+                while True:
+                    revision, holder = await self.watch(name, holder)
+                    if revision is not None and (taken := await self._acquire(name, revision, duration)):
+                        break
         except CastyError:
             raise  # some of them are also a TimeoutError
         except TimeoutError:
-            grant = self.table.grants.get(name)
-            why = f"node {grant.holder} has it" if grant is not None else "no leader has granted it"
+            why = f"node {holder} has it" if holder is not None else "no leader has granted it"
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
+        token, deadlines = taken
         lease = Lease(name, token, deadlines, self.now)
         scope, renewer = asyncio.timeout(None), None
         try:
@@ -216,29 +192,34 @@ class LeaseClient:
             deadlines.end()
             self._give_back(name, token, duration)
 
-    async def _acquire(self, name: str, duration: float) -> tuple[int, LeaseDeadlines]:
-        """Waits until the lease is free, or was not renewed for too long, and takes it."""
-        while self._ended is None:
-            if not self._host.peers.gets_log:
-                await asyncio.sleep(JOIN_SECONDS)
-                continue
-            change, grant = self.next_change(name), self.table.grants.get(name)
-            if grant is not None and not self._is_of_earlier_boot(grant):
-                left = free_at(grant.millis / 1000, self._applied_at[name]) - self.now()
-                if left > 0:
-                    await asyncio.wait([change], timeout=left)
-                    continue
-            asked_at = self.now()
-            token = await self._take(name, grant.revision if grant is not None else 0, duration)
-            if token:
-                deadlines = LeaseDeadlines(duration, asked_at)
-                if self.now() >= asked_at + duration / 2:
-                    await self._renew_late_grant(name, token, deadlines)
-                if self.now() < deadlines.stops_at:
-                    return token, deadlines
-                self._give_back(name, token, duration)
-            await asyncio.wait([change])  # this table is older than the answer
-        raise self._ended
+    async def require_log(self, call: str) -> None:
+        """Raises if there can be no leases here."""
+        await self.endpoint.require_running(call)
+
+    async def watch(self, name: str, holder: str | None) -> tuple[int | None, str | None]:
+        """Waits until the lease may be taken, or has another holder than this one. May return earlier.
+
+        Returns the revision that a `take` names, or None if it must wait; and the holder (spec LEASE-5).
+        """
+        request = {"op": "watch", "name": name, "holder": holder}
+        match answer := await self._leader.retry(partial(self._leader.ask, ACTOR, request), None):
+            case {"revision": int() | None as revision, "holder": str() | None as holder}:
+                return revision, holder
+            case _:
+                raise error_of(answer)
+
+    async def _acquire(self, name: str, revision: int, duration: float) -> tuple[int, LeaseDeadlines] | None:
+        """Takes the lease, unless it has changed since that revision."""
+        asked_at = self.now()
+        token = await self._take(name, revision, duration)
+        if token:
+            deadlines = LeaseDeadlines(duration, asked_at)
+            if self.now() >= asked_at + duration / 2:
+                await self._renew_late_grant(name, token, deadlines)
+            if self.now() < deadlines.stops_at:
+                return token, deadlines
+            self._give_back(name, token, duration)
+        return None
 
     async def _renew_late_grant(self, name: str, token: int, deadlines: LeaseDeadlines) -> None:
         """Renews a lease whose grant has waited long for the commands before it."""
@@ -254,16 +235,10 @@ class LeaseClient:
             self._give_back(name, token, deadlines.duration)
             raise
 
-    def _is_of_earlier_boot(self, grant: Grant) -> bool:
-        """Whether the holder was an earlier process of this node. It has ended, because it had locked the data
-        directory that this one uses."""
-        me = self.node.identity
-        return grant.store == me.store_id and grant.boot != me.boot_id
-
     async def _take(self, name: str, revision: int, duration: float) -> int:
         """Returns the token, or 0. If the caller is cancelled, the lease is given back when it is granted."""
-        granted: asyncio.Future[int] = self.node.loop.create_future()
-        self.node.create_task(self._ask_for(granted, name, revision, duration))
+        granted: asyncio.Future[int] = self.endpoint.loop.create_future()
+        self.endpoint.create_task(self._ask_for(granted, name, revision, duration))
         try:
             return await granted
         except asyncio.CancelledError:
@@ -272,7 +247,7 @@ class LeaseClient:
             raise
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, revision: int, duration: float) -> None:
-        me, millis = self.node.identity, int(duration * 1000)
+        me, millis = self.endpoint.identity, int(duration * 1000)
         try:
             token = await self.execute("take", name, revision, me.node_id, me.store_id, me.boot_id, millis)
         except CastyError as error:
@@ -288,8 +263,8 @@ class LeaseClient:
 
     def _give_back(self, name: str, token: int, duration: float) -> None:
         """Lets another node take the lease at once."""
-        if token and not self.node.loop.is_closed():
-            self.node.create_task(self._release(name, token, duration), eager=True)
+        if token and not self.endpoint.loop.is_closed():
+            self.endpoint.create_task(self._release(name, token, duration), eager=True)
 
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
@@ -301,6 +276,99 @@ class LeaseClient:
             if not self._in_use:
                 self._unused.set()
 
+    # -------------------------------------------------------------------------------------------------- the end
+
+    def end(self, error: CastyError) -> None:
+        """Ends all leases of this node, and the calls that wait for one."""
+        self._ended = self._ended or error
+        for renewer in list(self._renewers):
+            renewer.lose(str(error))
+
+    async def drain(self) -> None:
+        """Waits until this node has given its leases back, but not for long. After that it has none."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(DRAIN_SECONDS):
+                await self._unused.wait()
+        self.disown()  # this node may start again, and take the lease at once
+
+    def disown(self) -> None:
+        """Lets `is_held` be false for all leases."""
+        for renewer in self._renewers:
+            renewer.deadlines.end()
+
+
+class NodeLeases(LeaseClient):
+    """The leases of a node. It watches its own copy of the table, also for light clients."""
+
+    def __init__(self, node: Node, host: RaftHost, leader: Leader, log: LogClient) -> None:
+        super().__init__(node, leader, log)
+        self._host = host
+        self.table = host.applier.machines.leases
+        self.table.on_change = self._note_change
+        self.table.on_restored = self._wake_waiters
+        self._applied_at: dict[str, float] = {}
+        """When this node has applied the last renewal of each lease, or restored a snapshot with it. The oldest
+        is first."""
+        self._changes: dict[str, asyncio.Future[None]] = {}
+        """The next change of each lease that calls wait for."""
+        self._forgetting: asyncio.Task[None] | None = None
+        node.on_tick(self._free_abandoned)
+        node.on_tick(self._end_if_removed)
+
+    def _note_change(self, name: str) -> None:
+        self._applied_at.pop(name, None)
+        if name in self.table.grants:
+            self._applied_at[name] = self.now()
+        change = self._changes.pop(name, None)
+        if change is not None:
+            change.set_result(None)
+
+    def next_change(self, name: str) -> asyncio.Future[None]:
+        """A future that is done when the lease changes in this node's table, or when this node ends. It is
+        shared."""
+        if name not in self._changes:
+            self._changes[name] = self.endpoint.loop.create_future()
+        return self._changes[name]
+
+    async def require_log(self, call: str) -> None:
+        """Raises RuntimeError on a node that does not get the log, and what `Node.require_running` raises."""
+        await self.endpoint.require_running(call)
+        if self._host.raft is None:
+            msg = (
+                f"{call} needs a node that has the log. Start this one without member=False; with "
+                "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
+            )
+            raise RuntimeError(msg)
+
+    async def watch(self, name: str, holder: str | None) -> tuple[int | None, str | None]:
+        end = self.now() + WATCH_SECONDS
+        while self._ended is None:
+            grant, now = self.table.grants.get(name), self.now()
+            if not self._host.peers.gets_log:
+                await asyncio.sleep(JOIN_SECONDS)
+                return None, holder
+            if grant is None:
+                return 0, None
+            free = free_at(grant.millis / 1000, self._applied_at[name])
+            if free <= now or self._is_of_earlier_boot(grant):
+                return grant.revision, grant.holder
+            if grant.holder != holder or end <= now:
+                return None, grant.holder
+            await asyncio.wait([self.next_change(name)], timeout=min(free, end) - now)
+        raise self._ended
+
+    async def _acquire(self, name: str, revision: int, duration: float) -> tuple[int, LeaseDeadlines] | None:
+        change = self.next_change(name)
+        if (taken := await super()._acquire(name, revision, duration)) is None:
+            await asyncio.wait([change])  # this table may be older than the answer
+        return taken
+
+    def _is_of_earlier_boot(self, grant: Grant) -> bool:
+        """Whether the holder was an earlier process of this node. It has ended, because it had locked the data
+        directory that this one uses."""
+        me = self.endpoint.identity
+        return grant.store == me.store_id and grant.boot != me.boot_id
+
     # --------------------------------------------------------------------------------------- abandoned leases
 
     def _free_abandoned(self) -> None:
@@ -311,7 +379,7 @@ class LeaseClient:
             return
         name, applied_at = next(iter(self._applied_at.items()))
         if self.now() > free_at(self.table.grants[name].millis / 1000, applied_at) + FORGET_SECONDS:
-            self._forgetting = self.node.create_task(self._forget(name))
+            self._forgetting = self.endpoint.create_task(self._forget(name))
 
     async def _forget(self, name: str) -> None:
         with contextlib.suppress(CastyError, TimeoutError):
@@ -321,10 +389,7 @@ class LeaseClient:
     # -------------------------------------------------------------------------------------------------- the end
 
     def end(self, error: CastyError) -> None:
-        """Ends all leases of this node, and the calls that wait for one."""
-        self._ended = self._ended or error
-        for renewer in list(self._renewers):
-            renewer.lose(str(error))
+        super().end(error)
         self._wake_waiters()
 
     def _end_if_removed(self) -> None:
@@ -337,11 +402,3 @@ class LeaseClient:
         changes, self._changes = self._changes, {}
         for change in changes.values():
             change.set_result(None)
-
-    async def drain(self) -> None:
-        """Waits until this node has given its leases back, but not for long. After that it has none."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(DRAIN_SECONDS):
-                await self._unused.wait()
-        for renewer in self._renewers:
-            renewer.deadlines.end()  # this node may start again, and take the lease at once

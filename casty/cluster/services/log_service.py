@@ -4,6 +4,7 @@ SESSION-7)."""
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -48,11 +49,16 @@ class Submit(Protocol):
     ) -> None: ...
 
 
+type Watch = Callable[[str, str | None], Awaitable[tuple[int | None, str | None]]]
+"""Waits for a lease: `LeaseClient.watch`."""
+
+
 class LogService(Service):
     """Passes requests to the log if this node leads. Several are in the log at the same time."""
 
-    def __init__(self, host: RaftHost, submit: Submit) -> None:
+    def __init__(self, host: RaftHost, submit: Submit, watch: Watch) -> None:
         super().__init__()
+        self._watch = watch
         self._submit = submit
         self._host = host
 
@@ -66,6 +72,9 @@ class LogService(Service):
                     return {"index": await self._host.read_index()}
                 case {"op": "renew", "name": str(name), "token": token} if are_counts([token]):
                     return {"index": await self._host.proposals.renew(name, token, None)}
+                case {"op": "watch", "name": str(name), "holder": str() | None as holder}:
+                    revision, holder = await self._watch(name, holder)
+                    return {"revision": revision, "holder": holder}
                 case {"op": "execute"}:
                     outcome: asyncio.Future[Applied] = asyncio.get_running_loop().create_future()
                     take(
@@ -80,7 +89,7 @@ class LogService(Service):
                     return {"index": applied.index, "status": str(status), "data": data}
                 case _:
                     raise SerializationError(
-                        f"{ACTOR} takes the op execute, read or renew, not {shown(message)}"
+                        f"{ACTOR} takes the op execute, read, renew or watch, not {shown(message)}"
                     )
         except CastyError as error:
             return refusal_of(error)

@@ -18,7 +18,7 @@ from casty.actor import Actor, ActorRef, Supervision, Terminated
 from casty.base.exceptions import text_of
 from casty.cluster.node.node import Node
 from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.services.leases import Lease, LeaseClient
+from casty.cluster.services.leases import Lease, NodeLeases
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorNotFoundError,
@@ -89,7 +89,7 @@ class SingletonRef[M](ActorRef[M]):
 class Singletons:
     """The singletons that this node may run, and the way to those that others run."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, leases: NodeLeases) -> None:
         self._node = node
         self._remote = remote
         self._leases = leases

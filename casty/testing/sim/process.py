@@ -130,6 +130,9 @@ class Process(Platform):
 
     # ----------------------------------------------------------------------------------- what code asks it for
 
+    def pid(self) -> int:
+        return self.host.boots
+
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         return SimulatedThread(self.threads, run, name)
 

@@ -371,7 +371,7 @@ def test_bytes_that_arrive_while_the_connection_is_held_wait_and_are_bounded() -
         connection.hold()
         arrive(connection, encode_frame(1, "a", b"\xc0"))
         reads = [transport.reads]
-        arrive(connection, bytes(4096))
+        arrive(connection, encode_frame(1, "b", bytes(4089))[:4096])
         assert [*reads, transport.reads] == [True, False]  # at first its end is to be noticed
         assert owner.frames == []
         connection.accept_frames_up_to(1 << 20)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from casty.cluster.network.connection import BATCH_MAX, HELLO_BYTES_MAX, READ_BYTES, Connection
+from casty.cluster.network.connection import BATCH_MAX, FRAMES_MAX, HELLO_BYTES_MAX, READ_BYTES, Connection
 from casty.cluster.network.send_queue import FLUSH_FRAMES
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.network.test_connection import OUT, Owner, Transport, arrive, case
@@ -52,6 +52,9 @@ def test_many_answers_leave_before_the_read_is_handled() -> None:
 
         owner.on_frame = answer
         arrive(connection, encode_frame(1, "a", b"\xc0") * (2 * FLUSH_FRAMES + 1))
+        assert (len(seen), transport.reads) == (FRAMES_MAX, False)  # MSG-10: other connections come first
+        await asyncio.sleep(0)
+        assert transport.reads
         assert seen == [*(0,) * (FLUSH_FRAMES - 1), *(1,) * FLUSH_FRAMES, 2, 2]
         assert [len(data) for data in transport.writes] == [FLUSH_FRAMES, FLUSH_FRAMES, 1]
 

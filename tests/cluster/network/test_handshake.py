@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from casty.cluster.network.handshake import check_hello
-from casty.cluster.node.node import Identity
+from casty.cluster.node.endpoint import Identity
 from casty.cluster.node.options import JOIN_ONLY
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello

@@ -126,7 +126,7 @@ async def test_a_cancelled_append_leaves_no_open_call() -> None:
         with pytest.raises(asyncio.CancelledError):
             await appending
         assert await alone.append_command("y")
-        assert not alone._parts.raft_host.proposals._open
+        assert not alone._parts.raft_host.proposals._appending
 
 
 async def test_the_appender_gets_the_exception_of_the_callback() -> None:

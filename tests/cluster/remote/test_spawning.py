@@ -170,7 +170,7 @@ async def test_mistakes_of_the_other_side_are_reported() -> None:
 
     async with pair() as (a, b):
         with pytest.raises(
-            ActorFailedError, match=r"\$actors takes the ops watch, group, spawn and deliver with their"
+            ActorFailedError, match=r"\$actors takes the ops watch, group, spawn, deliver and relay with their"
         ):
             await a.ref("b", ACTOR).ask({"op": "move"}, timeout=BOUND)
         service = b._parts.node.registry.find(ACTOR)

@@ -121,7 +121,16 @@ def sizes(world: World) -> Counter[str]:
         parts = parts_of(node.started)
         host = parts.raft_host
         found = Counter({"tasks": len(node.process.loop.tasks())})
-        for part in (parts.log_client, parts.leader, parts.leases, parts.remote, host.applier, host.proposals):
+        for part in (
+            parts.log_client,
+            parts.barriers,
+            parts.node.deadlines,
+            parts.leader,
+            parts.leases,
+            parts.remote,
+            host.applier,
+            host.proposals,
+        ):
             for name, table in vars(part).items():
                 if isinstance(table, dict | list | set | deque) or type(table).__name__ == "OpenRequests":
                     found[f"{type(part).__name__}.{name}"] = len(cast("Any", table))

@@ -24,6 +24,7 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     Request,
+    connect,
 )
 
 
@@ -68,8 +69,8 @@ class KeyedCounter(ReplicatedActor[Add | Total]):
 async def connected(members: list[Child], keys: int, options: Options) -> AsyncIterator[list[Any]]:
     """One client. Yields its references to this many counters."""
     seeds = [each.listen for each in members]
-    async with DistributedActorSystem("127.0.0.1", 0, seeds, member=False, tls=certificates(options)) as node:
-        yield [await node.lookup(f"c/k{key}", KeyedCounter, timeout=30) for key in range(keys)]
+    async with connect(seeds, tls=certificates(options)) as client:
+        yield [client.ref(f"c/k{key}", KeyedCounter) for key in range(keys)]
 
 
 @asynccontextmanager

@@ -1,0 +1,359 @@
+"""`connect_blocking` and `BlockingClient`: a light client for programs without an event loop.
+
+How it works. Each process that uses it gets a `Client` of its own, in a thread with an event loop. Each call is
+passed to that thread, and waits for the result.
+
+What must never happen:
+
+- a forked child uses the session, the leases or the event loop of its parent;
+- a lease is given back while its block still runs. Blocking code cannot be cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import concurrent.futures
+import contextlib
+import os
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
+from contextlib import AbstractContextManager
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, Self, Unpack, cast, overload
+from weakref import WeakSet
+
+from casty.actor import Actor, ActorRef, Receiver, Request
+from casty.client.client import Client, ClientOptions, parts_of
+from casty.cluster.node.options import EVERY_MEMBER
+from casty.cluster.services.leases import Lease
+from casty.entities.actor import ReplicatedActor, ReplicatedRef
+from casty.errors import LeaseLostError, SystemStoppedError
+
+if TYPE_CHECKING:
+    from casty.actor import Question
+    from casty.entities.actor import QueryOf
+
+CLOSE_SECONDS: Final = 5.0
+"""How long `close` and the exit of the interpreter wait at most."""
+
+_clients: WeakSet[BlockingClient] = WeakSet()
+_threads: set[_Thread] = set()
+"""Those of this process that run."""
+_inherited: list[_Thread] = []
+"""Those of the parent. They are never freed, because their finalizers would change the parent's event loop."""
+
+
+def connect_blocking(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> BlockingClient:
+    """Like `connect`, for Django, Flask, scripts and notebooks: the calls block.
+
+    Create one for the whole program, for example at import. All threads may share it. After a fork, each
+    process has its own connection and session, and is another holder of leases. The exit of the interpreter
+    closes it. `on_dead_letter` and `interceptor` run in its thread, and must not call it.
+    """
+    return BlockingClient(seeds, **options)
+
+
+class _Thread:
+    """Runs one `Client`."""
+
+    def __init__(self, client: Client) -> None:
+        self.client = client
+        self.loop = asyncio.new_event_loop()
+        self._lock = threading.Lock()
+        self._is_open = True
+        self._closing = asyncio.Event()
+        self._thread = threading.Thread(target=self._run, name="casty-client", daemon=True)
+        self._thread.start()
+        _threads.add(self)
+
+    def _run(self) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            runner.run(self._serve())
+
+    async def _serve(self) -> None:
+        await self._closing.wait()
+        await self.client.close()
+        if calls := asyncio.all_tasks() - {asyncio.current_task()}:  # they are about to raise their own errors
+            await asyncio.wait(calls, timeout=0.1)
+
+    def begin[T](self, call: Callable[[Client], Awaitable[T]]) -> concurrent.futures.Future[T]:
+        """Starts a call in the event loop, with the caller's context variables."""
+
+        async def run() -> T:
+            return await call(self.client)
+
+        if threading.current_thread() is self._thread:
+            raise RuntimeError("on_dead_letter and the interceptor must not call their blocking client")
+        if self in _inherited:
+            raise RuntimeError("this call began before the fork, so it belongs to the parent process")
+        with self._lock:
+            if not self._is_open:
+                raise SystemStoppedError("this client is closed; nothing was done")
+            return asyncio.run_coroutine_threadsafe(run(), self.loop)
+
+    def wait[T](self, call: Callable[[Client], Awaitable[T]]) -> T:
+        """The result of a call. A KeyboardInterrupt cancels it."""
+        future = self.begin(call)
+        try:
+            return future.result()
+        except concurrent.futures.CancelledError:
+            raise SystemStoppedError("this client was closed during the call") from None
+        finally:
+            future.cancel()
+
+    def close(self) -> None:
+        with self._lock:
+            if self._is_open:
+                self._is_open = False
+                self.loop.call_soon_threadsafe(self._closing.set)
+        if threading.current_thread() is not self._thread:
+            self._thread.join(CLOSE_SECONDS)
+        _threads.discard(self)
+
+
+class BlockingRef[M]:
+    """Like `ActorRef`, but the calls block. It also works in a forked child."""
+
+    __slots__ = ("_client", "_node_id", "address")
+
+    def __init__(self, client: BlockingClient, ref: ActorRef[M]) -> None:
+        self._client = client
+        self._node_id = EVERY_MEMBER if isinstance(ref, ReplicatedRef) else ref.node_id
+        self.address = ref.address
+
+    @property
+    def actor_ref(self) -> ActorRef[M]:
+        """The ref to put into a message."""
+        return self._of(self._client.thread().client)
+
+    def _of(self, client: Client) -> ActorRef[Any]:
+        return parts_of(client).ref(self._node_id, self.address)
+
+    def send(self, msg: M) -> None:
+        """See `ActorRef.send`. It returns before the message has arrived."""
+        self._client.thread().wait(lambda client: self._of(client).send(msg))
+
+    @overload
+    def ask[R](self, msg: Question[M, R], *, timeout: float | None = 5.0) -> R: ...
+    @overload
+    def ask(self, msg: Question[M, Any], *, timeout: float | None = 5.0) -> object: ...
+    @overload
+    def ask(self, msg: M, *, timeout: float | None = 5.0) -> Any: ...
+    def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Any:
+        """See `ActorRef.ask`, also for the errors."""
+        return self._client.thread().wait(lambda client: self._of(client).ask(msg, timeout=timeout))
+
+    def __repr__(self) -> str:
+        return f"<BlockingRef {self.address}>"
+
+
+class BlockingReplicatedRef[M](BlockingRef[M]):
+    """Like `ReplicatedRef`, but the calls block."""
+
+    __slots__ = ()
+
+    def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
+        """See `ReplicatedRef.observe`."""
+        thread = self._client.thread()
+        return _items(thread, cast("ReplicatedRef[M]", self._of(thread.client)).observe(query))
+
+
+class BlockingClient:
+    """Like `Client`, but the calls block: see `connect_blocking`.
+
+    Ctrl-C ends a call like a cancellation: its message or command may take effect all the same.
+    """
+
+    def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
+        self._seeds = _kept(seeds)
+        self._options = cast("ClientOptions", {name: _kept(value) for name, value in options.items()})
+        self._client = Client(self._seeds, **self._options)
+        self._types: list[Callable[[Client], None]] = []
+        """What `register_type` was given, for the client of a child."""
+        self._thread: _Thread | None = None
+        self._lock = threading.Lock()
+        self._is_closed = False
+        _clients.add(self)
+
+    def thread(self) -> _Thread:
+        """The thread of this process. It is not public."""
+        if (thread := self._thread) is not None:
+            return thread
+        with self._lock:
+            if self._is_closed:
+                raise SystemStoppedError("this client is closed; nothing was done")
+            self._thread = self._thread or _Thread(self._client)
+            return self._thread
+
+    def renew(self) -> None:
+        """Begins anew in a forked child. It is not public."""
+        self._lock = threading.Lock()
+        if self._thread is not None:
+            actors = parts_of(self._client).actors
+            self._thread, self._client = None, Client(self._seeds, **self._options)
+            for register in self._types:
+                register(self._client)
+            for kind in actors:
+                parts_of(self._client).trust(kind)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """See `Client.close`. It concerns only this process."""
+        with self._lock:
+            self._is_closed = True
+        if self._thread is not None:
+            self._thread.close()
+
+    @property
+    def leader_id(self) -> str | None:
+        """See `Client.leader_id`."""
+        return self._client.leader_id
+
+    @property
+    def dead_letter_count(self) -> int:
+        """See `Client.dead_letter_count`."""
+        return self._client.dead_letter_count
+
+    def wait_ready(self, timeout: float | None = None) -> None:
+        """See `Client.wait_ready`."""
+        self.thread().wait(lambda client: client.wait_ready(timeout))
+
+    def register_type[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
+        """See `Client.register_type`."""
+        self._client.register_type(cls, name, encode=encode, decode=decode)
+        self._types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
+
+    @overload
+    def ref[T](self, name: str, actor: type[ReplicatedActor[T]]) -> BlockingReplicatedRef[T]: ...
+    @overload
+    def ref[T](self, name: str, actor: type[Actor[T]]) -> BlockingRef[T]: ...
+    def ref(self, name: str, actor: type[Receiver[Any]]) -> BlockingRef[Any]:
+        """See `Client.ref`."""
+        return self.blocking(self._client.ref(name, cast("type[Actor[Any]]", actor)))
+
+    @overload
+    def blocking[T](self, ref: ReplicatedRef[T]) -> BlockingReplicatedRef[T]: ...
+    @overload
+    def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]: ...
+    def blocking(self, ref: ActorRef[Any]) -> BlockingRef[Any]:
+        """The blocking form of a ref that came in a reply."""
+        return (BlockingReplicatedRef if isinstance(ref, ReplicatedRef) else BlockingRef)(self, ref)
+
+    def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
+        """See `Client.keys`."""
+        thread = self.thread()
+        return _items(thread, thread.client.keys(name, prefix=prefix, timeout=timeout))
+
+    @overload
+    def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
+    @overload
+    def execute(self, command: Request[Any], *, to: str = "", timeout: float = 5.0) -> object: ...
+    @overload
+    def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
+    def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
+        """See `Client.execute`."""
+        return self.thread().wait(lambda client: client.execute(command, to=to, timeout=timeout))
+
+    def execute_many(self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0) -> list[Any]:
+        """See `Client.execute_many`."""
+        listed = list(commands)  # the caller's generator must not block the event loop
+        return self.thread().wait(lambda client: client.execute_many(listed, to=to, timeout=timeout))
+
+    def lease(
+        self, name: str, *, duration: float = 10.0, timeout: float | None = None
+    ) -> AbstractContextManager[Lease]:
+        """A lease, for a `with` block. See `Client.lease`.
+
+        The block is not interrupted if the lease is lost. It checks `lease.is_held`, or passes `lease.token`
+        on. If the lease is not held at the end of the block, and the block has not raised, LeaseLostError
+        follows.
+        """
+        return _hold(self.thread(), lambda client: client.lease(name, duration=duration, timeout=timeout))
+
+
+@contextlib.contextmanager
+def _hold(
+    thread: _Thread, lease_of: Callable[[Client], contextlib.AbstractAsyncContextManager[Lease]]
+) -> Generator[Lease]:
+    granted: concurrent.futures.Future[Lease] = concurrent.futures.Future()
+    left = asyncio.Event()
+
+    async def hold(client: Client) -> None:
+        async with lease_of(client) as lease:
+            granted.set_result(lease)
+            try:
+                await left.wait()
+            except asyncio.CancelledError:  # the lease is lost, but the block may go on
+                await left.wait()
+                raise
+
+    holder = thread.begin(hold)
+    try:
+        both: list[concurrent.futures.Future[Any]] = [granted, holder]
+        concurrent.futures.wait(both, return_when="FIRST_COMPLETED")
+        if not granted.done():
+            raise _error_of(holder) or SystemStoppedError("this client was closed during the call")
+        yield granted.result()
+        is_held = granted.result().is_held
+    finally:
+        with contextlib.suppress(RuntimeError, SystemStoppedError):  # after a fork, or after the end
+            if not granted.done():
+                holder.cancel()
+            thread.begin(lambda client: _set(left))
+    if not is_held:
+        raise LeaseLostError(f"the lease {granted.result().name!r} has ended before its block")
+
+
+async def _set(event: asyncio.Event) -> None:
+    event.set()
+
+
+def _error_of(future: concurrent.futures.Future[Any]) -> BaseException | None:
+    return None if future.cancelled() else future.exception()
+
+
+def _items[T](thread: _Thread, source: AsyncGenerator[T]) -> Generator[T]:
+    """The items of an iterator. It holds nothing between two of them, so it needs no closing."""
+    while True:
+        try:
+            yield thread.wait(lambda client: anext(source))
+        except StopAsyncIteration:
+            return
+
+
+def _kept(items: Any) -> Any:
+    """The items of an iterator, so that they can be read again. Other values stay, for their errors."""
+    return list(items) if hasattr(items, "__next__") else items
+
+
+def _after_fork() -> None:
+    for thread in _threads:
+        parts_of(thread.client).leases.disown()
+    _inherited.extend(_threads)
+    _threads.clear()
+    for client in _clients:
+        client.renew()
+
+
+@atexit.register
+def _close_all() -> None:
+    for thread in list(_threads):
+        thread.close()
+
+
+os.register_at_fork(after_in_child=_after_fork)

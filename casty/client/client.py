@@ -1,0 +1,310 @@
+"""`connect` and `Client`: calls a cluster from a program that is no part of it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
+from types import TracebackType
+from typing import Any, Self, TypedDict, Unpack, get_origin, overload
+
+from casty.actor import Actor, ActorRef, Interceptor, Receiver, Request
+from casty.base import platform
+from casty.base.arguments import (
+    checked_callable,
+    checked_seconds,
+    checked_text,
+    checked_texts,
+    checked_timeout,
+    shown_value,
+)
+from casty.client.leader import ClientLeader
+from casty.client.refs import RelayClient, RelayedRef
+from casty.cluster.arguments import checked_duration, checked_keys, checked_tls, own_machine, own_name
+from casty.cluster.network.tls import TLS
+from casty.cluster.node.address import Address, parse_address
+from casty.cluster.node.endpoint import Endpoint, Identity
+from casty.cluster.node.node import to_the_end
+from casty.cluster.node.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
+from casty.cluster.parts import ref_parts
+from casty.cluster.replicas.reads import LeaderReads
+from casty.cluster.replicas.refs import ReplicaClient
+from casty.cluster.services.leases import Lease, LeaseClient
+from casty.cluster.services.log_client import LogClient
+from casty.dead_letters import DeadLetter, DeadLetters
+from casty.entities.actor import ReplicatedActor, ReplicatedRef
+from casty.errors import SerializationError, SystemStoppedError
+from casty.raft.types import StoreId
+from casty.runtime.host import running_loop
+from casty.runtime.message_types import message_hint
+from casty.runtime.no_await import refuse_await
+from casty.runtime.tracing import tracing_of
+from casty.wire.messages import MessageCodec
+from casty.wire.types import TypeRegistry
+from casty.wire.value_codec import ValueCodec
+
+
+class ClientOptions(TypedDict, total=False):
+    """The keywords of `connect`."""
+
+    tls: TLS | None
+    cluster: str
+    name: str | None
+    trusted_modules: Iterable[str] | None
+    on_dead_letter: Callable[[DeadLetter], object] | None
+    context: Iterable[ContextVar[Any]]
+    interceptor: Interceptor | None
+
+
+def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
+    """A light client of the cluster at these addresses: `async with casty.connect(seeds) as client:`.
+
+    One member among the seeds is enough; the client learns the others. It connects in the background, at its
+    first use. So it can be created while the cluster is down, and each call waits up to its own timeout.
+
+    - `tls` and `cluster` are those of the members.
+    - `name` appears in logs and as the holder of leases; many clients may have the same. With `check_node_id`,
+      the certificate must have it. The default consists of the machine's name and the process id.
+    - `trusted_modules` is that of `DistributedActorSystem`. `on_dead_letter`, `context` and `interceptor` are
+      those of `ActorSystem`.
+
+    Raises TypeError or ValueError for a wrong argument, and ssl.SSLError if a file of `tls` cannot be used.
+    """
+    return Client(seeds, **options)
+
+
+class ClientParts(Endpoint):
+    """The objects that make up a light client. It starts at its first use."""
+
+    def __init__(
+        self,
+        seeds: Iterable[str],
+        *,
+        tls: TLS | None = None,
+        cluster: str = "casty",
+        name: str | None = None,
+        trusted_modules: Iterable[str] | None = None,
+        on_dead_letter: Callable[[DeadLetter], object] | None = None,
+        context: Iterable[ContextVar[Any]] = (),
+        interceptor: Interceptor | None = None,
+    ) -> None:
+        addresses = [*map(parse_address, checked_texts("seeds", seeds, "addresses"))]
+        if not addresses:
+            raise ValueError("seeds must have the address of at least one member, such as ['10.0.0.1:7000']")
+        if on_dead_letter is not None:
+            checked_callable("on_dead_letter", on_dead_letter)
+        trusted = (
+            None if trusted_modules is None else checked_texts("trusted_modules", trusted_modules, "names")
+        )
+        self.types = types = TypeRegistry(trusted)
+        values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref)
+        super().__init__(MessageCodec(values), DeadLetters(on_dead_letter), tracing_of(context, interceptor))
+        self._name = None if name is None else checked_node_id(checked_text("name", name))
+        self._cluster = checked_cluster_name(checked_text("cluster", cluster))
+        self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
+        commands = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref, marks_defaults=True)
+        messages = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref, stored=True)
+        self.log = LogClient(self, leader, leader.sender, commands, values)
+        self.replicas = ReplicaClient(self, self.log, LeaderReads(self, leader, self.log), messages)
+        self.leases = LeaseClient(self, leader, self.log)
+        self._relay = RelayClient(self, leader, self.replicas.sends)
+        self.actors: set[Any] = set()
+        """The classes that `trust` has got."""
+        self._closing: asyncio.Task[None] | None = None
+
+    def ref(self, node_id: str | None, address: str) -> ActorRef[Any]:
+        """The ref for the parts on the wire. Without a node id, a member finds the actor by its name."""
+        return (
+            self.replicas.ref(address) if node_id == EVERY_MEMBER else RelayedRef(self._relay, node_id, address)
+        )
+
+    def trust(self, actor: Any) -> None:
+        """Accepts the messages of a class of actors in replies, and trusts its package (spec VALUE-2)."""
+        if actor not in self.actors:
+            self.actors.add(actor)
+            self.types.admit(message_hint(actor))
+            if (kind := get_origin(actor) or actor) not in (Actor, ReplicatedActor):
+                self.types.trust(kind)
+
+    def check_loop(self) -> None:
+        loop = running_loop()
+        if self.is_started and loop is self.loop:
+            return
+        refuse_await(loop)
+        if self.is_started or loop is None:
+            raise RuntimeError(
+                "a client was used outside the event loop and the process of its first use; create one for "
+                "each loop, or use casty.connect_blocking"
+            )
+        self._start(loop)
+
+    def _start(self, loop: asyncio.AbstractEventLoop) -> None:
+        # The ids are drawn here, so each process that has inherited an unused client has its own.
+        random = platform.current().random
+        name = self._name or default_node_id(Address("", platform.current().pid()), socket.gethostname())
+        self.identity = Identity(
+            name, StoreId(random.randbytes(16)), random.randbytes(16), self._cluster, 1, False
+        )
+        self.loop, self.is_started = loop, True
+        self.log.session.start(loop)
+        if not self.is_ending:
+            self.tick()
+            self.leader.connections.check()
+
+    def require_not_over(self, call: str) -> None:
+        if self.is_ending:
+            raise SystemStoppedError(f"{call} was called on a client that is closed; nothing was done")
+        self.check_loop()
+
+    async def close(self) -> None:
+        """See `Client.close`."""
+        self.is_ending = self.is_ending or not self.is_started
+        self.check_loop()
+        self._closing = self._closing or self.loop.create_task(self._close())
+        await asyncio.shield(self._closing)
+
+    async def _close(self) -> None:
+        error = SystemStoppedError("this client is closed")
+        self.leases.end(error)
+        await self.leases.drain()
+        await self.replicas.sends.drain()
+        self.is_ending = True
+        self.log.session.end(error)
+        self.leader.end(error)
+        self.stop_ticking()
+        await self.leader.connections.close()
+        await self.end_tasks()
+
+
+class Client:
+    """A light client: see `connect`. It listens on no port, hosts no actors, and has one connection.
+
+    It belongs to the event loop of its first use. In another loop or thread, its calls raise RuntimeError;
+    after `close` they raise SystemStoppedError. All raise TypeError or ValueError for a wrong argument.
+    """
+
+    def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
+        self._parts = ClientParts(seeds, **options)
+
+    async def __aenter__(self) -> Self:
+        """Begins to connect, and does not wait; see `wait_ready`."""
+        self._parts.require_not_over("async with")
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, exc: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await to_the_end(self.close)
+
+    async def close(self) -> None:
+        """Gives its leases back and waits for sent messages, for up to a second each. Then it ends all open
+        calls and disconnects. You may call this again."""
+        await self._parts.close()
+
+    @property
+    def leader_id(self) -> str | None:
+        """The node id of the leader that it is connected with; None if there is none. Any thread may read
+        it."""
+        connection = self._parts.leader.connections.leader
+        return None if connection is None else connection.node_id
+
+    @property
+    def dead_letter_count(self) -> int:
+        """How many sent messages became dead letters so far."""
+        return self._parts.dead_letters.count
+
+    async def wait_ready(self, timeout: float | None = None) -> None:
+        """Waits until it is connected with the leader. No other call needs this; it shows wrong options early.
+
+        `timeout` is in seconds; None means no limit. Raises TimeoutError, which says what each address has
+        done, and HandshakeError if all seeds and this client refuse each other.
+        """
+        seconds, leader = checked_timeout(timeout), self._parts.leader
+        await self._parts.require_running("wait_ready()")
+        try:
+            async with asyncio.timeout(seconds):
+                while self.leader_id is None:
+                    if (error := leader.connections.refusal()) is not None:
+                        raise error
+                    await leader.pause()
+        except TimeoutError:
+            raise TimeoutError(f"after {seconds:g} s {leader.connections.explain()}") from None
+
+    def register_type[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
+        """See `DistributedActorSystem.register_type`. Make the same calls as the members."""
+        self._parts.types.register(cls, name, encode=encode, decode=decode)
+
+    @overload
+    def ref[T](self, name: str, actor: type[ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
+    @overload
+    def ref[T](self, name: str, actor: type[Actor[T]]) -> ActorRef[T]: ...
+    def ref(self, name: str, actor: type[Receiver[Any]]) -> ActorRef[Any]:
+        """The ref of the actor with that name, such as "account/42". It costs no lookup, and you may call this
+        at any time.
+
+        `actor` is its class, or `ReplicatedActor[M]` or `Actor[M]` if you have only the messages. An ordinary
+        actor may be on any node; a member finds it, and passes each message on at most once.
+        """
+        kind: Any = get_origin(actor) or actor
+        if not isinstance(kind, type) or not issubclass(kind, Actor | ReplicatedActor):
+            raise TypeError(
+                f"actor must be a class of actors or of replicated actors, not {shown_value(actor)}"
+            )
+        self._parts.trust(actor)
+        is_replicated = issubclass(kind, ReplicatedActor)
+        if own_name("actor", name).startswith("/") and is_replicated:
+            raise ValueError(
+                f"the name of a replicated actor comes before its key, as in 'account/42': {name!r}"
+            )
+        return self._parts.ref(EVERY_MEMBER if is_replicated else None, name)
+
+    def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
+        """See `DistributedActorSystem.keys`."""
+        return self._parts.replicas.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
+
+    @overload
+    async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
+    # If the caller expects another type than R, mypy tries the next overload; this one keeps it from `Any`.
+    @overload
+    async def execute(self, command: Request[Any], *, to: str = "", timeout: float = 5.0) -> object: ...
+    @overload
+    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
+    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
+        """Executes a command exactly once. See `DistributedActorSystem.execute`, also for the errors."""
+        return await self._parts.log.execute(command, own_machine(to), checked_seconds("timeout", timeout))
+
+    async def execute_many(
+        self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0
+    ) -> list[Any]:
+        """See `DistributedActorSystem.execute_many`."""
+        return await self._parts.log.execute_many(
+            commands, own_machine(to), checked_seconds("timeout", timeout)
+        )
+
+    def lease(
+        self, name: str, *, duration: float = 10.0, timeout: float | None = None
+    ) -> AbstractAsyncContextManager[Lease]:
+        """A lease, for an `async with` block. See `DistributedActorSystem.lease`, also for the errors."""
+        return self._parts.leases.hold(
+            own_name("lease", name), checked_duration(duration), checked_timeout(timeout)
+        )
+
+
+def parts_of(client: Client) -> ClientParts:
+    """The parts of a client, for the blocking client and `casty.testing`. They are not public."""
+    return client._parts  # pyright: ignore[reportPrivateUsage] (the one way in)
+
+
+def _ref_parts(value: object) -> tuple[str, str] | None:
+    if isinstance(value, RelayedRef) and value.node_id is None:
+        raise SerializationError(f"a client does not know the node of {value}; use the name instead of the ref")
+    return ref_parts(value)

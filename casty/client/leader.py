@@ -1,0 +1,87 @@
+"""`ClientLeader`: the leader as a light client reaches it, and the asks that wait on its connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable
+from typing import Any
+
+from casty.base.futures import fail, resolve
+from casty.client.connections import Connections
+from casty.cluster.network.connection import Connection
+from casty.cluster.network.tls import TLS
+from casty.cluster.node.address import Address
+from casty.cluster.node.endpoint import Endpoint
+from casty.cluster.node.open_requests import OpenRequests
+from casty.cluster.remote.ask_errors import error_of
+from casty.cluster.services.batches import RequestSender, check_frame
+from casty.cluster.services.leader import Leader
+from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
+from casty.raft.types import ClusterId, NodeId
+from casty.wire.messages import AskResponse, Responses, Undecodable
+
+
+class ClientLeader(Leader):
+    """Gives each answer on a connection to the call that waits for it."""
+
+    def __init__(self, endpoint: Endpoint, seeds: Iterable[Address], tls: TLS | None) -> None:
+        super().__init__(endpoint)
+        self.sender = RequestSender(endpoint.wire)
+        self.connections = Connections(endpoint, self, seeds, tls)
+        self._asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
+
+    @property
+    def home(self) -> ClusterId | None:
+        return self.connections.affiliation.cluster_id
+
+    def connection(self) -> Connection:
+        connection = self.connections.leader
+        if connection is None or not connection.is_open:
+            raise NotExecutedError(self.connections.explain())
+        return connection
+
+    def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
+        return self.ask_on(self.connection(), actor, message, None)
+
+    async def ask_on(self, connection: Connection, actor: str, message: object, deadline: float | None) -> Any:
+        """Asks an actor of that member. Raises the errors of `ActorRef.ask`, and OverdueError."""
+        endpoint = self._endpoint
+        answer: asyncio.Future[Any] = endpoint.loop.create_future()
+        number = self._asks.open(connection, answer)
+        try:
+            frame = endpoint.wire.encode_ask(actor, number, None, message)
+            check_frame(frame, connection)
+            connection.send(frame)
+            return await endpoint.deadlines.wait(answer, deadline)
+        finally:
+            self._asks.close(connection, number)
+
+    def waits_on(self, connection: Connection) -> bool:
+        """Whether a call waits for an answer on this connection."""
+        return self.sender.waits_on(connection) or any(
+            on is connection for on, _ in self._asks.waiting.values()
+        )
+
+    def take(self, connection: Connection, message: Responses | AskResponse) -> None:
+        if isinstance(message, Responses):
+            self.sender.take(connection, message)
+        elif (answer := self._asks.close(connection, message.id)) is None:
+            return
+        elif message.code is not None:
+            fail(answer, error_of(message, connection.node_id))
+        elif isinstance(message.value, Undecodable):
+            fail(answer, ResultLostError(f"the answer cannot be decoded: {message.value.error}"))
+        else:
+            resolve(answer, message.value)
+
+    def connection_ended(self, connection: Connection) -> None:
+        self.sender.connection_ended(connection)
+        text = f"the connection with node {connection.node_id} was lost; the message may have been handled"
+        for answer in self._asks.lost(connection):
+            fail(answer, NodeUnreachableError(text))
+
+    def end(self, error: CastyError) -> None:
+        super().end(error)
+        self.sender.abandon(lambda connection: True, "is no longer asked")
+        for answer in self._asks.drain():
+            fail(answer, NodeUnreachableError(f"{error}; the message may have been handled"))
