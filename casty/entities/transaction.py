@@ -342,7 +342,8 @@ class Transaction(ReplicatedContext[Any]):
         entity_type.check_names(values)
         if self._others:
             values = values | {name + KEPT: value for name, value in self._others.items()}
-        attributes, tables = dict[str, bytes | int](), dict[str, Table[Any, Any]]()
+        attributes: Attributes = {}
+        tables: dict[str, Table[Any, Any]] = {}
         for name, value in values.items():
             if type(value) is Table:
                 tables[name], attributes[name] = value, 0

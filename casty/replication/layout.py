@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from itertools import count
+from types import NoneType
 from typing import Any, Final, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
@@ -158,21 +159,21 @@ class Call(NamedTuple):
     context: bytes | None = None
 
     def encode(self) -> bytes:
-        return pack(list(self))
+        return pack(self)
 
     @classmethod
     def decode(cls, command: bytes) -> Call:
         """Raises SerializationError if the command has another form."""
+        fields: Any
         try:
             fields = unpack(command)
         except Exception:
             fields = command
-        match fields:
-            case [str(address), bytes(message), bytes() | None as context] if is_address(address):
-                return cls(address, message, context)
-            case _:
-                text = f"the command is {shown(fields)}; expected the name of an actor, a message and a context"
-                raise SerializationError(text)
+        if type(fields) is list and [*map(type, fields)] in _CALLS and is_address(fields[0]):
+            return cls(*fields)
+        raise SerializationError(
+            f"the command is {shown(fields)}; expected the name of an actor, a message and a context"
+        )
 
 
 def is_address(text: str) -> bool:
@@ -182,3 +183,4 @@ def is_address(text: str) -> bool:
 
 
 _NAME_BYTES_MAX: Final = 255
+_CALLS: Final = [[str, bytes, NoneType], [str, bytes, bytes]]

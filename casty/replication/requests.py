@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final, NamedTuple, TypeGuard
 
 from casty.raft.types import Index, Millis
-from casty.wire.packing import broken_rule, is_array, pack, pack_small, unpack
+from casty.wire.packing import broken_rule, is_array, pack, unpack
 
 MARK: Final = 0xC1
 """The first byte of data that has a header."""
@@ -59,7 +59,7 @@ class ClientRequest(NamedTuple):
 def encode_request(request: ClientRequest) -> bytes:
     """The data of the log entry. A request that has nothing but a command needs no header."""
     command, *header = request
-    return header_of(pack_small(header)) + command if header != _EMPTY else command
+    return header_of(pack(header)) + command if header != _EMPTY else command
 
 
 def decode_request(data: bytes) -> ClientRequest:

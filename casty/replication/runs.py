@@ -11,7 +11,8 @@ conditions alone prevent this, whatever the leader believed.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
+from itertools import chain, product
+from types import NoneType
 from typing import Any, Final, NamedTuple, Self
 
 from casty.base.sorted_map import SortedMap
@@ -30,6 +31,10 @@ type Origin = Sequence[int] | Sequence[bytes]
 key with this prefix. The leader's own work is []."""
 
 _REQUEST_FIELDS: Final = 4
+_FORMS: Final = frozenset(
+    product([list], [bytes], [bytes, NoneType], [bytes, NoneType], [list], [str], [bytes])
+)
+"""The types of the fields of a run."""
 
 
 class Run(NamedTuple):
@@ -49,8 +54,7 @@ class Run(NamedTuple):
 
     def encode(self) -> bytes:
         """The run as an element of a batch."""
-        origin, actor, read, record, writes, status, reply = self
-        return pack([origin, actor, read, record, list(writes), status.value, reply])
+        return pack(self)
 
     def write_to(self, data: SortedMap) -> None:
         """Changes the data, without a look at the conditions."""
@@ -95,22 +99,11 @@ def decode_batch(command: bytes) -> Sequence[Run]:
 
 
 def _decode_run(run: Any) -> Run:
-    match run:
-        case [
-            [*origin],
-            bytes(actor),
-            bytes() | None as read,
-            bytes() | None as record,
-            [*writes],
-            status,
-            data,
-        ]:
-            is_record = record is None or (bool(actor) and not 0 < len(record) < VERSION_BYTES)
-            is_response = status in ("ok", "failed") and type(data) is bytes
-            if is_record and is_response and _is_origin(origin) and all(map(_is_write, writes)):
-                return Run(origin, actor, read, record, writes, _STATUSES[status], data)
-        case _:
-            pass
+    if type(run) is list and (*map(type, run),) in _FORMS:
+        origin, actor, read, record, writes, status, data = run
+        is_record = record is None or (bool(actor) and not 0 < len(record) < VERSION_BYTES)
+        if is_record and status in _STATUSES and _is_origin(origin) and all(map(_is_write, writes)):
+            return Run(origin, actor, read, record, writes, _STATUSES[status], data)
     raise ValueError(f"a run is {run!r:.200}; expected origin, actor, read, record, writes, status and reply")
 
 
@@ -155,7 +148,8 @@ class ActorStore:
 
     def apply(self, runs: Sequence[Run], sessions: Sessions, time: Millis) -> Outcome:
         """Applies the runs whose conditions hold, in order."""
-        data, responses, has_conflict = self.data, list[Response](), False
+        data, has_conflict = self.data, False
+        responses: list[Response] = []
         for run in runs:
             origin: Any = run.origin
             request = ClientRequest(b"", time, REPLICAS, *origin) if len(origin) == _REQUEST_FIELDS else None

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
-from msgpack import ExtType, Packer, Unpacker, packb, unpackb
+from msgpack import ExtType, Packer, Unpacker, unpackb
 from msgpack.exceptions import (
     ExtraData,
     FormatError,
@@ -37,12 +37,18 @@ _LARGE_BYTES_MIN: Final = 16 * 1024
 
 def pack(value: object) -> bytes:
     """The msgpack bytes of plain values, in the shortest formats. Subclasses become their base types."""
-    packed: bytes = packb(value)
+    try:
+        packer = _spare.pop()
+    except IndexError:
+        packer = Packer()
+    packed: bytes = packer.pack(value)
+    if len(packed) < _LARGE_BYTES_MIN:  # a packer keeps a buffer of the size of its largest value
+        _spare.append(packer)
     return packed
 
 
-pack_small: Final[Callable[[object], bytes]] = Packer().pack
-"""`pack` in half the time. It keeps a buffer of the size of the largest value."""
+_spare: Final[list[Packer]] = []
+"""The packers that no thread uses now. To create one takes longer than to pack a small value."""
 
 
 def new_packer(default: Callable[[Any], Extension]) -> Callable[[object], bytes]:

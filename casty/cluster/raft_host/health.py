@@ -84,6 +84,7 @@ class Health(MeshObserver):
         self._log = LimitedLogger(logger, node.log_limiter)
         self._platform = platform.current()
         self._clock = LogClock()
+        self._now, self._now_at = Millis(0), -1.0
         self._reports: dict[ServerId, Report | None] = {}
         """Of each connected member; None if it tells nothing."""
         self._skewed_ticks = self._lacking_ticks = 0
@@ -175,10 +176,13 @@ class Health(MeshObserver):
     # --------------------------------------------------------------------------------------------- the time
 
     def now(self) -> Millis:
-        """The time for a command that this node appends."""
+        """The time for a command that this node appends. All commands of one millisecond share it."""
         uptime = self._platform.uptime()
-        least, agreed = self._least_time(uptime), self._agreed_time(uptime)
-        return Millis(int(1000 * (least or self._platform.time() if agreed is None else max(least, agreed))))
+        if not 0 <= uptime - self._now_at < 0.001:
+            least, agreed = self._least_time(uptime), self._agreed_time(uptime)
+            seconds = (least or self._platform.time()) if agreed is None else max(least, agreed)
+            self._now, self._now_at = Millis(int(1000 * seconds)), uptime
+        return self._now
 
     def _least_time(self, uptime: float) -> float:
         time, applied_at = self._applier.last_time

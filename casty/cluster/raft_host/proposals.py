@@ -123,8 +123,10 @@ class Proposals:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
             raise CommitUncertainError(text) from None
 
-    def propose(self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool) -> None:
-        """Appends a request of a session, or one that opens a session. `is_remote`: it is that of another node.
+    def propose(self, request: ClientRequest, seconds: float | None, done: Done, *, is_awaited: bool) -> None:
+        """Appends a request of a session, or one that opens a session.
+
+        `is_awaited`: the client is another member, which waits until it has applied the entry itself.
 
         `seconds` is how long the client still waits; None if the request must not be refused for that.
 
@@ -136,7 +138,7 @@ class Proposals:
         if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
         self._refuse_load(seconds)
-        self._post(request.at(self._health.now()), done, is_awaited=is_remote)
+        self._post(request.at(self._health.now()), done, is_awaited=is_awaited)
 
     def require_runs(self) -> None:
         """Raises like `propose` if this node may append no runs of replicated actors now."""
@@ -148,7 +150,7 @@ class Proposals:
 
     def propose_runs(self, batch: Batch, time: Millis, done: Done) -> None:
         """Appends runs of replicated actors. Call `require_runs` first."""
-        self._post(ClientRequest(batch, time, REPLICAS), done, is_awaited=True)
+        self._post(ClientRequest(batch, time, REPLICAS), done, is_awaited=False)
 
     async def renew(self, name: str, token: int, deadline: float | None) -> int:
         """Renews a lease without a session (spec LEASE-4). Returns the index, or 0 if the token is no longer

@@ -82,16 +82,16 @@ class Runner:
         node.on_tick(self._tick)
 
     def submit(
-        self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool = False
+        self, request: ClientRequest, seconds: float | None, done: Done, *, is_awaited: bool = False
     ) -> None:
         """Executes a request after those that came before. See `Proposals.propose` for the errors."""
         propose = self._host.proposals.propose
         if request.machine == REPLICAS:
             self._queue.append((done, request, Call.decode(request.command)))
         elif self._queue:
-            self._queue.append((done, request, partial(propose, request, seconds, done, is_remote=is_remote)))
+            self._queue.append((done, request, partial(propose, request, seconds, done, is_awaited=is_awaited)))
         else:
-            propose(request, seconds, done, is_remote=is_remote)
+            propose(request, seconds, done, is_awaited=is_awaited)
             if self.ahead is not None or self._barrier is not None:
                 self._follow(request)
             return

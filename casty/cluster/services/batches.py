@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from itertools import count
+from types import NoneType
 from typing import Any, Final
 
 from casty.base.text import shown
@@ -31,7 +32,7 @@ from casty.errors import (
     ProtocolError,
 )
 from casty.raft.types import Index, Millis
-from casty.replication.requests import REPLICAS, ClientRequest, are_counts
+from casty.replication.requests import REPLICAS, ClientRequest
 from casty.replication.sessions import LOST, Applied, Done, Response, Status
 from casty.wire.messages import MessageCodec, Requests, Responses
 from casty.wire.packing import is_array, pack, unpack
@@ -54,6 +55,10 @@ WAITING_BYTES_MAX = 64 << 20
 
 _STATUSES: Final = {status.value: status for status in Status}
 _UNKNOWN: Final = "unknown"
+
+# To compare lists of types takes a quarter of the time of a `match`.
+_REQUESTS: Final = [[int, timeout, str, int, int, int, int, bytes] for timeout in (int, NoneType)]
+_RESPONSE: Final = [int, int, str, bytes]
 
 
 class _Batch:
@@ -116,12 +121,12 @@ class RequestSender(MeshObserver):
         calls = self._open[connection][1] if connection in self._open else {}
         self._was_single = len(items) == 1
         for item in items:
-            match item:
-                case [int(number), int(index), str(status), bytes(data)]:
-                    if (done := calls.pop(number, None)) is not None:
-                        done(_outcome(index, status, data))
-                case _:
-                    raise _bad("RESPONSES.responses", item, "id, index, status and data")
+            if type(item) is not list or [*map(type, item)] != _RESPONSE:
+                raise _bad("RESPONSES.responses", item, "id, index, status and data")
+            number, index, status, data = item
+            if (done := calls.pop(number, None)) is not None:
+                known = _STATUSES.get(status)
+                done(_error(status, data) if known is None else Applied(index, Response(known, data)))
 
     def waits_on(self, connection: Connection) -> bool:
         """Whether a request on this connection has no response yet."""
@@ -145,9 +150,7 @@ def check_frame(command: bytes, connection: Connection) -> None:
         check_size(command, connection.hello.frame_max)
 
 
-def _outcome(index: Any, status: str, data: bytes) -> Applied | CastyError:
-    if status in _STATUSES:
-        return Applied(index, Response(_STATUSES[status], data))
+def _error(status: str, data: bytes) -> CastyError:
     code = {"code": "not_executed", "final": True} if status == _UNKNOWN else {"code": status}
     return error_of({**code, "text": data.decode(errors="replace")})
 
@@ -168,15 +171,16 @@ class RequestHandler(MeshObserver):
         """Raises ProtocolError if one of the requests has another form."""
         requests = [_request(item) for item in _items("REQUESTS.requests", message.requests)]
         if connection not in self._callers:
-            self._callers[connection] = _Caller(self._node, connection, self._begin)
+            is_member = connection.hello is not None and connection.hello.member
+            self._callers[connection] = _Caller(self._node, connection, partial(self._begin, is_member))
         self._callers[connection].take(requests)
 
-    def _begin(self, request: ClientRequest, seconds: float | None, done: Done) -> None:
+    def _begin(self, is_member: bool, request: ClientRequest, seconds: float | None, done: Done) -> None:
         try:
             if request.session == 0 and request.machine == REPLICAS:
                 self._query(request.command, done)
             else:
-                take(self._host, self._submit, request, seconds, done)
+                take(self._host, self._submit, request, seconds, done, is_member=is_member)
         except CastyError as error:
             done(error)
 
@@ -260,22 +264,13 @@ class _Caller:
 
 
 def _request(item: Any) -> tuple[int, float | None, ClientRequest]:
-    match item:
-        case [number, timeout_ms, str(machine), session, serial, first_open, after, bytes(command)]:
-            if are_counts(
-                [number, 0 if timeout_ms is None else timeout_ms, session, serial, first_open, after]
-            ):
-                seconds = None if timeout_ms is None else timeout_ms / 1000
-                return (
-                    number,
-                    seconds,
-                    ClientRequest(command, Millis(0), machine, session, serial, first_open, after),
-                )
-        case _:
-            pass
-    raise _bad(
-        "REQUESTS.requests", item, "id, timeout_ms, machine, session, serial, first_open, after and command"
-    )
+    if type(item) is list and [*map(type, item)] in _REQUESTS:
+        number, timeout_ms, machine, session, serial, first_open, after, command = item
+        if not (number | (timeout_ms or 0) | session | serial | first_open | after) >> 63:
+            request = ClientRequest(command, Millis(0), machine, session, serial, first_open, after)
+            return number, None if timeout_ms is None else timeout_ms / 1000, request
+    expected = "id, timeout_ms, machine, session, serial, first_open, after and command"
+    raise _bad("REQUESTS.requests", item, expected)
 
 
 def _items(field: str, data: bytes) -> list[Any]:

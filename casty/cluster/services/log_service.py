@@ -45,7 +45,7 @@ class Submit(Protocol):
     """Executes a request on the leader: `Runner.submit`."""
 
     def __call__(
-        self, request: ClientRequest, seconds: float | None, done: Done, *, is_remote: bool = False
+        self, request: ClientRequest, seconds: float | None, done: Done, *, is_awaited: bool = False
     ) -> None: ...
 
 
@@ -83,6 +83,7 @@ class LogService(Service):
                         _request_in(message),
                         _seconds_in(message),
                         partial(settle, outcome),
+                        is_member=True,
                     )
                     applied = await outcome
                     status, data = applied.response
@@ -95,13 +96,21 @@ class LogService(Service):
             return refusal_of(error)
 
 
-def take(host: RaftHost, submit: Submit, request: ClientRequest, seconds: float | None, done: Done) -> None:
-    """Executes the request of another node. Raises the error of one that is refused at once."""
+def take(
+    host: RaftHost,
+    submit: Submit,
+    request: ClientRequest,
+    seconds: float | None,
+    done: Done,
+    *,
+    is_member: bool,
+) -> None:
+    """Executes the request of another process. Raises the error of one that is refused at once."""
     if (request.session == 0) != (request.machine == SESSIONS):
         raise SerializationError(f"execute needs an open session, except for {SESSIONS}, not {request.session}")
     host.proposals.check(request.machine, request.command)
     host.proposals.require_leading()
-    submit(request, seconds, done, is_remote=True)
+    submit(request, seconds, done, is_awaited=is_member)
 
 
 def refusal_of(error: CastyError) -> dict[str, Any]:
