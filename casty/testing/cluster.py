@@ -6,9 +6,10 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from itertools import combinations
-from typing import Any
+from typing import Any, Unpack
 
 from casty.base import platform
+from casty.client.client import Client, ClientOptions
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
@@ -67,8 +68,7 @@ class Cluster:
         process.at_end.callback(nodes.end)
         for host in nodes.hosts:
             nodes.start(host)
-        shared = {name: options[name] for name in SHARED_OPTIONS if name in options}
-        client = nodes.new_system(process, 0, member=False, node_id="test", **shared)
+        client = nodes.new_system(process, 0, member=False, node_id="test", **nodes.shared)
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._client = asyncio.create_task(_keep(client, entered), name="the test's node")
         await entered
@@ -76,6 +76,16 @@ class Cluster:
         reaches = parts_of(client).remote.reaches
         await self._until(lambda: all(reaches(NodeId(name)) for name in nodes.names), "the test reaches all")
         return client
+
+    def connect(self, **options: Unpack[ClientOptions]) -> Client:
+        """A new light client of this cluster, on the test's computer. `options` are those of `casty.connect`.
+
+        By default its name is "client", and it has the `cluster` and `context` of the members. Raises the
+        errors of `casty.connect`, and RuntimeError before the start.
+        """
+        nodes = self.computers
+        merged: dict[str, Any] = {"name": "client", **nodes.shared, **options}
+        return Client(nodes.seeds, **merged)
 
     async def wait_ready(self) -> None:
         """Waits until all nodes run and are ready. Raises TimeoutError if that takes longer than a minute."""
@@ -233,6 +243,8 @@ class _Nodes(Computers[_Node]):
         hosts = [Host(network.clock, network, each, network.seed, SYNC_SECONDS) for each in addresses]
         super().__init__(network, hosts)
         self.names = [f"n{number + 1}" for number in range(size)]
+        self.seeds = [f"{address}:{PORT}" for address in addresses]
+        self.shared = {name: options[name] for name in SHARED_OPTIONS if name in options}
         self._setup = setup
         self._options = {"persistence_dir": "/data"} | options
 
@@ -240,8 +252,7 @@ class _Nodes(Computers[_Node]):
         # Imported here, so that tests without a cluster start fast.
         from casty.cluster.system import DistributedActorSystem
 
-        seeds = [f"{host.address}:{PORT}" for host in self.hosts]
-        return DistributedActorSystem(process.host.address, port, seeds, len(self.hosts), **options)
+        return DistributedActorSystem(process.host.address, port, self.seeds, len(self.hosts), **options)
 
     def new_program(self, process: Process) -> _Node:
         node_id = self.name_of(process.host)

@@ -10,7 +10,15 @@ from contextvars import ContextVar
 
 import pytest
 
-from casty import Actor, Context, DistributedActorSystem, LogPosition, StateMachine, SystemStoppedError
+from casty import (
+    Actor,
+    Context,
+    DistributedActorSystem,
+    HandshakeError,
+    LogPosition,
+    StateMachine,
+    SystemStoppedError,
+)
 from casty.testing import Cluster, Probe, run
 from tests.support import ROOT
 
@@ -83,6 +91,20 @@ async def test_the_test_can_use_actors_on_all_nodes(cluster: Cluster) -> None:
     probe.watch(greeter)
     await cluster.kill("n2")
     assert (await probe.expect_terminated(greeter, timeout=30)).reason == "unreachable"
+
+
+async def test_a_light_client_follows_the_leader(cluster: Cluster) -> None:
+    """It has the name of the cluster by default. The test need not close it."""
+    await cluster.start(3, prepare, cluster="shop")
+    async with cluster.connect(cluster="another") as stranger:
+        with pytest.raises(HandshakeError):
+            await stranger.wait_ready(10)
+    client = cluster.connect()
+    assert await client.execute(1, to="total") == 1
+    await cluster.kill(await cluster.leader())
+    assert await client.execute(2, to="total") == 3
+    assert client.leader_id == (leader := await cluster.leader())
+    assert await client.ref(f"greeter-{leader}", Greeter).ask("hello") == f"hello from {leader}"
 
 
 async def test_a_call_on_a_node_has_its_result_or_its_error(cluster: Cluster) -> None:
