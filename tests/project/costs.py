@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any, Final
 
 import casty
-from casty import Actor, ActorSystem, Context, DistributedActorSystem
+from casty import Actor, ActorSystem, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.base import platform
 from casty.testing import Cluster, run
 from casty.testing.sim.files import SimulatedDisk
@@ -168,6 +168,30 @@ async def _actors() -> Costs:
         }
 
 
+class Sum(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.count += msg
+
+
+async def _client() -> Costs:
+    """Messages of a light client for a replicated actor: one, and a batch of 64."""
+    cluster = Cluster()
+    await cluster.start(3, lambda system: system.replicate("sum", Sum))
+    computers, leader = cluster.computers, await cluster.leader()
+    for host in computers.hosts:
+        host.disk.sync_seconds = FAST_SYNC
+    nodes = {_address(): "client", computers.hosts[computers.names.index(leader)].address: "leader"}
+    async with cluster.connect() as client:
+        ref = client.ref("sum", Sum)
+        costs = {"client-ask": await costs_of(lambda: ref.ask(1), nodes)}
+        return costs | {
+            "client-64-at-once": await costs_of(lambda: asyncio.gather(*map(ref.ask, range(64))), nodes)
+        }
+
+
 async def _cluster() -> Costs:
     """On the leader and a follower of three nodes, and between the leader and another node."""
 
@@ -206,7 +230,7 @@ def _address() -> str:
 
 def measure() -> Costs:
     """The counts of each operation now."""
-    return run(_actors) | run(_cluster)
+    return run(_actors) | run(_cluster) | run(_client)
 
 
 def allowed() -> Costs:
