@@ -13,7 +13,9 @@ from conformance.case import Level, load
 
 FILE_NAME: Final = "reading.md"
 CORE, SHOULD, UNCHECKED, BACKGROUND = "core", "SHOULD", "unchecked", "background"
-_PARTS: Final = (CORE, "snapshot", "reads", "sessions", "replicas", "members", "actors", "skip", "mtls", "tls")
+_PARTS: Final = (
+    CORE, "snapshot", "reads", "sessions", "replicas", "members", "actors", "light", "skip", "mtls", "tls"
+)  # fmt: skip
 """A case is in the last part whose capability it needs."""
 _OBSERVING: Final = {"introspect", "prevote", "checkquorum"}
 """These capabilities only let the suite check what every node must do."""
@@ -28,6 +30,7 @@ _PAGES: Final = {
 }
 """The part that the prose of each page belongs to."""
 _SECTIONS: Final = {
+    ("cluster.md", "Light clients"): "light",
     ("messaging.md", "Watches, groups and spawns"): "actors",
     ("raft.md", "Reads"): "reads",
     ("raft.md", "Snapshots"): "snapshot",

@@ -35,6 +35,7 @@ CAPABILITIES = (
     "skip",
     "members",
     "actors",
+    "light",
     "tls",
     "mtls",
 )
