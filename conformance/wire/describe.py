@@ -28,6 +28,7 @@ __all__ = [
     "escaped",
     "hexdump",
     "members_text",
+    "relayed_reply",
     "said",
     "summary",
     "tree",
@@ -115,6 +116,7 @@ def _all(message: Message) -> Iterable[str]:
 def _hello(message: Message) -> Iterable[str]:
     yield f"lane={message['lane']} cluster={said(message['cluster'])} size={message['expected_size']}"
     yield f"address={escaped(message['address'])}"
+    yield "light" * (message.get("light") is True)
     yield "client" * (message.get("member") is False)
     for name in ("store_id", "boot_id", "cluster_id"):
         if name in message.fields:
@@ -173,6 +175,8 @@ def _ask(message: Message) -> Iterable[str]:
             yield f"execute session={said(session)} serial={said(serial)} {_call(command)}"
         case "$replicas", {"op": "query", "command": bytes(command)}:
             yield f"query {_call(command)}"
+        case "$actors", {"op": "relay", "kind": str(kind), "actor": str(actor), "message": bytes(data)}:
+            yield f"relay {escaped(kind)} {escaped(actor)}" + f" ← {encoded_text(data)}" * (kind != "watch")
         case _:
             yield said(message["message"])
 
@@ -192,7 +196,12 @@ def _call(command: bytes) -> str:
 def _requests_of_client(message: Message) -> Iterable[str]:
     """Each request of SESSION-8 with its command."""
     texts = [
-        f"id={said(id)} session={said(session)} serial={said(serial)} "
+        f"id={said(id)} "
+        + (
+            "query "
+            if (machine, session) == ("$replicas", 0)
+            else f"session={said(session)} serial={said(serial)} "
+        )
         + (_call(data) if machine == "$replicas" else f"machine={said(machine)} {encoded_text(data)}")
         for id, _, machine, session, serial, _, _, data in value_of(message["requests"])
     ]
@@ -208,9 +217,20 @@ def _responses(message: Message) -> Iterable[str]:
     yield _listed(texts, len(texts))
 
 
+def relayed_reply(message: Message) -> bytes | None:
+    """The encoded reply in an ASK_RES that has the form of an answer to the op relay (CLIENT-5); else None."""
+    match message.get("value"):
+        case {"node": str(), "value": bytes(data), **rest} if not rest:
+            return data
+        case _:
+            return None
+
+
 def _answer(message: Message) -> Iterable[str]:
     yield f"id={message['id']}"
-    if "value" in message.fields:
+    if (data := relayed_reply(message)) is not None:
+        yield f"relayed from {escaped(message['value']['node'])} {encoded_text(data)}"
+    elif "value" in message.fields:
         yield f"value={said(message['value'])}"
     for name in ("code", "error_type"):
         yield escaped(message.get(name, ""))

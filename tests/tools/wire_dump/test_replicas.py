@@ -114,12 +114,16 @@ def test_the_tool_counts_the_runs_and_lists_them_on_request(capsys: pytest.Captu
 PAY = pack(Dataclass("shop:Pay", {"card": "4111"}))
 CALL, SHOWN = pack(["it/a", PAY, None]), "shop:Pay(card='4111')"
 EXECUTE = {"op": "execute", "machine": "$replicas", "session": 3, "serial": 1, "command": CALL}
+RELAY = {"op": "relay", "kind": "ask", "actor": "it", "node": None, "message": PAY, "context": None}
 FRAMES = {
     "session=3 serial=1 it/a ←": message("ASK_REQ", "$log", id=1, message=EXECUTE),
     "query it/a ←": message("ASK_REQ", "$replicas", id=1, message={"op": "query", "command": CALL}),
     "id=5 session=3 serial=1 it/a ←": message(
         "REQUESTS", "", requests=pack([[5, None, "$replicas", 3, 1, 1, 0, CALL]])
     ),
+    "id=5 query it/a ←": message("REQUESTS", "", requests=pack([[5, None, "$replicas", 0, 0, 0, 0, CALL]])),
+    "relay ask it ←": message("ASK_REQ", "$actors", id=1, message=RELAY),
+    "relayed from n2": message("ASK_RES", "", id=1, value={"node": "n2", "value": PAY}),
     "id=5 index=9 ok": message("RESPONSES", "", responses=pack([[5, 9, "ok", PAY]])),
 }
 
@@ -128,7 +132,7 @@ FRAMES = {
 def test_commands_and_responses_are_decoded_unless_they_are_redacted(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """REPLICA-1, SESSION-8."""
+    """REPLICA-1, SESSION-8, SESSION-9, CLIENT-5."""
     file = tmp_path / "frame"
     file.write_bytes(encode(FRAMES[text]).encode())
     assert main([str(file)]) == 0

@@ -6,8 +6,10 @@ import random
 
 import pytest
 
+from conformance.wire.describe import details
+from conformance.wire.message import decode
 from tests.tools.wire_dump.packets import RST, Packet, Talk, events, frames, ipv4, pcap, segment, troubles
-from tests.tools.wire_dump.samples import answer, heartbeat, hello
+from tests.tools.wire_dump.samples import answer, heartbeat, hello, vectors, wire_of
 from wire_dump.read import connections, reassembly
 from wire_dump.read.events import Seen
 from wire_dump.read.frame_search import Search
@@ -52,6 +54,15 @@ def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
         ("n1", "n2", len(hello("n1"))),
         ("n2", "n1", len(hello("n2"))),
     ]
+
+
+def test_a_light_client_differs_from_the_member_with_its_node_id() -> None:
+    """CLIENT-3."""
+    light = wire_of(vectors("valid")["HELLO-LIGHT"])
+    talk = Talk().open().say(light).say(hello("web"), back=True).say(heartbeat("web", 0))
+    found = [event for event in events(talk.file()) if isinstance(event, Seen)]
+    assert [event.source for event in found] == ["web/light", "web", "web/light"]
+    assert "light client" in details(decode(found[0].frame))
 
 
 def test_a_gap_loses_only_frames_in_its_direction() -> None:

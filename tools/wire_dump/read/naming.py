@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
+from typing import Any, Final
 
 from conformance._protocol import FRAME_NAMES, PEER_LIST
 from conformance.trace.record import Closed, Marked, Opened
@@ -18,6 +18,8 @@ KNOWN_MAX: Final = 8192
 LOOK_AHEAD_EVENTS: Final = 64
 LOOK_AHEAD_BYTES: Final = 1 << 20
 """How many events, and bytes of frames, may wait for the hello that names the receiver."""
+LIGHT: Final = "/light"
+"""Ends the name of a light client, because a member may have the same node id (CLIENT-3)."""
 _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]{1,64}")
 
 
@@ -61,18 +63,29 @@ class Names:
         return self._known.get((connection, address)) or self._known.get((0, address))
 
     def _learn_from(self, event: Seen, address: str) -> None:
-        if not _NODE_ID.fullmatch(event.frame.name):
+        known = self._known.get((event.connection, address), "")
+        if known.endswith(LIGHT) or not _NODE_ID.fullmatch(event.frame.name):
             return
         node = event.frame.name.decode()
-        if self._known.get((event.connection, address)) != node:
+        message = event.decoded if event.frame.type == PEER_LIST else None
+        fields: Mapping[str, Any] = (
+            {} if message is None or isinstance(message, PayloadError) else message.fields
+        )
+        if (
+            fields.get("light")
+            and fields.get("member") is False
+            and self._listeners.get(event.connection) != address
+        ):
+            self._keep(event.connection, address, node + LIGHT)
+            return
+        if known != node:
             self._keep(event.connection, address, node)
             if self._listeners.get(event.connection) == address:
                 self._keep(0, address, node)
-        if event.frame.type == PEER_LIST and not isinstance(message := event.decoded, PayloadError):
-            if isinstance(own := message.get("address"), str):
-                self._keep(0, own, node)
-            for peer in message.get("peers", ()):
-                self._keep(0, peer.address, peer.node_id)
+        if isinstance(own := fields.get("address"), str):
+            self._keep(0, own, node)
+        for peer in fields.get("peers", ()):
+            self._keep(0, peer.address, peer.node_id)
 
     def _keep(self, connection: int, address: str, node: str) -> None:
         self._known[connection, address] = node
