@@ -239,12 +239,12 @@ class BlockingClient:
         self._types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
 
     @overload
-    def ref[T](self, name: str, actor: type[ReplicatedActor[T]]) -> BlockingReplicatedRef[T]: ...
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingReplicatedRef[T]: ...
     @overload
-    def ref[T](self, name: str, actor: type[Actor[T]]) -> BlockingRef[T]: ...
-    def ref(self, name: str, actor: type[Receiver[Any]]) -> BlockingRef[Any]:
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> BlockingRef[T]: ...
+    def ref(self, name: str, actor: Callable[..., Receiver[Any]]) -> BlockingRef[Any]:
         """See `Client.ref`."""
-        return self.blocking(self._client.ref(name, cast("type[Actor[Any]]", actor)))
+        return self.blocking(self._client.ref(name, cast("Callable[..., Actor[Any]]", actor)))
 
     @overload
     def blocking[T](self, ref: ReplicatedRef[T]) -> BlockingReplicatedRef[T]: ...

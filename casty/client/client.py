@@ -243,11 +243,12 @@ class Client:
         """See `DistributedActorSystem.register_type`. Make the same calls as the members."""
         self._parts.types.register(cls, name, encode=encode, decode=decode)
 
+    # For `type[...]`, mypy refuses an abstract class such as `Actor[M]`.
     @overload
-    def ref[T](self, name: str, actor: type[ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
     @overload
-    def ref[T](self, name: str, actor: type[Actor[T]]) -> ActorRef[T]: ...
-    def ref(self, name: str, actor: type[Receiver[Any]]) -> ActorRef[Any]:
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> ActorRef[T]: ...
+    def ref(self, name: str, actor: Callable[..., Receiver[Any]]) -> ActorRef[Any]:
         """The ref of the actor with that name, such as "account/42". It costs no lookup, and you may call this
         at any time.
 

@@ -13,6 +13,10 @@ from casty import (
     Actor,
     ActorRef,
     ActorSystem,
+    BlockingClient,
+    BlockingRef,
+    BlockingReplicatedRef,
+    Client,
     Context,
     DeadLetter,
     DistributedActorSystem,
@@ -28,6 +32,8 @@ from casty import (
     Stop,
     Table,
     Timer,
+    connect,
+    connect_blocking,
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
@@ -252,3 +258,36 @@ async def probing(system: ActorSystem) -> None:
     await ref.send(Increment())
     context = await probe.expect(Increment(), timeout=1.0)
     assert_type(context, Context[Increment])
+
+
+async def light_client() -> None:
+    async with connect(["a:1"], name="web", context=[request_id], interceptor=intercepted) as client:
+        assert_type(client, Client)
+        tally = assert_type(client.ref("tally/a", Tally), ReplicatedRef[Increment | ReadCount])
+        assert_type(client.ref("tally/a", ReplicatedActor[Increment]), ReplicatedRef[Increment])
+        assert_type(client.ref("counter", Counter), ActorRef[Increment | GetCount])
+        assert_type(await tally.ask(ReadCount()), int)
+        assert_type(await client.execute(GetNames(), to="names"), list[str])
+        assert_type(await anext(client.keys("tally")), str)
+        async with client.lease("job") as lease:
+            assert_type(lease, Lease)
+
+
+def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Increment]) -> None:
+    with connect_blocking(["a:1"], name="web") as client:
+        assert_type(client, BlockingClient)
+        tally = assert_type(client.ref("tally/a", Tally), BlockingReplicatedRef[Increment | ReadCount])
+        counter = assert_type(client.ref("counter", Counter), BlockingRef[Increment | GetCount])
+        assert_type(client.ref("counter", Actor[Increment]), BlockingRef[Increment])
+        narrower: BlockingRef[Increment] = counter
+        narrower.send(Increment())
+        assert_type(counter.ask(GetCount()), int)
+        assert_type(counter.ask(Increment()), Any)
+        assert_type(counter.actor_ref, ActorRef[Increment | GetCount])
+        assert_type(next(tally.observe(ReadCount())), int)
+        assert_type(client.blocking(replicated), BlockingReplicatedRef[Increment])
+        assert_type(client.blocking(ordinary), BlockingRef[Increment])
+        assert_type(client.execute(GetNames(), to="names"), list[str])
+        assert_type(next(client.keys("tally")), str)
+        with client.lease("job") as lease:
+            assert_type(lease, Lease)

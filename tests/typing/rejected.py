@@ -9,6 +9,8 @@ from casty import (
     Actor,
     ActorRef,
     ActorSystem,
+    BlockingClient,
+    Client,
     Context,
     DistributedActorSystem,
     LogPosition,
@@ -17,6 +19,8 @@ from casty import (
     ReplicatedContext,
     StateMachine,
     Table,
+    connect,
+    connect_blocking,
 )
 from casty.testing import Probe
 from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
@@ -152,6 +156,26 @@ class Unfinished(Actor[Increment]):
 
 async def probing(probe: Probe[Increment]) -> None:
     await probe.expect(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+async def light_client(client: Client) -> str:
+    connect(["a:1"], member=False)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
+    client.ref("a", Foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    await client.ref("a", Counter).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    await client.ref("a", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    return await client.execute(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+
+
+def blocking_client(client: BlockingClient, is_asked: bool) -> str:
+    connect_blocking(["a:1"], tls=True)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    counter, tally = client.ref("a", Counter), client.ref("a", Tally)
+    counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    counter.ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    counter.observe(ReadCount())  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+    tally.observe(Increment())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    if is_asked:
+        return tally.ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+    return client.execute(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
 unfinished = Unfinished()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]
