@@ -17,7 +17,14 @@ from tests.support import run
 
 pytest_plugins = ["tests.support.skips"]
 
-STEADY = ("cluster", "cli", "project/test_docs.py", "project/test_services_page.py", "runtime/test_watch.py")
+STEADY = (
+    "cluster",
+    "cli",
+    "client/test_tls.py",
+    "project/test_docs.py",
+    "project/test_services_page.py",
+    "runtime/test_watch.py",
+)
 """The tests that run real nodes in their own process."""
 
 # Containers often forbid byte code. Each worker and each node would then compile every module again.

@@ -1,0 +1,23 @@
+"""The actor that `visits_flask.py` and `visits_fastapi.py` call. Each member calls `setup`."""
+
+from dataclasses import dataclass
+
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Request
+
+
+@dataclass(frozen=True)
+class Visit(Request[int]):
+    """Counts one visit. The reply is its number."""
+
+
+class Page(ReplicatedActor[Visit]):
+    def __init__(self) -> None:
+        self.visits = 0
+
+    async def receive(self, msg: Visit, ctx: ReplicatedContext[Visit]) -> None:
+        self.visits += 1
+        ctx.reply(self.visits, to=msg)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("page", Page)

@@ -1,0 +1,1 @@
+"""Tests of the light client and of the blocking client."""

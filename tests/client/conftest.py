@@ -1,0 +1,39 @@
+"""A cluster in virtual time, and a light client of it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+import casty
+from casty.testing import Cluster
+from tests.client.actors import request_id, seeds_of, setup
+
+
+@pytest.fixture
+async def system(cluster: Cluster) -> casty.DistributedActorSystem:
+    """The test's own node. It is no member."""
+    return await cluster.start(3, setup, context=[request_id])
+
+
+@pytest.fixture
+def follower(cluster: Cluster, system: casty.DistributedActorSystem) -> str:
+    return next(name for name, member in cluster.systems.items() if not member.is_leader)
+
+
+@pytest.fixture
+def letters() -> list[casty.DeadLetter]:
+    return []
+
+
+@pytest.fixture
+async def client(
+    cluster: Cluster, follower: str, letters: list[casty.DeadLetter]
+) -> AsyncIterator[casty.Client]:
+    """Its only seed is a follower."""
+    async with casty.connect(
+        [seeds_of(cluster)[follower]], name="web", on_dead_letter=letters.append
+    ) as client:
+        await client.wait_ready(5)
+        yield client

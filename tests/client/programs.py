@@ -1,0 +1,159 @@
+"""Programs with a blocking client that fork, get Ctrl-C, or exit. Each fails by an assertion.
+
+python -m tests.client.programs PROGRAM SEED KEY
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from fractions import Fraction
+from functools import partial
+
+import casty
+from tests.client.actors import Add, Counter, Do, Get, Notebook
+
+PROGRAM, SEED, KEY = sys.argv[1:]
+BOUND = 30.0
+
+client = casty.connect_blocking([SEED])
+client.register_type(Fraction, "fraction", encode=str, decode=Fraction)
+counter = client.ref(f"counter/{KEY}", Counter)
+
+
+def raises(kind: type[BaseException], call: Callable[[], object]) -> None:
+    with contextlib.suppress(kind):
+        call()
+        raise SystemExit(f"{call} has raised no {kind.__name__}")
+
+
+def take(timeout: float | None = None) -> None:
+    with client.lease(KEY, duration=3 * BOUND, timeout=timeout):
+        pass
+
+
+def join(*children: int) -> None:
+    assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children)
+
+
+def fork_before_use() -> None:
+    """Each process has its own session. With a shared one, members would take a command for a repetition."""
+    before, children = counter.ask(Get()) if PROGRAM == "fork_after_use" else 0, list[int]()
+    for _ in range(3):
+        children.append(os.fork())
+        if not children[-1]:
+            break
+    for _ in range(10):
+        counter.ask(Add(), timeout=BOUND)
+    assert client.ref("notes", Notebook).ask(Do("echo", Fraction(1, 3)), timeout=BOUND) == Fraction(1, 3)
+    if children[-1]:
+        join(*children)
+        assert counter.ask(Get(), timeout=BOUND) == before + 40
+
+
+def fork_after_use() -> None:
+    counter.ask(Add(), timeout=BOUND)
+    answers = counter.observe(Get())
+    next(answers)
+    if not (child := os.fork()):
+        raises(RuntimeError, lambda: next(answers))
+        del answers
+        gc.collect()
+        return
+    join(child)
+    fork_before_use()
+    if os.getpid() == PARENT:
+        assert next(answers) == 41
+
+
+def fork_in_a_lease() -> None:
+    """One child leaves the block, and another one exits in it."""
+    try:
+        with client.lease(KEY, duration=3 * BOUND) as lease:
+            if not (exiting := os.fork()):
+                sys.exit()
+            if leaving := os.fork():
+                join(exiting, leaving)
+            assert lease.is_held == bool(leaving)
+            raises(TimeoutError, partial(take, 0.3))
+    except casty.LeaseLostError:
+        assert os.getpid() != PARENT
+        gc.collect()
+    else:
+        assert os.getpid() == PARENT
+        take(BOUND)
+
+
+def ctrl_c() -> None:
+    """The client works afterwards, and the interrupted call does not take the lease later."""
+    counter.ask(Add(), timeout=BOUND)
+    answers, lost = counter.observe(Get()), casty.connect_blocking(["127.0.0.1:9"])
+    next(answers)
+    with client.lease(KEY, duration=3 * BOUND):
+        for call in (partial(lost.ref("a", Counter).ask, Add(), timeout=None), take, partial(next, answers)):
+            threading.Thread(target=when_waiting, args=(PARENT_THREAD, interrupt)).start()
+            raises(KeyboardInterrupt, call)
+    assert counter.ask(Add(), timeout=BOUND) == 2
+    take(BOUND)
+
+
+def interrupt() -> None:
+    signal.pthread_kill(PARENT_THREAD, signal.SIGINT)
+
+
+def when_waiting(thread: int | None, then: Callable[[], object] = lambda: None) -> None:
+    """Waits until a thread waits for the result of a call."""
+    while True:
+        frame = sys._current_frames()[thread or 0]
+        caller = frame.f_back and frame.f_back.f_back
+        if frame.f_code.co_name == "wait" and caller and caller.f_code.co_name in ("wait", "_hold"):
+            break
+        os.sched_yield()
+    then()
+
+
+def in_background(call: Callable[[], object]) -> None:
+    def run() -> None:
+        with contextlib.suppress(casty.CastyError):
+            call()
+
+    thread = threading.Thread(target=run, daemon=True)
+    thread.start()
+    when_waiting(thread.ident)
+
+
+def exit_with_unsent_messages() -> None:
+    client.wait_ready()
+    for _ in range(20):
+        counter.send(Add())
+
+
+def exit_in_a_lease() -> None:
+    with client.lease(KEY, duration=3 * BOUND):
+        sys.exit()
+
+
+def exit_with_open_calls() -> None:
+    """Its lease is still in use, so it must not be given back."""
+    counter.ask(Add(), timeout=BOUND)
+    HELD.enter_context(client.lease(KEY, duration=3 * BOUND))
+    answers = counter.observe(Get())
+    next(answers)
+    in_background(take)
+    in_background(partial(next, answers))
+
+
+def exit_without_a_cluster() -> None:
+    counter.send(Add())
+    client.ref("notes", Notebook).send(1)
+    in_background(take)
+    in_background(partial(counter.ask, Add(), timeout=None))
+
+
+PARENT, PARENT_THREAD, HELD = os.getpid(), threading.get_ident(), contextlib.ExitStack()
+globals()[PROGRAM]()

@@ -1,0 +1,175 @@
+"""The blocking client, with real threads and processes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from queue import SimpleQueue
+
+import pytest
+
+import casty
+from casty import BlockingClient
+from tests.client.actors import Add, Counter, Do, Get, Notebook, request_id
+from tests.client.member import members
+from tests.cluster.harness import until
+from tests.processes.nodes import BOUND
+from tests.support import ROOT
+
+pytestmark = pytest.mark.processes
+
+
+@pytest.fixture(scope="module")
+def seed() -> Iterator[str]:
+    with members(1) as started:
+        yield started["n1"].address
+
+
+@pytest.fixture
+def client(seed: str) -> Iterator[BlockingClient]:
+    with casty.connect_blocking(iter([seed]), context=[request_id]) as client:
+        client.wait_ready(BOUND)
+        yield client
+
+
+def run_program(name: str, seed: str) -> None:
+    """Runs a function of `programs.py`. It must end, and no process may print a warning."""
+    warnings = ("-Wdefault", "-Wignore:This process:DeprecationWarning")  # of `fork` with threads
+    command = [sys.executable, *warnings, "-m", "tests.client.programs", name, seed, name]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=2 * BOUND, check=False, cwd=ROOT)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
+    """[ACTOR-68] With their results and errors."""
+    assert {name for name in vars(casty.Client) if not name.startswith("_")} <= set(dir(client))
+    ref, notes = client.ref("counter/calls", Counter), client.ref("notes", Notebook)
+    assert ref.ask(Add()) == 1
+    answers = ref.observe(Get())
+    assert next(answers) == 1
+    ref.send(Add())
+    assert next(answers) == 2
+    assert list(client.keys("counter", prefix="cal")) == ["calls"]
+    total = client.execute(0, to="total")
+    assert client.execute_many(iter([1, 2]), to="total") == [total + 1, total + 3]
+    assert notes.ask(Do("add to", ref.actor_ref)) == 3
+    assert next(client.blocking(ref.ask(Do("ref"))).observe(Get())) == 3
+    assert client.blocking(notes.ask(Do("ref"))).ask(Do("echo", 1)) == 1
+    with pytest.raises(casty.ActorFailedError):
+        ref.ask(Do("fail"))
+    with client.lease("calls") as lease, pytest.raises(TimeoutError, match="has it"):
+        client.lease("calls", timeout=0.5).__enter__()
+    with pytest.raises(KeyError), client.lease("calls", timeout=BOUND) as second:
+        raise KeyError
+    assert (second.token > lease.token, client.leader_id, client.dead_letter_count) == (True, "n1", 0)
+
+
+def test_threads_share_a_new_client(seed: str) -> None:
+    """[ACTOR-68] Each has its own context variables, and a lease excludes the others."""
+    inside, start = list[int](), threading.Barrier(16)
+
+    def work(number: int) -> list[int]:
+        request_id.set(str(number))
+        start.wait()
+        assert ref.ask(Do("context"), timeout=BOUND) == str(number)
+        with client.lease("threads", duration=BOUND):
+            inside.append(number)
+            ref.ask(Get(), timeout=BOUND)
+            assert inside.pop() == number and not inside
+        return [ref.ask(Add(), timeout=BOUND) for _ in range(20)]
+
+    with casty.connect_blocking([seed], context=[request_id]) as client, ThreadPoolExecutor(16) as pool:
+        ref = client.ref("counter/threads", Counter)
+        numbers = [number for each in pool.map(work, range(16)) for number in each]
+    assert sorted(numbers) == list(range(1, 321))
+    assert "casty-client" not in [thread.name for thread in threading.enumerate()]
+
+
+async def test_it_works_in_a_running_event_loop(client: BlockingClient) -> None:
+    """[ACTOR-68] As in a notebook."""
+    loop = asyncio.get_running_loop()
+    with client.lease("notebook"):
+        assert client.ref("counter/notebook", Counter).ask(Add()) == 1
+    assert list(client.keys("counter", prefix="notebook")) == ["notebook"]
+    assert asyncio.get_event_loop() is loop
+
+
+def test_a_hook_cannot_wait_for_its_own_client(seed: str) -> None:
+    errors: SimpleQueue[str] = SimpleQueue()
+
+    def hook(letter: casty.DeadLetter) -> None:
+        with pytest.raises(RuntimeError) as raised:
+            hooked.wait_ready()
+        errors.put(str(raised.value))
+
+    with casty.connect_blocking([seed], on_dead_letter=hook) as hooked:
+        hooked.ref("counter/hook", Counter).send(Do("fail"))
+        assert "must not call" in errors.get(timeout=BOUND)
+
+
+def test_close_ends_the_calls_of_other_threads(client: BlockingClient) -> None:
+    """[ACTOR-68] It does not give a lease back whose block still runs."""
+    ref = client.ref("counter/close", Counter)
+    ref.ask(Add())
+    answers = ref.observe(Get())
+    next(answers)
+    with ThreadPoolExecutor(1) as pool, pytest.raises(casty.LeaseLostError), client.lease("close") as lease:  # noqa: PT012
+        waiting = pool.submit(next, answers)
+        client.close()
+        assert not lease.is_held
+    assert isinstance(waiting.exception(), casty.SystemStoppedError)
+    with pytest.raises(casty.SystemStoppedError, match="closed"):
+        ref.ask(Add())
+
+
+async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> None:
+    """[ACTOR-69]"""
+    with members(1) as started, casty.connect_blocking([started["n1"].address]) as client:
+        block = client.lease("job", duration=1.0)
+        lease = block.__enter__()
+        started["n1"].process.kill()
+        await until(lambda: not lease.is_held)
+        with pytest.raises(casty.LeaseLostError, match="job"):
+            block.__exit__(None, None, None)
+
+
+@pytest.mark.parametrize("program", ["fork_before_use", "fork_after_use", "fork_in_a_lease"])
+def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
+    """[ACTOR-69]"""
+    run_program(program, seed)
+
+
+def test_ctrl_c_ends_a_call(seed: str) -> None:
+    """[ACTOR-68]"""
+    run_program("ctrl_c", seed)
+
+
+def test_the_exit_delivers_messages_and_frees_leases(seed: str, client: BlockingClient) -> None:
+    """[ACTOR-68]"""
+    run_program("exit_with_unsent_messages", seed)
+    assert (
+        next(
+            count
+            for count in client.ref("counter/exit_with_unsent_messages", Counter).observe(Get())
+            if count >= 20
+        )
+        == 20
+    )
+    run_program("exit_in_a_lease", seed)
+    with client.lease("exit_in_a_lease", timeout=BOUND) as lease:
+        assert lease.is_held
+
+
+@pytest.mark.slow
+def test_the_exit_waits_for_no_open_call(seed: str, client: BlockingClient) -> None:
+    """[ACTOR-68] The last seed accepts connections, and never answers."""
+    run_program("exit_with_open_calls", seed)
+    with pytest.raises(TimeoutError, match="has it"):
+        client.lease("exit_with_open_calls", timeout=0.5).__enter__()
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        run_program("exit_without_a_cluster", f"127.0.0.1:{silent.getsockname()[1]}")

@@ -1,0 +1,319 @@
+"""The calls of a light client, their errors and its end, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import aclosing, contextmanager
+from fractions import Fraction
+from typing import Any
+
+import pytest
+
+import casty
+from casty import Actor, ActorRef, Client, DeadLetter, DistributedActorSystem, ReplicatedActor
+from casty.testing import Cluster
+from tests.client.actors import Add, Counter, Do, Get, Notebook, Read, request_id
+from tests.support import for_each
+
+type Call = Callable[[Client], Awaitable[object]]
+
+
+async def hold(client: Client, name: str = "job", **options: Any) -> None:
+    async with client.lease(name, **options):
+        await asyncio.Event().wait()
+
+
+async def test_replicated_actors_get_messages_in_order(client: Client, system: DistributedActorSystem) -> None:
+    """[ACTOR-63] SESSION-8, SESSION-9: a query does not overtake the messages before it."""
+    ref = client.ref("counter/a", Counter)
+    assert await asyncio.gather(*(ref.ask(Add()) for _ in range(50))) == list(range(1, 51))
+    for _ in range(50):
+        await ref.send(Add())
+    assert await ref.ask(Get()) == 100
+    assert await client.ref("counter/a", ReplicatedActor[Get]).ask(Get()) == 100
+    assert ref == await system.lookup("counter/a")
+
+
+async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
+    """[ACTOR-63] `observe` continues with the next leader."""
+    for key in ("b", "ab", "aa"):
+        await client.ref(f"counter/{key}", Counter).ask(Add())
+    assert [key async for key in client.keys("counter")] == ["aa", "ab", "b"]
+    assert [key async for key in client.keys("counter", prefix="a")] == ["aa", "ab"]
+    ref = client.ref("counter/b", Counter)
+    async with aclosing(ref.observe(Get())) as answers:
+        assert await anext(answers) == 1
+        change = asyncio.ensure_future(anext(answers))
+        await cluster.kill(await cluster.leader())
+        await ref.send(Add())
+        assert await change == 2
+
+
+async def test_execute_returns_results_and_errors(client: Client) -> None:
+    """[ACTOR-63] Each command of a batch has its own outcome."""
+    assert await client.execute_many([1, 2, 3], to="total") == [1, 3, 6]
+    calls = [client.execute(number, to="total") for number in (1, -1, 1)]
+    first, failed, last = await asyncio.gather(*calls, return_exceptions=True)
+    assert (first, type(failed), last) == (7, casty.ApplyError, 8)
+    with pytest.raises(casty.NotExecutedError, match="nothing"):
+        await client.execute(1, to="nothing")
+
+
+async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
+    """[ACTOR-63]"""
+    ref, unknown = client.ref("counter/a", Counter), client.ref("nothing/a", Counter)
+    errors: list[tuple[ActorRef[Any], object, type[Exception]]] = [
+        (ref, Do("fail"), casty.ActorFailedError),
+        (ref, Read("fail"), casty.ActorFailedError),
+        (ref, Do("echo", object()), casty.SerializationError),
+        (ref, Do("echo", bytes(70 << 20)), casty.MessageTooLargeError),
+        (unknown, Add(), casty.ActorNotFoundError),
+        (unknown, Get(), casty.ActorNotFoundError),
+        (client.ref("nothing", Notebook), 1, casty.ActorNotFoundError),
+    ]
+    for target, message, error in errors:
+        with pytest.raises(error):
+            await target.ask(message)
+    await ref.send(Do("fail"))
+    assert await ref.ask(Get()) == 0
+    assert ([letter.message for letter in letters], client.dead_letter_count) == ([Do("fail")], 1)
+
+
+WRONG_OPTIONS: list[dict[str, Any]] = [
+    {"seeds": []},
+    {"seeds": "a:1"},
+    {"seeds": ["no port"]},
+    {"tls": True},
+    {"cluster": 1},
+    {"name": ""},
+    {"trusted_modules": "app"},
+    {"on_dead_letter": 1},
+    {"context": ["request_id"]},
+    {"interceptor": 1},
+    {"member": False},
+]
+
+
+@for_each("options", WRONG_OPTIONS)
+def test_a_wrong_option_is_named(options: dict[str, Any]) -> None:
+    for connect in (casty.connect, casty.connect_blocking):
+        with pytest.raises((TypeError, ValueError), match=f"{next(iter(options))}|'no port'|a node id is"):
+            connect(**{"seeds": ["a:1"], **options})
+
+
+async def test_wrong_arguments_are_refused(client: Client) -> None:
+    wrong: Any = client
+    calls: list[Callable[[], Any]] = [
+        lambda: wrong.ref("counter/a", int),
+        lambda: wrong.ref("$log", Notebook),
+        lambda: wrong.ref("/a", Counter),
+        lambda: wrong.ref("counter/a", Counter).observe(Add()),
+        lambda: wrong.keys("counter", prefix=1),
+        lambda: wrong.execute(1, to="$leases"),
+        lambda: wrong.execute_many([1], timeout=-1),
+        lambda: hold(client, duration=0),
+        lambda: wrong.wait_ready("1"),
+    ]
+    for call in calls:
+        with pytest.raises((TypeError, ValueError), match=r"must|takes|before its key|\$"):
+            await call()
+
+
+async def test_a_registered_type_travels(client: Client) -> None:
+    client.register_type(Fraction, "fraction", encode=str, decode=Fraction)
+    assert await client.ref("counter/a", Counter).ask(Do("echo", Fraction(1, 3))) == Fraction(1, 3)
+
+
+# Ordinary actors.
+
+
+async def spawn(cluster: Cluster, system: DistributedActorSystem, node: str) -> Callable[[], Awaitable[object]]:
+    """Spawns the actor `notes` on a node. Returns the function that stops it."""
+
+    async def on_node(call: Callable[[DistributedActorSystem], Awaitable[Any]]) -> Any:
+        return await (call(system) if node == "test" else cluster.run_on(node, call))
+
+    ref = await on_node(lambda there: there.spawn(Notebook, name="notes"))
+    return lambda: on_node(lambda there: there.stop(ref))
+
+
+@pytest.mark.parametrize("place", ["leader", "follower", "test"])
+async def test_an_ordinary_actor_is_reached_on_any_node(
+    cluster: Cluster, system: DistributedActorSystem, client: Client, follower: str, place: str
+) -> None:
+    """[ACTOR-65] CLIENT-5: order, refs in replies and in messages, and the end of the actor."""
+    node = {"leader": await cluster.leader(), "follower": follower}.get(place, place)
+    stop, ref = await spawn(cluster, system, node), client.ref("notes", Notebook)
+    for number in range(100):
+        await ref.send(number)
+    assert await ref.ask(Do("numbers")) == list(range(100))
+    found = await ref.ask(Do("ref"))
+    assert (found.node_id, await found.ask(Do("echo", found))) == (node, found)
+    counter = await client.ref("counter/a", Counter).ask(Do("ref"))
+    assert (await ref.ask(Do("add to", counter)), await counter.ask(Get())) == (1, 1)
+    with pytest.raises(casty.SerializationError, match="use the name"):
+        await ref.ask(Do("echo", ref))
+    end = asyncio.ensure_future(ref.terminated())
+    await asyncio.sleep(1)
+    await stop()
+    assert ((await end).reason, (await found.terminated()).reason) == ("stopped", "unknown")
+    await spawn(cluster, system, node)
+    with pytest.raises(casty.ActorFailedError, match="ValueError"):
+        await ref.ask(Do("fail"))
+
+
+async def test_an_ordinary_actor_gets_a_message_at_most_once(
+    cluster: Cluster, system: DistributedActorSystem, client: Client, follower: str, letters: list[DeadLetter]
+) -> None:
+    """[ACTOR-65] CLIENT-5: the errors say that it may have been handled. No leader is needed."""
+    await spawn(cluster, system, follower)
+    ref, leader = client.ref("notes", Actor[int | Do]), await cluster.leader()
+    await client.ref("nothing", Notebook).send(7)
+    await ref.ask(Do("echo"))
+    await asyncio.sleep(10)
+    assert [(letter.message, letter.may_be_handled) for letter in letters] == [(7, False)]
+    hanging = await system.spawn(Notebook, name="hanging")
+    with pytest.raises(casty.AskTimeoutError, match="hanging"):
+        await client.ref(hanging.address, Notebook).ask(Do("hang"), timeout=1)
+    asked = asyncio.ensure_future(client.ref(hanging.address, Notebook).ask(Do("echo")))
+    await asyncio.sleep(1)
+    for node in cluster.systems.keys() - {follower, leader}:
+        await cluster.kill(node)
+    await cluster.kill(leader)
+    with pytest.raises(casty.NodeUnreachableError, match="may have been handled"):
+        await asked
+    assert await ref.ask(Do("echo", 1)) == 1
+    await cluster.kill(follower)
+    await asyncio.sleep(1)
+    with pytest.raises(casty.NodeUnreachableError, match="was not sent"):
+        await ref.ask(1)
+
+
+async def test_context_variables_travel_and_the_interceptor_runs(
+    cluster: Cluster, system: DistributedActorSystem, follower: str
+) -> None:
+    """[ACTOR-63] MSG-13, CLIENT-5."""
+    seen: list[tuple[str, str]] = []
+
+    @contextmanager
+    def intercept(operation: str, actor: ActorRef[Any], message: object) -> Generator[None]:
+        seen.append((operation, actor.address))
+        token = request_id.set(f"{request_id.get()} {operation}")
+        yield
+        request_id.reset(token)
+
+    await spawn(cluster, system, follower)
+    async with cluster.connect(interceptor=intercept) as client:
+        request_id.set("r1")
+        for ref in (client.ref("notes", Notebook), client.ref("counter/a", Counter)):
+            seen.clear()
+            await ref.send(Do("echo"))
+            assert [await ref.ask(kind("context")) for kind in (Do, Read)] == ["r1 ask"] * 2
+            assert seen == [(operation, ref.address) for operation in ("send", "ask", "ask")]
+
+
+# Leases.
+
+
+async def test_clients_with_one_name_take_turns_with_a_lease(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-66] LEASE-5: it outlasts its duration and a failover, and is free at once after its block."""
+    loop = asyncio.get_running_loop()
+    async with cluster.connect(name="web") as other:
+
+        async def take() -> int:
+            async with other.lease("job") as second:
+                return second.token
+
+        async with client.lease("job") as first:
+            with pytest.raises(TimeoutError, match="web has it"):
+                await hold(other, timeout=1)
+            taken = asyncio.ensure_future(take())
+            await cluster.kill(await cluster.leader())
+            await asyncio.sleep(40)
+            assert first.is_held and not taken.done()
+        released = loop.time()
+        assert await taken > first.token
+        assert loop.time() - released < 1 and not first.is_held
+
+
+async def test_a_holder_that_is_cut_off_stops_before_the_next_begins(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-66] LEASE-3."""
+    holding, nodes = asyncio.ensure_future(hold(client)), cluster.computers
+    await asyncio.sleep(1)
+    for host in nodes.hosts:
+        for other in nodes.network.hosts.keys() - {each.address for each in nodes.hosts}:
+            nodes.network.cut(other, host.address)
+
+    async def take(system: DistributedActorSystem) -> bool:
+        async with system.lease("job"):
+            return holding.done()
+
+    assert await cluster.run_on("n1", take)
+    cluster.heal()
+    with pytest.raises(casty.LeaseLostError, match="not renewed in time"):
+        await holding
+
+
+# The end.
+
+CALLS: dict[str, tuple[Call, type[Exception]]] = {
+    "ask": (lambda client: client.ref("counter/a", Counter).ask(Add()), casty.AskTimeoutError),
+    "query": (lambda client: client.ref("counter/a", Counter).ask(Get()), casty.SystemStoppedError),
+    "relay": (lambda client: client.ref("notes", Notebook).ask(1), casty.NodeUnreachableError),
+    "observe": (
+        lambda client: anext(client.ref("counter/a", Counter).observe(Get())),
+        casty.SystemStoppedError,
+    ),
+    "keys": (lambda client: anext(client.keys("counter")), casty.SystemStoppedError),
+    "execute": (lambda client: client.execute(1, to="total"), casty.CommitUncertainError),
+    "execute_many": (lambda client: client.execute_many([1], to="total"), casty.CommitUncertainError),
+    "lease": (hold, casty.SystemStoppedError),
+}
+"""Each with its error if the client is closed while the leader has the request."""
+
+
+async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, letters: list[DeadLetter]) -> None:
+    """[ACTOR-67] No error denies an effect that the call may have. No task is left."""
+    before, loop = asyncio.all_tasks(), asyncio.get_running_loop()
+    await client.execute(1, to="total")
+    holding = asyncio.ensure_future(hold(client, "held"))
+    await asyncio.sleep(1)
+    for program in cluster.computers.programs.values():
+        program.process.pause(10)
+    calls = {name: asyncio.ensure_future(call(client)) for name, (call, _) in CALLS.items()}
+    await client.ref("counter/a", Counter).send(Add(5))
+    await client.ref("notes", Notebook).send(5)
+    await asyncio.sleep(0.1)
+    began = loop.time()
+    await asyncio.gather(client.close(), client.close())
+    await asyncio.wait([holding, *calls.values()], timeout=0.1)
+    assert loop.time() - began < 4
+    assert {name: type(call.exception()) for name, call in calls.items()} == {
+        name: error for name, (_, error) in CALLS.items()
+    }
+    assert isinstance(holding.exception(), casty.LeaseLostError)
+    assert {(letter.message, letter.may_be_handled) for letter in letters} == {(Add(5), True), (5, True)}
+    assert asyncio.all_tasks() <= before
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+async def test_a_closed_client_refuses_all_calls(virtual_time: None, is_used: bool) -> None:
+    """[ACTOR-67]"""
+    client = casty.connect(["127.9.9.9:1"])
+    if is_used:
+        await client.__aenter__()
+    await client.close()
+    for call in [*(call for call, _ in CALLS.values()), Client.wait_ready, Client.__aenter__]:
+        with pytest.raises(casty.SystemStoppedError, match="closed"):
+            await call(client)
+    await client.ref("counter/a", Counter).send(Add())
+    await client.ref("notes", Notebook).send(1)
+    assert (client.dead_letter_count, client.leader_id) == (2, None)
+
+
+def test_a_client_belongs_to_one_event_loop() -> None:
+    client = casty.connect(["127.9.9.9:1"])
+    casty.testing.run(client.close)
+    with pytest.raises(RuntimeError, match="connect_blocking"):
+        casty.testing.run(lambda: client.ref("counter/a", Counter).ask(Add()))

@@ -1,0 +1,187 @@
+"""A light client finds the leader and follows it, over one connection. In virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+import pytest
+
+import casty
+from casty import Client, DistributedActorSystem
+from casty.client.client import parts_of
+from casty.cluster.node.endpoint import Endpoint
+from casty.cluster.system import parts_of as parts_of_node
+from casty.entities.executor import Executor
+from casty.testing import Cluster
+from casty.wire.messages import MessageCodec, Requests, Responses
+from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup
+
+
+def connections(cluster: Cluster) -> dict[str, int]:
+    """How many light clients each member has, if it has any."""
+    counts = {name: len(parts_of_node(each).mesh.clients.connections) for name, each in cluster.systems.items()}
+    return {name: count for name, count in counts.items() if count}
+
+
+def calls_of(monkeypatch: pytest.MonkeyPatch, cls: type, name: str) -> list[tuple[Any, ...]]:
+    """The arguments of all later calls of a method."""
+    calls: list[tuple[Any, ...]] = []
+    method = getattr(cls, name)
+
+    def record(*arguments: Any, **options: Any) -> Any:
+        calls.append(arguments)
+        return method(*arguments, **options)
+
+    monkeypatch.setattr(cls, name, record)
+    return calls
+
+
+async def test_clients_have_one_connection_and_are_no_peers(cluster: Cluster, follower: str) -> None:
+    """[ACTOR-64] CLIENT-3, CLIENT-4: they may have the name of a node. Idle ones stay connected."""
+    leader, peers = await cluster.leader(), {name: set(each.peers) for name, each in cluster.systems.items()}
+    clients = [casty.connect([seeds_of(cluster)[follower]], name=name) for name in ("a", "a", leader, follower)]
+    assert connections(cluster) == {}
+    assert sorted(await asyncio.gather(*(each.execute(1, to="total") for each in clients))) == [1, 2, 3, 4]
+    first = [parts_of(each).leader.connection() for each in clients]
+    await asyncio.sleep(100)
+    assert [parts_of(each).leader.connection() for each in clients] == first
+    assert (connections(cluster), {each.leader_id for each in clients}) == ({leader: 4}, {leader})
+    assert {name: set(each.peers) for name, each in cluster.systems.items()} == peers
+    await asyncio.gather(*(each.close() for each in clients))
+    await asyncio.sleep(1)
+    assert connections(cluster) == {}
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition", "hand over", "restart"])
+async def test_each_call_takes_effect_once_when_the_leader_changes(
+    cluster: Cluster, system: DistributedActorSystem, client: Client, fault: str
+) -> None:
+    """[ACTOR-64] CLIENT-4, SESSION-8: no call fails within the default timeout."""
+    old, ref, numbers = await cluster.leader(), client.ref("counter/a", Counter), list[int]()
+
+    async def work() -> None:
+        for _ in range(20):
+            numbers.append(number := await ref.ask(Add()))
+            assert await ref.ask(Get()) >= number
+            await client.execute(1, to="total")
+
+    workers = asyncio.gather(*(work() for _ in range(5)))
+    while len(numbers) < 20:
+        await asyncio.sleep(0.001)
+    match fault:
+        case "kill":
+            await cluster.kill(old)
+        case "freeze":
+            next(
+                each for each in cluster.computers.programs.values() if each.system is cluster.systems[old]
+            ).process.pause(15)
+        case "partition":
+            cluster.partition([old], cluster.systems.keys() - {old})
+        case "hand over":
+            await system.transfer_leadership()
+        case _:
+            await cluster.restart(old)
+    await workers
+    assert (sorted(numbers), await client.execute(0, to="total")) == (list(range(1, 101)), 100)
+    await asyncio.sleep(20)
+    assert client.leader_id == await cluster.leader() != old
+    assert connections(cluster) == {client.leader_id: 1}
+
+
+async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-64] Calls that were never sent say so. The client needs its seed no more."""
+    names, ref = list(cluster.systems), client.ref("counter/a", Counter)
+    for name in names:
+        await cluster.kill(name)
+    await asyncio.sleep(1)
+    with pytest.raises(casty.NotExecutedError, match="no leader is known"):
+        await client.execute(1, to="total", timeout=1)
+    for message in (Add(), Get()):
+        with pytest.raises(casty.NodeUnreachableError, match=r"was not handled.*no leader is known"):
+            await ref.ask(message, timeout=1)
+    assert client.leader_id is None
+    asked = asyncio.ensure_future(ref.ask(Add(), timeout=None))
+    await asyncio.gather(*map(cluster.restart, names))
+    assert await asked == 1
+
+
+async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedActorSystem) -> None:
+    """[ACTOR-64] One right seed is enough."""
+    member = seeds_of(cluster)["n1"]
+    wrong = [member.replace(":4000", ":1"), str(system.listen)]
+    async with casty.connect(wrong) as client:
+        with pytest.raises(TimeoutError, match=f"after 3 s .*{wrong[0]}.*node test is no member"):
+            await client.wait_ready(3)
+    async with casty.connect([*wrong, member]) as client:
+        await client.wait_ready(3)
+    async with casty.connect([member], cluster="other") as client:
+        with pytest.raises(casty.HandshakeError, match=f"{member}.*other"):
+            await client.wait_ready()
+        with pytest.raises(casty.NotExecutedError, match=f"{member}.*other"):
+            await client.execute(1, to="total")
+
+
+async def test_another_cluster_at_a_seed_gets_no_command(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    """[ACTOR-64] CLIENT-1, CLIENT-3."""
+    other = Cluster()
+    await other.start(1, setup)
+    async with casty.connect([seeds_of(cluster)["n1"], seeds_of(other)["n1"]]) as client:
+        assert await client.execute(1, to="total") == 1
+        for name in list(cluster.systems):
+            await cluster.kill(name)
+        await asyncio.sleep(1)
+        with pytest.raises(casty.NotExecutedError, match=f"refuses {seeds_of(other)['n1']}.*cluster"):
+            await client.execute(1, to="total")
+    assert await other.run_on("n1", lambda member: member.execute(0, to="total")) == 0
+
+
+@pytest.mark.parametrize(("kind", "entries"), [("ask", range(1, 4)), ("query", [0]), ("execute", [64])])
+async def test_concurrent_calls_share_frames_and_need_no_tasks(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, kind: str, entries: list[int]
+) -> None:
+    """[ACTOR-63] SESSION-8, SESSION-9: runs share entries, a query has none, and each command has its own."""
+
+    def call(number: int) -> Coroutine[Any, Any, object]:
+        ref = client.ref(f"counter/{number}", Counter)
+        return (
+            client.execute(1, to="total") if kind == "execute" else ref.ask(Add() if kind == "ask" else Get())
+        )
+
+    for _ in range(3):  # opens the session and the window
+        await asyncio.gather(*map(call, range(64)))
+    leader = cluster.systems[await cluster.leader()]
+    encoded = calls_of(monkeypatch, MessageCodec, "encode")
+    index, calls = leader.commit_index, asyncio.gather(*map(call, range(64)))
+    tasks = [calls_of(monkeypatch, cls, "create_task") for cls in (Endpoint, type(parts_of(client).loop))]
+    await calls
+    frames = [type(message) for _, message in encoded]
+    assert 1 <= frames.count(Requests) <= 2 and 1 <= frames.count(Responses) <= 4
+    assert sum(map(len, tasks)) <= 4
+    assert leader.commit_index - index in entries
+
+
+@pytest.mark.parametrize("kind", [Do, Read])
+async def test_a_client_that_does_not_read_holds_up_no_other(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, kind: type[Do]
+) -> None:
+    """[ACTOR-64] SESSION-8, MSG-10: the leader begins few of its requests, and more when it reads again."""
+    await client.ref("counter/a", Counter).ask(Add())
+    runs, transport = calls_of(monkeypatch, Executor, "run"), parts_of(client).leader.connection()._transport
+    assert transport is not None
+    transport.pause_reading()
+    refs = [client.ref(f"counter/{number}", Counter) for number in range(800)]
+    calls = [asyncio.ensure_future(ref.ask(kind("bytes", 1 << 20), timeout=None)) for ref in refs]
+    await asyncio.sleep(2)
+    begun = len(runs)
+    assert 1 <= begun <= 40
+    async with cluster.connect() as other:
+        assert await other.ref("counter/a", Counter).ask(Add()) == 2
+    assert len(runs) == begun + 1
+    transport.resume_reading()
+    assert await calls[begun] == bytes(1 << 20)
+    for call in calls:
+        call.cancel()
