@@ -12,6 +12,7 @@ import pytest
 
 import casty
 from casty import Actor, ActorRef, Client, DeadLetter, DistributedActorSystem, ReplicatedActor
+from casty.cluster.system import parts_of
 from casty.testing import Cluster
 from tests.client.actors import Add, Counter, Do, Get, Notebook, Read, request_id
 from tests.support import for_each
@@ -295,6 +296,30 @@ async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, lette
     assert isinstance(holding.exception(), casty.LeaseLostError)
     assert {(letter.message, letter.may_be_handled) for letter in letters} == {(Add(5), True), (5, True)}
     assert asyncio.all_tasks() <= before
+
+
+async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-67] A call that waits for a lease does not get it any more."""
+    holding = [asyncio.ensure_future(hold(client)) for _ in range(2)]
+    await asyncio.sleep(1)
+    await client.ref("counter/a", Counter).send(Add())
+    await client.ref("nothing", Notebook).send(1)  # keeps `close` waiting
+    await client.close()
+    await asyncio.wait(holding, timeout=0.1)
+    assert {type(each.exception()) for each in holding} == {casty.LeaseLostError, casty.SystemStoppedError}
+    async with cluster.connect() as other, other.lease("job", timeout=1):
+        assert await other.ref("counter/a", Counter).ask(Get()) == 1
+
+
+async def test_a_lease_that_is_granted_during_close_begins_no_block(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-67] Nothing would cancel that block."""
+    grants = parts_of(cluster.systems[await cluster.leader()]).leases.table.grants
+    await client.ref("nothing", Notebook).send(1)  # keeps `close` waiting
+    holding = asyncio.ensure_future(hold(client))
+    while not grants:
+        await asyncio.sleep(0.00001)
+    await client.close()
+    assert (type(holding.exception()), grants) == (casty.SystemStoppedError, {})
 
 
 @pytest.mark.parametrize("is_used", [False, True])

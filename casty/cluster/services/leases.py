@@ -174,6 +174,9 @@ class LeaseClient:
             why = f"node {holder} has it" if holder is not None else "no leader has granted it"
             raise TimeoutError(f"this node did not get the lease {name!r} in {timeout:g} s: {why}") from None
         token, deadlines = taken
+        if self._ended is not None:
+            self._give_back(name, token, duration)
+            raise self._ended
         lease = Lease(name, token, deadlines, self.now)
         scope, renewer = asyncio.timeout(None), None
         try:
@@ -210,6 +213,8 @@ class LeaseClient:
 
     async def _acquire(self, name: str, revision: int, duration: float) -> tuple[int, LeaseDeadlines] | None:
         """Takes the lease, unless it has changed since that revision."""
+        if self._ended is not None:  # there may be no time to give it back
+            raise self._ended
         asked_at = self.now()
         token = await self._take(name, revision, duration)
         if token:
