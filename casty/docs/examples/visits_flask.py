@@ -1,0 +1,24 @@
+"""Counts visits with Flask. SEEDS has the addresses of the members, with commas between them.
+
+gunicorn --preload --workers 3 casty.docs.examples.visits_flask:app
+"""
+
+import os
+
+from flask import Flask
+
+import casty
+from casty.docs.examples.visits import Page, Visit
+
+client = casty.connect_blocking(os.environ["SEEDS"].split(","))
+client.wait_ready(timeout=30)  # optional: wrong options end the server at its start
+app = Flask(__name__)
+
+
+@app.post("/visits/<page>")
+def visit(page: str) -> tuple[dict[str, object], int]:
+    try:
+        number = client.ref(f"page/{page}", Page).ask(Visit(), timeout=20)
+    except (casty.ActorUnavailableError, casty.AskTimeoutError) as error:
+        return {"error": str(error)}, 503
+    return {"visit": number, "worker": os.getpid()}, 200
