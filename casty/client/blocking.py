@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 CLOSE_SECONDS: Final = 5.0
 """How long `close` and the exit of the interpreter wait at most."""
 
-_clients: WeakSet[BlockingClient] = WeakSet()
+_starters: WeakSet[_Starter] = WeakSet()
 _threads: set[_Thread] = set()
 """Those of this process that run."""
 _inherited: list[_Thread] = []
@@ -112,27 +112,69 @@ class _Thread:
         _threads.discard(self)
 
 
+class _Starter:
+    """Starts the client and its thread, once in each process."""
+
+    def __init__(self, seeds: Iterable[str], options: ClientOptions) -> None:
+        self._seeds = _kept(seeds)
+        self._options = cast("ClientOptions", {name: _kept(value) for name, value in options.items()})
+        self.client = Client(self._seeds, **self._options)
+        self.types: list[Callable[[Client], None]] = []
+        """What `register_type` was given, for the client of a child."""
+        self._thread: _Thread | None = None
+        self._lock = threading.Lock()
+        self._is_closed = False
+        _starters.add(self)
+
+    def thread(self) -> _Thread:
+        """The thread of this process."""
+        if (thread := self._thread) is not None:
+            return thread
+        with self._lock:
+            if self._is_closed:
+                raise SystemStoppedError("this client is closed; nothing was done")
+            self._thread = self._thread or _Thread(self.client)
+            return self._thread
+
+    def renew(self) -> None:
+        """Begins anew in a forked child."""
+        self._lock = threading.Lock()
+        if self._thread is not None:
+            actors = parts_of(self.client).actors
+            self._thread, self.client = None, Client(self._seeds, **self._options)
+            for register in self.types:
+                register(self.client)
+            for kind in actors:
+                parts_of(self.client).trust(kind)
+
+    def close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+        if self._thread is not None:
+            self._thread.close()
+
+
 class BlockingRef[M]:
     """Like `ActorRef`, but the calls block. It also works in a forked child."""
 
-    __slots__ = ("_client", "_node_id", "address")
+    __slots__ = ("_node_id", "_starter", "address")
 
-    def __init__(self, client: BlockingClient, ref: ActorRef[M]) -> None:
-        self._client = client
+    def __init__(self, starter: _Starter, ref: ActorRef[M]) -> None:
+        self._starter = starter
         self._node_id = EVERY_MEMBER if isinstance(ref, ReplicatedRef) else ref.node_id
         self.address = ref.address
 
     @property
     def actor_ref(self) -> ActorRef[M]:
         """The ref to put into a message."""
-        return self._of(self._client.thread().client)
+        return self._of(self._starter.thread().client)
 
     def _of(self, client: Client) -> ActorRef[Any]:
         return parts_of(client).ref(self._node_id, self.address)
 
     def send(self, msg: M) -> None:
         """See `ActorRef.send`. It returns before the message has arrived."""
-        self._client.thread().wait(lambda client: self._of(client).send(msg))
+        self._starter.thread().wait(lambda client: self._of(client).send(msg))
 
     @overload
     def ask[R](self, msg: Question[M, R], *, timeout: float | None = 5.0) -> R: ...
@@ -142,7 +184,7 @@ class BlockingRef[M]:
     def ask(self, msg: M, *, timeout: float | None = 5.0) -> Any: ...
     def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Any:
         """See `ActorRef.ask`, also for the errors."""
-        return self._client.thread().wait(lambda client: self._of(client).ask(msg, timeout=timeout))
+        return self._starter.thread().wait(lambda client: self._of(client).ask(msg, timeout=timeout))
 
     def __repr__(self) -> str:
         return f"<BlockingRef {self.address}>"
@@ -155,7 +197,7 @@ class BlockingReplicatedRef[M](BlockingRef[M]):
 
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
         """See `ReplicatedRef.observe`."""
-        thread = self._client.thread()
+        thread = self._starter.thread()
         return _items(thread, cast("ReplicatedRef[M]", self._of(thread.client)).observe(query))
 
 
@@ -166,36 +208,7 @@ class BlockingClient:
     """
 
     def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
-        self._seeds = _kept(seeds)
-        self._options = cast("ClientOptions", {name: _kept(value) for name, value in options.items()})
-        self._client = Client(self._seeds, **self._options)
-        self._types: list[Callable[[Client], None]] = []
-        """What `register_type` was given, for the client of a child."""
-        self._thread: _Thread | None = None
-        self._lock = threading.Lock()
-        self._is_closed = False
-        _clients.add(self)
-
-    def thread(self) -> _Thread:
-        """The thread of this process. It is not public."""
-        if (thread := self._thread) is not None:
-            return thread
-        with self._lock:
-            if self._is_closed:
-                raise SystemStoppedError("this client is closed; nothing was done")
-            self._thread = self._thread or _Thread(self._client)
-            return self._thread
-
-    def renew(self) -> None:
-        """Begins anew in a forked child. It is not public."""
-        self._lock = threading.Lock()
-        if self._thread is not None:
-            actors = parts_of(self._client).actors
-            self._thread, self._client = None, Client(self._seeds, **self._options)
-            for register in self._types:
-                register(self._client)
-            for kind in actors:
-                parts_of(self._client).trust(kind)
+        self._starter = _Starter(seeds, options)
 
     def __enter__(self) -> Self:
         return self
@@ -207,24 +220,21 @@ class BlockingClient:
 
     def close(self) -> None:
         """See `Client.close`. It concerns only this process."""
-        with self._lock:
-            self._is_closed = True
-        if self._thread is not None:
-            self._thread.close()
+        self._starter.close()
 
     @property
     def leader_id(self) -> str | None:
         """See `Client.leader_id`."""
-        return self._client.leader_id
+        return self._starter.client.leader_id
 
     @property
     def dead_letter_count(self) -> int:
         """See `Client.dead_letter_count`."""
-        return self._client.dead_letter_count
+        return self._starter.client.dead_letter_count
 
     def wait_ready(self, timeout: float | None = None) -> None:
         """See `Client.wait_ready`."""
-        self.thread().wait(lambda client: client.wait_ready(timeout))
+        self._starter.thread().wait(lambda client: client.wait_ready(timeout))
 
     def register_type[T](
         self,
@@ -235,8 +245,8 @@ class BlockingClient:
         decode: Callable[[Any], T] | None = None,
     ) -> None:
         """See `Client.register_type`."""
-        self._client.register_type(cls, name, encode=encode, decode=decode)
-        self._types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
+        self._starter.client.register_type(cls, name, encode=encode, decode=decode)
+        self._starter.types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
 
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingReplicatedRef[T]: ...
@@ -244,7 +254,7 @@ class BlockingClient:
     def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> BlockingRef[T]: ...
     def ref(self, name: str, actor: Callable[..., Receiver[Any]]) -> BlockingRef[Any]:
         """See `Client.ref`."""
-        return self.blocking(self._client.ref(name, cast("Callable[..., Actor[Any]]", actor)))
+        return self.blocking(self._starter.client.ref(name, cast("Callable[..., Actor[Any]]", actor)))
 
     @overload
     def blocking[T](self, ref: ReplicatedRef[T]) -> BlockingReplicatedRef[T]: ...
@@ -252,11 +262,11 @@ class BlockingClient:
     def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]: ...
     def blocking(self, ref: ActorRef[Any]) -> BlockingRef[Any]:
         """The blocking form of a ref that came in a reply."""
-        return (BlockingReplicatedRef if isinstance(ref, ReplicatedRef) else BlockingRef)(self, ref)
+        return (BlockingReplicatedRef if isinstance(ref, ReplicatedRef) else BlockingRef)(self._starter, ref)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
         """See `Client.keys`."""
-        thread = self.thread()
+        thread = self._starter.thread()
         return _items(thread, thread.client.keys(name, prefix=prefix, timeout=timeout))
 
     @overload
@@ -267,12 +277,12 @@ class BlockingClient:
     def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
     def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
         """See `Client.execute`."""
-        return self.thread().wait(lambda client: client.execute(command, to=to, timeout=timeout))
+        return self._starter.thread().wait(lambda client: client.execute(command, to=to, timeout=timeout))
 
     def execute_many(self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0) -> list[Any]:
         """See `Client.execute_many`."""
         listed = list(commands)  # the caller's generator must not block the event loop
-        return self.thread().wait(lambda client: client.execute_many(listed, to=to, timeout=timeout))
+        return self._starter.thread().wait(lambda client: client.execute_many(listed, to=to, timeout=timeout))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
@@ -283,7 +293,9 @@ class BlockingClient:
         on. If the lease is not held at the end of the block, and the block has not raised, LeaseLostError
         follows.
         """
-        return _hold(self.thread(), lambda client: client.lease(name, duration=duration, timeout=timeout))
+        return _hold(
+            self._starter.thread(), lambda client: client.lease(name, duration=duration, timeout=timeout)
+        )
 
 
 @contextlib.contextmanager
@@ -346,8 +358,8 @@ def _after_fork() -> None:
         parts_of(thread.client).leases.disown()
     _inherited.extend(_threads)
     _threads.clear()
-    for client in _clients:
-        client.renew()
+    for starter in _starters:
+        starter.renew()
 
 
 @atexit.register

@@ -306,6 +306,7 @@ def parts_of(client: Client) -> ClientParts:
 
 
 def _ref_parts(value: object) -> tuple[str, str] | None:
-    if isinstance(value, RelayedRef) and value.node_id is None:
+    ref: Any = value
+    if type(value) is RelayedRef and ref.node_id is None:
         raise SerializationError(f"a client does not know the node of {value}; use the name instead of the ref")
-    return ref_parts(value)
+    return ref_parts(ref)

@@ -280,7 +280,7 @@ class Connections:
             self.leader = None
         for address in members.values():
             self._places.setdefault(address, _Place(address))
-        if view.leader in members:
+        if view.leader is not None and view.leader in members:
             self._named = self._places[members[view.leader]]
         self._search()
 

@@ -165,23 +165,30 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
 
 
 @pytest.mark.parametrize("kind", [Do, Read])
+@pytest.mark.parametrize(("earlier", "size", "most"), [(1, 1 << 20, 40), (2000, 1 << 16, 320)])
 async def test_a_client_that_does_not_read_holds_up_no_other(
-    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, kind: type[Do]
+    cluster: Cluster,
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    kind: type[Do],
+    earlier: int,
+    size: int,
+    most: int,
 ) -> None:
     """[ACTOR-64] SESSION-8, MSG-10: the leader begins few of its requests, and more when it reads again."""
-    await client.ref("counter/a", Counter).ask(Add())
+    await asyncio.gather(*(client.ref("counter/a", Counter).ask(Add()) for _ in range(earlier)))
     runs, transport = calls_of(monkeypatch, Executor, "run"), parts_of(client).leader.connection()._transport
     assert transport is not None
     transport.pause_reading()
     refs = [client.ref(f"counter/{number}", Counter) for number in range(800)]
-    calls = [asyncio.ensure_future(ref.ask(kind("bytes", 1 << 20), timeout=None)) for ref in refs]
+    calls = [asyncio.ensure_future(ref.ask(kind("bytes", size), timeout=None)) for ref in refs]
     await asyncio.sleep(2)
     begun = len(runs)
-    assert 1 <= begun <= 40
+    assert 1 <= begun <= most
     async with cluster.connect() as other:
-        assert await other.ref("counter/a", Counter).ask(Add()) == 2
+        assert await other.ref("counter/a", Counter).ask(Add()) == earlier + 1
     assert len(runs) == begun + 1
     transport.resume_reading()
-    assert await calls[begun] == bytes(1 << 20)
+    assert await calls[begun] == bytes(size)
     for call in calls:
         call.cancel()

@@ -46,9 +46,10 @@ ITEM_BYTES: Final = 64
 TEXT_BYTES_MAX: Final = 10_000
 
 WINDOW_START: Final = 16
+WINDOW_MAX: Final = 256
 WINDOW_BYTES: Final = 4 << 20
-"""The leader works on so many messages and queries of a new client. Then it takes as many as give about so many
-bytes of responses."""
+"""The leader works on so many messages and queries of one client: at first, and at most. In between, it takes
+as many as give about so many bytes of responses."""
 
 WAITING_BYTES_MAX = 64 << 20
 """So many bytes of one client's requests may wait until the leader takes them. It refuses more."""
@@ -251,7 +252,7 @@ class _Caller:
         self._open -= 1
         if size * self._window > WINDOW_BYTES:
             self._window = max(1, WINDOW_BYTES // size)
-        elif self._waiting:
+        elif self._waiting and self._window < WINDOW_MAX:
             self._window += 1
         if self._waiting and not self._is_due:
             self._is_due = True
