@@ -9,7 +9,16 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
-from casty import Actor, Context, DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext, Table
+from casty import (
+    Actor,
+    Client,
+    Context,
+    DistributedActorSystem,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+)
 from casty.base import platform
 
 if TYPE_CHECKING:
@@ -93,11 +102,11 @@ def _hold_class(*, has_memo: bool, has_cents: bool) -> type:
     )
 
 
-def add_accounts(system: DistributedActorSystem, node: Node) -> None:
+def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
     """Declares the version of this node."""
     system.register_type(Order)
     system.register_type(Statement)
-    if not node.is_member:
+    if isinstance(system, Client) or not node.is_member:
         return
     hold = _hold_class(has_memo="memo" in node.features, has_cents="cents" in node.features)
     members: dict[str, object] = {"node": node, "Hold": hold}

@@ -10,11 +10,12 @@ import math
 import re
 import sqlite3
 from collections.abc import Callable
+from functools import partial
 
 from casty import NotExecutedError
 from casty.cli.admin.status import look
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank, health, new_clusters
+from tests.simulation.apps import bank, health, mail, new_clusters
 from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, POISON, NewPut, Put
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import Node
@@ -22,6 +23,9 @@ from tests.simulation.apps.work import burst
 from tests.simulation.apps.world import EPOCH, PATIENCE_SECONDS, World
 
 YEAR_SECONDS = 365 * 86_400.0
+FROZEN_SECONDS = 8.0
+SEARCH_SECONDS = 3.5
+"""A light client pings a silent leader, waits for the answer, and dials the other members within this time."""
 
 
 def idle(world: World) -> None:
@@ -132,7 +136,7 @@ def poison(world: World) -> None:
 
     async def call(node: Node) -> None:
         command = NewPut(POISON, 0) if "field" in node.features else Put(POISON, 0)
-        await node.started.execute(command, to="ledger", timeout=2.0)
+        await node.caller.execute(command, to="ledger", timeout=2.0)
 
     outcome = world.attempt(world.rng.choice(world.hosts), call)
     if not world.wait(5.0, lambda: world.failures):
@@ -277,11 +281,50 @@ def outage(world: World) -> None:
     world.bring_up()
 
 
+# ------------------------------------------------------------------------------------------------ light clients
+
+
+def cut_off(world: World) -> None:
+    """A light client and the leader lose each other, in one direction or both. All others notice nothing."""
+    light, leader = world.rng.choice(world.lights), world.leader or world.members[0]
+    ways = [(light.address, leader.address), (leader.address, light.address)]
+    for node in world.running([light]) if "mail" in world.plan.work else ():
+        node.start_user(partial(mail.write_some, pause=0.2, count=40), "letters")
+    _start_burst(world, [light])
+    for way in (cut := world.rng.choice((ways, ways[:1], ways[1:]))):
+        world.network.cut(*way)
+    world.wait(world.rng.choice((3.0, 4.0, 9.0)))
+    for way in cut:
+        world.network.heal(*way)
+    world.wait(2.0)
+
+
+def silent_leader(world: World) -> None:
+    """The leader freezes. The light clients must find its successor before they give up its connection."""
+    require_service(world)
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    if (leader := world.leader) is None or leader.process is None or world.plan.size == 1:
+        return
+    leader.process.pause(FROZEN_SECONDS)
+    others, end = (
+        world.running(each for each in world.members if each is not leader),
+        world.clock.now + FROZEN_SECONDS,
+    )
+    world.until(
+        "a leader is elected", lambda: any(node.started.is_leader for node in others), "the old one froze"
+    )
+    failure = world.attempt(world.lights[0], lambda node: node.execute("search", [0], timeout=SEARCH_SECONDS))
+    if failure is not None:
+        world.fail("a light client leaves a silent leader", failure)
+    world.wait(max(0.0, end - world.clock.now))
+
+
 EVENTS: dict[str, Callable[[World], None]] = {
     event.__name__.replace("_", " "): event
     for event in (
         *(idle, clock, evict, slow_apply, slow_snapshot, wrong_machine, local_error, poison, diverge, deploy),
-        *(failover, fall_behind, remove, outage),
+        *(failover, fall_behind, remove, outage, cut_off, silent_leader),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade),
     )

@@ -5,8 +5,15 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from typing import Any, cast
+from weakref import WeakValueDictionary
 
+from casty.base.containers import OrderedSet
 from casty.cli.admin.status import look
+from casty.client.client import parts_of as client_parts
+from casty.cluster.node.open_requests import OpenRequests
+from casty.cluster.parts import Parts
+from casty.cluster.services.batches import RequestHandler
+from casty.cluster.services.leases import FORGET_SECONDS
 from casty.cluster.system import parts_of
 from casty.testing.sim.process import Host
 from tests.simulation.apps.node import Node
@@ -18,6 +25,8 @@ NOTICE_SECONDS = 8.0
 
 SLACK = 4
 """So many more tasks, or rows of a table, are no leak. For example, the singleton may have moved here."""
+
+TABLES = (dict, list, set, deque, OpenRequests, OrderedSet, WeakValueDictionary)
 
 
 def require_service(world: World, hosts: list[Host] | None = None) -> None:
@@ -102,7 +111,7 @@ def require_equal_states(world: World) -> None:
 
 
 def require_true_groups(world: World) -> None:
-    for node in world.running(world.hosts) if "groups" in world.plan.work else ():
+    for node in world.running(world.nodes) if "groups" in world.plan.work else ():
         names: list[str] = []
 
         async def list_members(node: Node, names: list[str] = names) -> None:
@@ -114,35 +123,60 @@ def require_true_groups(world: World) -> None:
             world.fail("a group has only its members", f"{node.name} has {names}; expected {world.workers}")
 
 
+def require_one_connection(world: World) -> None:
+    """Each light client has one, to the leader. No member keeps another one, or the requests of one."""
+    expected = [(world.name_of(host), world.name_of(world.leader or host)) for host in world.lights]
+    names = {host.address: world.name_of(host) for host in world.hosts}
+
+    def is_settled() -> bool:
+        ends = [end for host in world.lights for end in host.interface.ends]
+        members = [(node.name, parts_of(node.started)) for node in world.running(world.members)]
+        served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
+        is_tidy = all(each.is_open for _, parts in members for each in _handler(parts)._callers)
+        return (
+            is_tidy
+            and [(names[end.here.host], names[end.there.host]) for end in ends] == sorted(served) == expected
+        )
+
+    world.until("a light client has one connection", is_settled, expected)
+
+
+def _handler(parts: Parts) -> RequestHandler:
+    return next(each for each in parts.mesh.observers if isinstance(each, RequestHandler))
+
+
+def _parts_with_tables(node: Node) -> list[object]:
+    if node.is_light:
+        client = client_parts(node.light)
+        leader = client.leader
+        own = client.log, client.log.session, client.deadlines, client.leases, client.replicas.sends
+        return [*own, leader, leader.sender, leader.connections]
+    parts = parts_of(node.started)
+    host, handler = parts.raft_host, _handler(parts)
+    calls = parts.log_client, parts.barriers, parts.node.deadlines, parts.leader, parts.leases, parts.remote
+    for_others = parts.reads, parts._relay, parts.mesh.clients, handler, *handler._callers.values()
+    return [*calls, host.applier, host.proposals, *for_others]
+
+
 def sizes(world: World) -> Counter[str]:
     """The most tasks that a node has, and the most rows in each table of the parts that serve calls."""
     most: Counter[str] = Counter()
     for node in world.running(world.hosts):
-        parts = parts_of(node.started)
-        host = parts.raft_host
         found = Counter({"tasks": len(node.process.loop.tasks())})
-        for part in (
-            parts.log_client,
-            parts.barriers,
-            parts.node.deadlines,
-            parts.leader,
-            parts.leases,
-            parts.remote,
-            host.applier,
-            host.proposals,
-        ):
+        for part in _parts_with_tables(node):
             for name, table in vars(part).items():
-                if isinstance(table, dict | list | set | deque) or type(table).__name__ == "OpenRequests":
-                    found[f"{type(part).__name__}.{name}"] = len(cast("Any", table))
+                if isinstance(table, TABLES):
+                    found[f"{type(part).__name__}.{name}"] += len(cast("Any", table))
         most |= found
     return most
 
 
 def require_no_leaks(world: World, before: Counter[str]) -> None:
     """Tasks and tables return to their size. A group costs a task and an ask for each other node. An observer
-    costs the same."""
+    costs the same. A relay has a route to each node."""
     allowed = SLACK + 3 * len(world.hosts) * len({"groups", "accounts"} & set(world.plan.work))
-    deadline = world.clock.now + PATIENCE_SECONDS
+    allowed += len(world.nodes) * ("mail" in world.plan.work)
+    deadline = world.clock.now + PATIENCE_SECONDS + FORGET_SECONDS  # an abandoned lease stays for so long
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
         if world.clock.now > deadline:
             world.fail("tasks and tables return to their size", f"{grown}; at the start: {dict(+before)}")

@@ -1,4 +1,4 @@
-"""`Node`: the program of one computer, a member or a client. It makes the calls, and checks their outcomes."""
+"""`Node`: the program of one computer, a node or a light client. It makes calls, and checks their outcomes."""
 
 from __future__ import annotations
 
@@ -6,17 +6,17 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from itertools import count
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
-from casty import CastyError, DistributedActorSystem
+from casty import CastyError, Client, DeadLetter, DistributedActorSystem, connect
 from casty.cluster.system import parts_of
 from casty.replication.requests import REPLICAS, ClientRequest
 from casty.replication.runs import Run
 from casty.testing.history import NO_EFFECT, Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
-from tests.simulation.apps import work
-from tests.simulation.apps.accounts import add_accounts
+from tests.simulation.apps import mail, tellers, work
+from tests.simulation.apps.accounts import Order, add_accounts
 from tests.simulation.apps.application import (
     ERRORS,
     DiskLedger,
@@ -50,6 +50,9 @@ class Node(Program):
         self.is_stranger = host is world.stranger
         """Whether it is the only member of another cluster with the same name."""
         self.is_member = host not in world.clients
+        self.is_light = host in world.lights
+        self.client: Client | None = None
+        """A light client has this instead of a system."""
         self.features = world.features[host]
         ledger = DiskLedger if world.plan.has_disk_machine else Ledger
         names = ("ledger", "audit") if "machine" in self.features else ("ledger",)
@@ -61,6 +64,8 @@ class Node(Program):
         """Those users that never end."""
         self.observed: dict[str, str] = {}
         """Their latest answers, by account."""
+        self.dead_orders: set[int | str] = set()
+        """The calls whose sent orders became dead letters."""
         self.is_served = False
         """Whether one of its calls has succeeded. Then it knows its cluster."""
         self.may_fail = False
@@ -69,7 +74,11 @@ class Node(Program):
     # ---------------------------------------------------------------------------------------------- the program
 
     async def run(self) -> None:
-        async with self._new_system() as self.system:
+        async with self._new_client() if self.is_light else self._new_system() as started:
+            if isinstance(started, Client):
+                self.client = started
+            else:
+                self.system = started
             if self.world.is_working:
                 self.start_users()
             try:
@@ -96,9 +105,7 @@ class Node(Program):
             skip_entries=world.skips,
             trusted_modules=[],  # so that it knows only the types of its version
         )
-        system.register_type(NewPut if "field" in self.features else Put, "Put")
-        if "type" in self.features:
-            system.register_type(Tag)
+        self._register_commands(system)
         if self.is_member:
             system.register_type(Receipt)
         for name, machine in self.machines.items():
@@ -107,6 +114,24 @@ class Node(Program):
             add_accounts(system, self)
             self._report_runs(system)
         return system
+
+    def _new_client(self) -> Client:
+        client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._note_dead)
+        self._register_commands(client)
+        add_accounts(client, self)
+        return client
+
+    def _register_commands(self, caller: DistributedActorSystem | Client) -> None:
+        caller.register_type(NewPut if "field" in self.features else Put, "Put")
+        if "type" in self.features:
+            caller.register_type(Tag)
+
+    def _note_dead(self, dead: DeadLetter) -> None:
+        if isinstance(dead.message, Order):
+            tellers.note_dead_order(self, dead.message, dead)
+        else:
+            letter = self.world.letters[cast("int", dead.message)]
+            mail.note_failure(self, letter, dead.reason, may_be_handled=dead.may_be_handled)
 
     def _report_runs(self, system: DistributedActorSystem) -> None:
         machines, index, places, futile = parts_of(system).raft_host.applier.machines, 0, count(), 0
@@ -130,6 +155,15 @@ class Node(Program):
     def started(self) -> DistributedActorSystem:
         assert self.system is not None, "the node has started"
         return self.system
+
+    @property
+    def light(self) -> Client:
+        assert self.client is not None, "it is a light client"
+        return self.client
+
+    @property
+    def caller(self) -> DistributedActorSystem | Client:
+        return self.client or self.started
 
     def start_users(self) -> None:
         for name, user in work.USERS.items():
@@ -174,9 +208,9 @@ class Node(Program):
         commands = [self._command(call.number, size, feature) for call, size in zip(calls, sizes, strict=True)]
         try:
             if len(commands) == 1:
-                results = [await self.started.execute(commands[0], to=to, timeout=timeout)]
+                results = [await self.caller.execute(commands[0], to=to, timeout=timeout)]
             else:
-                results = await self.started.execute_many(commands, to=to, timeout=timeout)
+                results = await self.caller.execute_many(commands, to=to, timeout=timeout)
         except CastyError as error:
             self._end(calls, error)
             if type(error) is not ERRORS.get(sizes[0]):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from casty.testing.sim.faults import FAULTS
 
 USERS = ("commands", "reads", "leases", "lease races", "singleton", "groups")
-"""Each is a function in `work`, as `accounts` is."""
+"""Each is a function in `work`, as `accounts` and `mail` are."""
 CALLS = ("batches", "cancels", "large results", "unreadable results", "refusals")
 """What the user of commands does besides single calls with small results."""
 
@@ -32,11 +32,14 @@ WITH_DISKS = (
 WITHOUT_DISKS = ("restart all",)
 OF_ACCOUNTS = ("conflicts", "rush", "upgrade")
 """Each is a function in `bank`. The last needs disks."""
+OF_LIGHTS = ("cut off", "silent leader")
+"""The events for light clients."""
 
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
 
-PARTS = (*USERS, "accounts", *CALLS, *ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ACCOUNTS, *FAULTS)
+EVENTS = (*ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ACCOUNTS, *OF_LIGHTS)
+PARTS = (*USERS, "accounts", "mail", "light clients", *CALLS, *EVENTS, *FAULTS)
 """What `--without` can leave out."""
 
 
@@ -62,6 +65,8 @@ class Plan:
     """The mean time between two calls of one user."""
     work: tuple[str, ...]
     rounds: tuple[Round, ...]
+    lights: tuple[float, ...] = ()
+    """The rate of the clock of each light client. The clocks of the nodes are exact."""
 
 
 def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
@@ -96,5 +101,9 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         del rounds[2:]
         for each in draw_rounds(("conflicts", *OF_ACCOUNTS, "upgrade")[: 5 if has_disks else 3], 2):
             rounds.insert(rng.randint(0, len(rounds)), each)
+    if seed % 2 == 0 and "light clients" not in without:
+        rates = tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2))))
+        plan = replace(plan, lights=rates, work=plan.work + some(("mail",), 0.8))
+        rounds.insert(rng.randint(0, len(rounds)), *draw_rounds(OF_LIGHTS, 1))
     kept = tuple(each for each in rounds if each.event not in without)
     return replace(plan, work=plan.work + accounts, rounds=kept)

@@ -51,6 +51,7 @@ def _live(world: World) -> None:
     bank.require_settled(world)
     health.require_true_groups(world)
     health.require_status(world, down=[])
+    health.require_one_connection(world)
     health.require_no_leaks(world, sizes)
 
 

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 from casty import (
     ActorFailedError,
     CastyError,
+    DeadLetter,
     MailboxFullError,
     NodeUnreachableError,
     NotExecutedError,
     ReplicatedRef,
 )
 from casty.cluster.system import parts_of
-from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, PAYMENTS, UNLUCKY, Order, Statement
+from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, PAYMENTS, UNLUCKY, Account, Order, Statement
 from tests.simulation.apps.books import RUN_ID
 
 if TYPE_CHECKING:
@@ -27,6 +28,8 @@ KINDS = ("transfer", "transfer", "transfer", "charge", "hold", "release", "look"
 
 def _ref(node: Node, account: str) -> ReplicatedRef[Any]:
     """Unlike `lookup`, it does not wait, so calls keep their order."""
+    if node.is_light:
+        return node.light.ref(account, Account)
     return parts_of(node.started).replica_client.ref(account)
 
 
@@ -73,6 +76,33 @@ async def query(node: Node, account: str, timeout: float) -> None:
     node.is_served = True
     if restores == books.restores:
         books.position(account, run, needed, "a query is not stale")
+
+
+async def send_and_query(node: Node, rng: Random) -> None:
+    """Sends an order. A query does not overtake it."""
+    world, account = node.world, rng.choice(ACCOUNTS)
+    call = world.history.begin((node.process, "commands"), f"a send from {node.name} to {account}")
+    await _ref(node, account).send(Order("look", call.number))
+    await query(node, account, 5.0)
+    if call.number not in node.dead_orders:
+        world.history.end(call, None)
+
+
+def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
+    node.dead_orders.add(sent.source)
+    if not dead.may_be_handled:
+        node.world.history.end(node.world.history.calls[int(sent.source)], NotExecutedError(dead.reason))
+
+
+async def list_keys(node: Node, rng: Random) -> None:
+    """Each account is listed, or is not, as it was at some moment of the call."""
+    books = node.world.books
+    restores, before = books.restores, {account: len(books.states[account]) - 1 for account in ACCOUNTS}
+    found = [f"account/{key}" async for key in node.light.keys("account", timeout=rng.choice((0.05, 5.0)))]
+    node.world.counts["keys: done"] += 1
+    for account, least in before.items() if restores == books.restores else ():
+        if found.count(account) not in {bool(state.run) for state in books.states[account][least:]}:
+            node.world.violate("the keys are not stale", f"{node.name} has got {found}; wrong: {account}")
 
 
 def start_calls(node: Node, rng: Random) -> None:

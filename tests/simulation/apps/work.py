@@ -10,7 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
-from tests.simulation.apps import tellers
+from tests.simulation.apps import mail, tellers
 from tests.simulation.apps.accounts import ACCOUNTS, PAYMENTS, Payments
 from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, REFUSED, UNREADABLE, Scheduler, Worker
 
@@ -69,15 +69,15 @@ async def reads(node: Node, rng: Random) -> None:
 
 
 async def leases(node: Node, rng: Random) -> None:
-    """All members want one lease, again and again."""
-    while node.is_member and await _goes_on(node, rng):
+    """All members and light clients want one lease, again and again."""
+    while (node.is_member or node.is_light) and await _goes_on(node, rng):
         await _hold(node, "job", rng.uniform(0, 2 * LEASE_SECONDS), rng.choice((0.01, 1.0, 5.0)))
 
 
 async def lease_races(node: Node, rng: Random) -> None:
-    """All members want a new lease at the same moment. No later use of it wakes a waiter that was forgotten."""
+    """They all want a new lease at the same moment. No later use of it wakes a waiter that was forgotten."""
     clock = node.world.clock
-    while node.is_member and node.world.is_working:
+    while (node.is_member or node.is_light) and node.world.is_working:
         race = int(clock.now / RACE_SECONDS) + 1
         await asyncio.sleep(race * RACE_SECONDS - clock.now + rng.uniform(0.001, 0.01))
         await _hold(node, f"race-{race}", 0.1, None)
@@ -85,7 +85,7 @@ async def lease_races(node: Node, rng: Random) -> None:
 
 async def _hold(node: Node, name: str, seconds: float, timeout: float | None) -> None:
     try:
-        async with node.started.lease(name, duration=LEASE_SECONDS, timeout=timeout) as lease:
+        async with node.caller.lease(name, duration=LEASE_SECONDS, timeout=timeout) as lease:
             node.world.note_holder(node, lease)
             await asyncio.sleep(seconds)
     except LeaseLostError as error:
@@ -107,6 +107,8 @@ async def singleton(node: Node, rng: Random) -> None:
 
 async def groups(node: Node, rng: Random) -> None:
     """Replaces this node's member of the group, and asks and watches those of all nodes."""
+    if node.is_light:
+        return
     system, group = node.started, node.started.group(GROUP, Worker)
     for number in count():
         name = f"worker-{node.name}-{node.host.boots}-{number}"
@@ -150,6 +152,16 @@ async def accounts(node: Node, rng: Random) -> None:
     while await _goes_on(node, rng):
         if rng.randrange(len(node.world.hosts)) < 2:  # the load does not grow with the cluster
             tellers.start_calls(node, rng)
+        if node.is_light:
+            node.do(rng.choice((tellers.send_and_query, tellers.list_keys))(node, rng))
+
+
+async def letters(node: Node, rng: Random) -> None:
+    """Light clients write to the inboxes of the nodes."""
+    if not node.is_light:
+        await mail.open_inboxes(node)
+    while node.is_light and await _goes_on(node, rng):
+        await mail.write_some(node, rng)
 
 
 USERS = {
@@ -160,4 +172,5 @@ USERS = {
     "singleton": singleton,
     "groups": groups,
     "accounts": accounts,
+    "mail": letters,
 }

@@ -21,6 +21,7 @@ from casty.testing.sim.faults import RESTART_SECONDS, Faults
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process
 from tests.simulation.apps.books import Books
+from tests.simulation.apps.mail import Letter
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
 
@@ -40,7 +41,11 @@ class World(Computers[Node]):
         network = Network(Clock(), plan.seed, Quality(latency=plan.latency))
         self.plan = plan
         self.members = [self._new_host(network, f"10.0.0.{number + 1}") for number in range(plan.size)]
-        self.clients = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
+        others = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
+        self.lights = [self._new_host(network, f"10.0.3.{number + 1}") for number in range(len(plan.lights))]
+        for host, rate in zip(self.lights, plan.lights, strict=True):
+            host.clock_rate = rate
+        self.nodes, self.clients = self.members + others, self.lights + others
         self.spare = self._new_host(network, "10.0.2.1")
         """For the commands of the operator. No fault strikes it."""
         super().__init__(network, self.members + self.clients)
@@ -81,6 +86,9 @@ class World(Computers[Node]):
         """The latest holder of each lease."""
         self.singleton_work: tuple[Node, float] | None = None
         """Where and when the singleton has last worked."""
+        self.lost_leases: list[Lease] = []
+        """Their holders have outlived the cluster that granted them."""
+        self.letters: list[Letter] = []
         self.failures: list[str] = []
         """The errors that have ended nodes."""
 
@@ -93,7 +101,7 @@ class World(Computers[Node]):
 
     def name_of(self, host: Host) -> str:
         _, _, kind, number = host.address.split(".")
-        return "test" if host is self.stranger else f"{'nco'[int(kind)]}{number}"
+        return "test" if host is self.stranger else f"{'ncol'[int(kind)]}{number}"
 
     def new_program(self, process: Process) -> Node:
         process.loop.set_exception_handler(
@@ -141,7 +149,7 @@ class World(Computers[Node]):
     def running(self, hosts: Iterable[Host]) -> list[Node]:
         """The nodes there that have started."""
         nodes = (self.programs.get(host) for host in hosts)
-        return [node for node in nodes if node is not None and node.system is not None]
+        return [node for node in nodes if node is not None and (node.system or node.client)]
 
     def end_faults(self) -> None:
         if self.faults is not None:
@@ -245,6 +253,7 @@ class World(Computers[Node]):
         self.books.go_back(index)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.forgets_until = math.inf
+        self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > index]
 
     def note_holder(self, node: Node, lease: Lease) -> None:
         """A node has got a lease."""
@@ -252,7 +261,7 @@ class World(Computers[Node]):
         if lease.name in self.holders:
             other, before = self.holders[lease.name]
             evidence = f"{node.name} has got {lease}; {other.name} had {before}"
-            if before.is_held and not other.process.is_over:
+            if before.is_held and not other.process.is_over and before not in self.lost_leases:
                 self.violate("a lease has one holder", evidence)
             if lease.token <= before.token:
                 self.violate("tokens rise", evidence)
