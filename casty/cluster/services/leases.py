@@ -30,6 +30,7 @@ from casty.cluster.services.log_client import LogClient
 from casty.cluster.services.log_service import ACTOR, error_of
 from casty.errors import CastyError, LeaseLostError
 from casty.raft.events import Role
+from casty.raft.types import ClusterId, NodeId
 from casty.replication.lease_table import LEASES, Grant
 
 logger = logging.getLogger(__name__)
@@ -144,11 +145,14 @@ class LeaseClient:
         self._log = log
         self.renew = log.renew
         self._renewers: OrderedSet[_Renewer] = OrderedSet()
-        self._in_use = 0
-        """The leases that were granted and not given back yet."""
+        self._in_use: dict[tuple[str, int], asyncio.Task[None] | None] = {}
+        """The names and tokens that were granted and not given back yet, each with the task that does so."""
+        self._home: ClusterId | None = None
+        """The cluster that has granted them."""
         self._unused = asyncio.Event()
         self._unused.set()
         self._ended: CastyError | None = None
+        leader.observers.append(self._end_if_replaced)
 
     async def execute(self, what: str, name: str, *values: object, seconds: float = SECONDS_MAX) -> int:
         """Executes a command of the table. Returns 0 if it has changed nothing."""
@@ -221,7 +225,7 @@ class LeaseClient:
             deadlines = LeaseDeadlines(duration, asked_at)
             if self.now() >= asked_at + duration / 2:
                 await self._renew_late_grant(name, token, deadlines)
-            if self.now() < deadlines.stops_at:
+            if self.now() < deadlines.stops_at and (name, token) in self._in_use:
                 return token, deadlines
             self._give_back(name, token, duration)
         return None
@@ -252,14 +256,14 @@ class LeaseClient:
             raise
 
     async def _ask_for(self, granted: asyncio.Future[int], name: str, revision: int, duration: float) -> None:
-        me, millis = self.endpoint.identity, int(duration * 1000)
+        me, millis, home = self.endpoint.identity, int(duration * 1000), self._leader.home
         try:
             token = await self.execute("take", name, revision, me.node_id, me.store_id, me.boot_id, millis)
         except CastyError as error:
             fail(granted, error)
             return
-        if token:
-            self._in_use += 1
+        if token and home in (None, self._leader.home):  # else it is not known which cluster has granted it
+            self._in_use[name, token], self._home = None, home
             self._unused.clear()
         if granted.done():
             self._give_back(name, token, duration)
@@ -268,8 +272,10 @@ class LeaseClient:
 
     def _give_back(self, name: str, token: int, duration: float) -> None:
         """Lets another node take the lease at once."""
-        if token and not self.endpoint.loop.is_closed():
-            self.endpoint.create_task(self._release(name, token, duration), eager=True)
+        if (name, token) in self._in_use and not self.endpoint.loop.is_closed():
+            task = self.endpoint.create_task(self._release(name, token, duration), eager=True)
+            if not task.done():
+                self._in_use[name, token] = task
 
     async def _release(self, name: str, token: int, duration: float) -> None:
         try:
@@ -277,11 +283,23 @@ class LeaseClient:
         except CastyError as error:
             logger.info("lease %r was not given back; it ends by itself: %s", name, error)
         finally:
-            self._in_use -= 1
+            self._in_use.pop((name, token), None)
             if not self._in_use:
                 self._unused.set()
 
     # -------------------------------------------------------------------------------------------------- the end
+
+    def _end_if_replaced(self, leader: NodeId) -> None:
+        """Another cluster may give the same token to another holder. So it gets no renewal and no release."""
+        if self._home in (None, self._leader.home):
+            return
+        in_use, self._in_use, self._home = self._in_use, {}, None
+        for task in filter(None, in_use.values()):
+            task.cancel()
+        self._unused.set()
+        self.disown()
+        for renewer in self._renewers:
+            renewer.lose("another cluster has replaced the one that granted it")
 
     def end(self, error: CastyError) -> None:
         """Ends all leases of this node, and the calls that wait for one."""
