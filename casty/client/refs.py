@@ -23,6 +23,7 @@ from casty.cluster.services.sends import SEND_SECONDS, End, Sends
 from casty.entities.executor import encode_context
 from casty.errors import (
     ActorNotFoundError,
+    ActorStoppedError,
     AskTimeoutError,
     CastyError,
     NodeUnreachableError,
@@ -151,6 +152,9 @@ class RelayClient:
             answer = await self._leader.ask_on(
                 connection, ACTOR, {"op": "relay", **request._asdict()}, deadline
             )
+        except ActorStoppedError:  # the relay has stopped, and not the actor
+            text = f"node {connection.node_id} has shut down; the message may have been handled"
+            raise NodeUnreachableError(f"{text} (for actor {request.actor}, message {kind})") from None
         finally:
             self._unanswered -= is_sent
         if "value" in answer:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from casty import Client, Lease, LeaseLostError
+from casty import Actor, Client, Context, DeadLetter, Lease, LeaseLostError
 from casty.testing import Cluster
 
 
@@ -30,3 +30,28 @@ async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:
     with pytest.raises(LeaseLostError, match="another cluster"):
         await first
     await second
+
+
+async def test_a_message_is_uncertain_if_its_relay_shuts_down(cluster: Cluster) -> None:
+    """The member has passed it on, and has got no answer."""
+    received: list[str] = []
+
+    class Inbox(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            received.append(msg)
+            ctx.reply(None)
+
+    await cluster.start(3, lambda system: system.spawn(Inbox, name=f"inbox-{system.node_id}"))
+    dead: list[DeadLetter] = []
+    leader, nodes = await cluster.leader(), cluster.computers
+    hosts, other = dict(zip(nodes.names, nodes.hosts, strict=True)), "n2" if leader == "n1" else "n1"
+    client = cluster.connect(on_dead_letter=dead.append)
+    await client.wait_ready()
+    await (ref := client.ref(f"inbox-{other}", Inbox)).ask("first")
+    nodes.network.cut(hosts[other].address, hosts[leader].address)
+    await ref.send("second")
+    await asyncio.sleep(0.05)
+    nodes.programs[hosts[leader]].leave()
+    await asyncio.sleep(20)
+    assert received == ["first", "second"]
+    assert [(letter.message, letter.may_be_handled) for letter in dead] == [("second", True)]
