@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from casty import Actor, Client, Context, DeadLetter, Lease, LeaseLostError
+from casty import Actor, Client, Context, DeadLetter, Lease, LeaseLostError, SystemStoppedError
+from casty.cluster.remote.lookup import Search
 from casty.testing import Cluster
 
 
@@ -55,3 +56,11 @@ async def test_a_message_is_uncertain_if_its_relay_shuts_down(cluster: Cluster) 
     await asyncio.sleep(20)
     assert received == ["first", "second"]
     assert [(letter.message, letter.may_be_handled) for letter in dead] == [("second", True)]
+
+
+async def test_a_lookup_that_ends_with_its_relay_leaves_no_error_to_the_loop() -> None:
+    """A member that shuts down ends the search, and cancels the task that would take its error."""
+    loop, reported = asyncio.get_running_loop(), list[object]()
+    loop.set_exception_handler(lambda loop, error: reported.append(error))
+    Search("inbox", loop.create_future()).fail(SystemStoppedError("this node has shut down"))
+    assert reported == []

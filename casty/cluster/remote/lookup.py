@@ -9,6 +9,7 @@ from itertools import chain, repeat
 from typing import NamedTuple
 
 from casty.base.containers import OrderedSet
+from casty.base.futures import fail
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
@@ -72,8 +73,7 @@ class Search:
 
     def fail(self, error: CastyError) -> None:
         """Ends the search with this error, unless it is done."""
-        if not self._done.done():
-            self._done.set_exception(error)
+        fail(self._done, error)
 
     def answered(self, connection: Connection, found: Found | None) -> None:
         """Takes an answer: None if the node has no such actor, or if the connection was lost."""
