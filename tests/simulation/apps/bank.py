@@ -7,11 +7,13 @@ A run fails its conditions only if an earlier one of the same leader has had no 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from functools import partial
 
 from casty import OverloadedError
+from casty.cluster.node.deadlines import OverdueError
 from casty.cluster.system import parts_of
 from casty.raft.types import Millis
 from casty.replication import layout
@@ -34,7 +36,8 @@ REFUSAL_SECONDS = 0.0004
 async def end_sessions(leader: Node, kept: int = 0) -> None:
     """Ends all sessions but the `kept` ones that were used last, as if many other clients had come."""
     request = ClientRequest(pack(Limits(sessions=kept + 1)), machine=SESSIONS)
-    await parts_of(leader.started).raft_host.proposals._append(request, leader.world.clock.now + 1.0)
+    with contextlib.suppress(OverdueError):
+        await parts_of(leader.started).raft_host.proposals._append(request, leader.world.clock.now + 1.0)
 
 
 def _refuse_next_batch(leader: Node, meanwhile: Callable[[], object] = lambda: None) -> None:

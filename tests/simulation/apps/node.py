@@ -260,7 +260,8 @@ class Node(Program):
         failure = self.inspect_delay(call, error, began, timeout, is_plain=is_plain)
         is_ending = self.may_fail or self.host.disk.has_failed or self.told_to_leave.done()
         has_given_up = not isinstance(error, NO_EFFECT) and took < 0.85 * timeout
-        if has_given_up and not is_ending and began > world.forgets_until:
+        is_refused = not is_plain and "a repetition failed" in str(error)  # after an uncertain first attempt
+        if has_given_up and not (is_ending or is_refused) and began > world.forgets_until:
             world.violate("a result is kept while its caller waits", failure)
 
     @property
