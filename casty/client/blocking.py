@@ -16,6 +16,7 @@ import atexit
 import concurrent.futures
 import contextlib
 import os
+import sys
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable
 from contextlib import AbstractContextManager
@@ -60,12 +61,15 @@ class _Thread:
     def __init__(self, client: Client) -> None:
         self.client = client
         self.loop = asyncio.new_event_loop()
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
+        """Reentrant, because a signal handler may close the client."""
         self._is_open = True
         self._closing = asyncio.Event()
         self._thread = threading.Thread(target=self._run, name="casty-client", daemon=True)
         self._thread.start()
         _threads.add(self)
+        if (util := sys.modules.get("multiprocessing.util")) is not None:  # its children skip `atexit`
+            util.Finalize(None, _close_all, exitpriority=0)
 
     def _run(self) -> None:
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
@@ -87,10 +91,12 @@ class _Thread:
             raise RuntimeError("on_dead_letter and the interceptor must not call their blocking client")
         if self in _inherited:
             raise RuntimeError("this call began before the fork, so it belongs to the parent process")
-        with self._lock:
-            if not self._is_open:
-                raise SystemStoppedError("this client is closed; nothing was done")
-            return asyncio.run_coroutine_threadsafe(run(), self.loop)
+        coroutine = run()
+        with self._lock, contextlib.suppress(RuntimeError):  # the loop is closed
+            if self._is_open:
+                return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+        coroutine.close()
+        raise SystemStoppedError("this client is closed; nothing was done")
 
     def wait[T](self, call: Callable[[Client], Awaitable[T]]) -> T:
         """The result of a call. A KeyboardInterrupt cancels it."""
@@ -103,7 +109,7 @@ class _Thread:
             future.cancel()
 
     def close(self) -> None:
-        with self._lock:
+        with self._lock, contextlib.suppress(RuntimeError):  # a hook has ended the loop with SystemExit
             if self._is_open:
                 self._is_open = False
                 self.loop.call_soon_threadsafe(self._closing.set)
@@ -122,7 +128,7 @@ class _Starter:
         self.types: list[Callable[[Client], None]] = []
         """What `register_type` was given, for the client of a child."""
         self._thread: _Thread | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._is_closed = False
         _starters.add(self)
 
@@ -138,7 +144,7 @@ class _Starter:
 
     def renew(self) -> None:
         """Begins anew in a forked child."""
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         if self._thread is not None:
             actors = parts_of(self.client).actors
             self._thread, self.client = None, Client(self._seeds, **self._options)

@@ -32,6 +32,9 @@ from casty.errors import (
 )
 from casty.wire.messages import AskResponse
 
+WATCH_SECONDS = 60.0
+"""A watch is repeated after this time, so that a cancelled one does not stay on the members."""
+
 
 class _NotSentError(NodeUnreachableError):
     """No member has got the message."""
@@ -109,19 +112,25 @@ class RelayClient:
             end(f"there is no answer after {SEND_SECONDS:g} s", True)
         except CastyError as error:
             end(str(error), type(error) is NodeUnreachableError)
+        except asyncio.CancelledError:
+            end("this client is closed", True)
+            raise
         else:
             end(None, False)
 
     async def terminated(self, ref: ActorRef[Any]) -> Terminated:
         """See `ActorRef.terminated`."""
-        try:
-            data = await self._relay(self._request("watch", ref, None), None, "watch")
-        except ActorNotFoundError as error:
-            return Terminated(ref, "unknown", str(error))
-        except CastyError as error:
-            return Terminated(ref, "unreachable", str(error))
-        how: Any = self._endpoint.wire.values.decode(data)
-        return Terminated(ref, *how)
+        request = self._request("watch", ref, None)
+        while True:
+            try:
+                how: Any = self._endpoint.wire.values.decode(await self._relay(request, WATCH_SECONDS, "watch"))
+            except OverdueError:
+                continue
+            except ActorNotFoundError as error:
+                return Terminated(ref, "unknown", str(error))
+            except CastyError as error:
+                return Terminated(ref, "unreachable", str(error))
+            return Terminated(ref, *how)
 
     def _request(self, kind: str, ref: ActorRef[Any], message: object) -> Relayed:
         """Raises SerializationError, MessageTooLargeError, and RuntimeError outside the event loop."""

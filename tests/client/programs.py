@@ -5,8 +5,10 @@ python -m tests.client.programs PROGRAM SEED KEY
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
+import multiprocessing
 import os
 import signal
 import sys
@@ -14,6 +16,8 @@ import threading
 from collections.abc import Callable
 from fractions import Fraction
 from functools import partial
+from typing import Any
+from unittest import mock
 
 import casty
 from tests.client.actors import Add, Counter, Do, Get, Notebook
@@ -39,6 +43,28 @@ def take(timeout: float | None = None) -> None:
 
 def join(*children: int) -> None:
     assert [os.waitpid(child, 0)[1] for child in children] == [0] * len(children)
+
+
+def fork_with_multiprocessing() -> None:
+    """Such a child ends without `atexit`."""
+    child = multiprocessing.get_context("fork").Process(target=counter.send, args=(Add(),))
+    child.start()
+    child.join()
+    assert counter.ask(Get()) == 1
+
+
+def close_in_a_signal_handler() -> None:
+    """The signal comes while the client passes a call to its thread."""
+    signal.signal(signal.SIGUSR1, lambda *_: client.close())
+    counter.ask(Get())
+    original = asyncio.run_coroutine_threadsafe
+
+    def interrupted(*arguments: Any) -> object:
+        signal.raise_signal(signal.SIGUSR1)
+        return original(*arguments)
+
+    with mock.patch("asyncio.run_coroutine_threadsafe", interrupted):
+        raises(casty.SystemStoppedError, partial(counter.send, Add()))
 
 
 def fork_before_use() -> None:

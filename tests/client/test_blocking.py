@@ -138,7 +138,9 @@ async def test_a_lost_lease_shows_in_is_held_and_at_the_end_of_the_block() -> No
             block.__exit__(None, None, None)
 
 
-@pytest.mark.parametrize("program", ["fork_before_use", "fork_after_use", "fork_in_a_lease"])
+@pytest.mark.parametrize(
+    "program", ["fork_before_use", "fork_after_use", "fork_in_a_lease", "fork_with_multiprocessing"]
+)
 def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
     """[ACTOR-69]"""
     run_program(program, seed)
@@ -147,6 +149,7 @@ def test_a_forked_child_is_another_client(program: str, seed: str) -> None:
 def test_ctrl_c_ends_a_call(seed: str) -> None:
     """[ACTOR-68]"""
     run_program("ctrl_c", seed)
+    run_program("close_in_a_signal_handler", seed)
 
 
 def test_the_exit_delivers_messages_and_frees_leases(seed: str, client: BlockingClient) -> None:

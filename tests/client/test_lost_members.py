@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
@@ -64,3 +65,52 @@ async def test_a_lookup_that_ends_with_its_relay_leaves_no_error_to_the_loop() -
     loop.set_exception_handler(lambda loop, error: reported.append(error))
     Search("inbox", loop.create_future()).fail(SystemStoppedError("this node has shut down"))
     assert reported == []
+
+
+class Sink(Actor[object]):
+    def __init__(self) -> None:
+        self.got: list[object] = []
+
+    async def receive(self, msg: object, ctx: Context[object]) -> None:
+        self.got.append(msg)
+        ctx.reply([ctx.self_ref, self.got])
+
+
+async def test_an_ask_waits_for_the_successor_of_a_singleton(cluster: Cluster) -> None:
+    """[ACTOR-65]"""
+    await cluster.start(3, lambda system: system.singleton("sink", lambda lease: Sink(), duration=8))
+    async with cluster.connect() as client:
+        ref = client.ref("sink", Sink)
+        first, _ = await ref.ask(1)
+        await cluster.kill(first.node_id)
+        await asyncio.sleep(1)
+        second, got = await ref.ask(2, timeout=30)
+        assert (second.node_id != first.node_id, got) == (True, [2])
+
+
+async def test_two_refs_of_one_actor_keep_the_order_and_no_watch_stays(cluster: Cluster) -> None:
+    """[ACTOR-65] CLIENT-5: only the ref without a node needs a lookup."""
+    await cluster.start(3, lambda system: system.spawn(Sink, name=f"sink-{system.node_id}"))
+    other = "n2" if await cluster.leader() == "n1" else "n1"
+    async with cluster.connect() as client:
+        by_name = client.ref(f"sink-{other}", Sink)
+        by_node, _ = await by_name.ask(0)
+        watch = asyncio.create_task(by_name.terminated())
+        await asyncio.sleep(150)
+        assert not watch.done()
+        watch.cancel()
+        await by_name.send(1)
+        assert (await by_node.ask(2))[1] == [0, 1, 2]
+        await asyncio.sleep(61)
+        service: Any = cluster.systems[other]._registry.find("$actors")
+        assert not service.actor.relays.open
+
+
+async def test_messages_that_have_not_left_at_the_end_are_dead_letters(cluster: Cluster) -> None:
+    """[ACTOR-67]"""
+    await cluster.start(1)
+    await cluster.kill("n1")
+    async with cluster.connect() as client:
+        for number in range(20):
+            await client.ref("sink", Sink).send(number)
+    assert client.dead_letter_count == 20

@@ -101,7 +101,11 @@ class Dialler:
         lookup = self._lookups.get(address)
         if lookup is None:
             self._drop_old_lookups()
-            lookup = run_in_thread(socket.getaddrinfo, *address, type=socket.SOCK_STREAM)
+            look_up = partial(socket.getaddrinfo, *address, type=socket.SOCK_STREAM)
+            try:
+                lookup = run_in_thread(look_up)
+            except RuntimeError:  # no thread can start while the interpreter exits, but a client still sends
+                return [Address(str(place[0]), address.port) for *_, place in look_up()]
             lookup.add_done_callback(_see)
             self._lookups[address] = lookup
         try:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from casty.actor import Progress
+from casty.base.arguments import SECONDS_MAX
 from casty.base.futures import fail, resolve
 from casty.base.text import packable
 from casty.cluster.node.node import Node
@@ -34,6 +35,9 @@ handled."""
 
 LOOKUP_SHARE: Final = 0.9
 """Of the client's time, for the lookup. So the client learns in time that there is no such actor."""
+
+ASK_SEARCH_SECONDS: Final = 60.0
+"""Stands for the timeout of an ask that has none. An ask waits for its actor, which may be a singleton."""
 
 type Answer = dict[str, Any]
 
@@ -89,11 +93,28 @@ class Relay:
 
     async def answer(self, request: Relayed) -> Answer:
         """Delivers the message. A failure is an answer, too."""
-        loop, node_id = self._node.loop, request.node
-        deadline = None if request.timeout_ms is None else loop.time() + request.timeout_ms / 1000
+        loop = self._node.loop
+        seconds = None if request.timeout_ms is None else min(request.timeout_ms / 1000, SECONDS_MAX)
+        deadline = None if seconds is None else loop.time() + seconds
+        search_seconds = LOOKUP_SHARE * (ASK_SEARCH_SECONDS if seconds is None else seconds)
+        search_end = loop.time() + (
+            search_seconds if request.kind == "ask" else min(search_seconds, REACH_SECONDS)
+        )
+        answer = await self._attempt(request, deadline, search_end)
+        has_moved = (
+            answer.get("code") == "ACTOR_NOT_FOUND" and request.node is None and answer["node"] is not None
+        )
+        return (
+            await self._attempt(request, deadline, search_end)
+            if has_moved and request.kind == "ask"
+            else answer
+        )
+
+    async def _attempt(self, request: Relayed, deadline: float | None, search_end: float) -> Answer:
+        node_id = request.node
         answer: Answer
         try:
-            node_id = node_id or await self._node_of(request)
+            node_id = await self._node_of(request, search_end)
             if node_id == self._node.known_as:
                 async with asyncio.timeout_at(deadline):
                     answer = {"node": node_id, "value": await self._deliver(request)}
@@ -110,12 +131,12 @@ class Relay:
             self._nodes.pop(request.actor, None)
         return answer
 
-    async def _node_of(self, request: Relayed) -> NodeId:
-        """Raises ActorNotFoundError."""
+    async def _node_of(self, request: Relayed, end: float) -> str:
+        """Raises ActorNotFoundError at `end`. A request that names its node waits its turn, too."""
         name, node = request.actor, self._node
-        seconds = min(REACH_SECONDS, LOOKUP_SHARE * (request.timeout_ms or 1 << 32) / 1000)
-        end = node.loop.time() + seconds
         async with self._turns.setdefault(name, asyncio.Lock()):
+            if request.node is not None:
+                return request.node
             if node.registry.find_live(name) is not None:
                 return node.identity.node_id
             if name not in self._nodes or not self._remote.reaches(self._nodes[name]):

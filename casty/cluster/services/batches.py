@@ -43,6 +43,9 @@ BATCH_BYTES: Final = 32 << 10
 ITEM_BYTES: Final = 64
 """What a request or a response needs besides its data and the name of its state machine."""
 
+ITEMS_MAX: Final = 4096
+"""A frame with more requests or responses is refused, because it would block the event loop."""
+
 TEXT_BYTES_MAX: Final = 10_000
 
 WINDOW_START: Final = 16
@@ -279,8 +282,8 @@ def _items(field: str, data: bytes) -> list[Any]:
         items = unpack(data)
     except Exception:
         items = data
-    if not is_array(items):
-        raise _bad(field, items, "msgpack of an array")
+    if not is_array(items) or len(items) > ITEMS_MAX:
+        raise _bad(field, items, f"msgpack of an array of at most {ITEMS_MAX:,} items")
     return items
 
 
