@@ -17,6 +17,7 @@ from casty.errors import (
     CommitUncertainError,
     NotExecutedError,
     OverloadedError,
+    SystemStoppedError,
 )
 from casty.replication.lease_table import LEASES
 from casty.replication.snapshot_data import read_contents
@@ -148,11 +149,13 @@ class _Trial:
 
     async def _compare_states(self) -> None:
         """Checks that all members have the same state, now that nothing is wrong."""
-        await self.cluster.wait_ready()
+        cluster, names = self.cluster, self.cluster.computers.names
         while True:
-            found = [await self.cluster.run_on(name, _states) for name in self.cluster.computers.names]
-            if len({index for index, _ in found}) == 1:
-                break
+            await cluster.wait_ready()
+            with contextlib.suppress(SystemStoppedError):  # the last fault may be a restart that has just begun
+                found = [await cluster.run_on(name, _states) for name in names if name in cluster.systems]
+                if len(found) == len(names) and len({index for index, _ in found}) == 1:
+                    break
             await asyncio.sleep(PAUSE_SECONDS)
         (_, expected), *others = found
         for number, (_, states) in enumerate(others, 2):
