@@ -23,7 +23,7 @@ from casty.base.text import shown
 from casty.errors import SerializationError
 from casty.raft.types import Millis
 from casty.replication.runs import VERSION_BYTES, Write
-from casty.wire.packing import pack, unpack, unpack_small
+from casty.wire.packing import has_form, pack, unpack, unpack_small
 
 ACTORS, ROWS, TIMERS, DUE, OUTBOX, DEAD, HAND_OVERS = b"a", b"r", b"t", b"d", b"o", b"x", b"h"
 ONCE, EVERY, IDLE = b"o", b"e", b"i"
@@ -169,7 +169,7 @@ class Call(NamedTuple):
             fields = unpack(command)
         except Exception:
             fields = command
-        if type(fields) is list and [*map(type, fields)] in _CALLS and is_address(fields[0]):
+        if has_form(fields, _CALLS) and is_address(fields[0]):
             return cls(*fields)
         raise SerializationError(
             f"the command is {shown(fields)}; expected the name of an actor, a message and a context"
@@ -183,4 +183,4 @@ def is_address(text: str) -> bool:
 
 
 _NAME_BYTES_MAX: Final = 255
-_CALLS: Final = [[str, bytes, NoneType], [str, bytes, bytes]]
+_CALLS: Final = [(str, bytes, NoneType), (str, bytes, bytes)]

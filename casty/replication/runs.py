@@ -19,7 +19,7 @@ from casty.base.sorted_map import SortedMap
 from casty.raft.types import Millis
 from casty.replication.requests import REPLICAS, ClientRequest, are_counts
 from casty.replication.sessions import EARLY, Response, Sessions, Status
-from casty.wire.packing import array_of_packed, is_array, pack, pack_values, read_values, unpack
+from casty.wire.packing import array_of_packed, has_form, is_array, pack, pack_values, read_values, unpack
 
 VERSION_BYTES: Final = 16
 
@@ -99,7 +99,7 @@ def decode_batch(command: bytes) -> Sequence[Run]:
 
 
 def _decode_run(run: Any) -> Run:
-    if type(run) is list and (*map(type, run),) in _FORMS:
+    if has_form(run, _FORMS):
         origin, actor, read, record, writes, status, data = run
         is_record = record is None or (bool(actor) and not 0 < len(record) < VERSION_BYTES)
         if is_record and status in _STATUSES and _is_origin(origin) and all(map(_is_write, writes)):

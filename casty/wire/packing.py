@@ -9,7 +9,7 @@ only codes in the table.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
@@ -191,6 +191,12 @@ def _reader(data: bytes) -> Any:
     unpacker = Unpacker(max_buffer_size=max(len(data), 1))
     unpacker.feed(data)
     return unpacker
+
+
+def has_form(value: Any, forms: Container[tuple[object, ...]]) -> TypeGuard[list[Any]]:
+    """Whether it is an array with the types of one of the forms. This takes a quarter of the time of
+    `match`."""
+    return value.__class__ is list and (*map(type, value),) in forms
 
 
 def is_array(value: object) -> TypeGuard[list[Any]]:

@@ -35,7 +35,7 @@ from casty.raft.types import Index, Millis
 from casty.replication.requests import REPLICAS, ClientRequest
 from casty.replication.sessions import LOST, Applied, Done, Response, Status
 from casty.wire.messages import MessageCodec, Requests, Responses
-from casty.wire.packing import is_array, pack, unpack
+from casty.wire.packing import has_form, is_array, pack, unpack
 
 BATCH_BYTES: Final = 32 << 10
 """A frame ends at about this size, which every node accepts. A larger request or response has its own."""
@@ -60,9 +60,8 @@ WAITING_BYTES_MAX = 64 << 20
 _STATUSES: Final = {status.value: status for status in Status}
 _UNKNOWN: Final = "unknown"
 
-# To compare lists of types takes a quarter of the time of a `match`.
-_REQUESTS: Final = [[int, timeout, str, int, int, int, int, bytes] for timeout in (int, NoneType)]
-_RESPONSE: Final = [int, int, str, bytes]
+_REQUESTS: Final = [(int, timeout, str, int, int, int, int, bytes) for timeout in (int, NoneType)]
+_RESPONSES: Final = [(int, int, str, bytes)]
 
 
 class _Batch:
@@ -125,7 +124,7 @@ class RequestSender(MeshObserver):
         calls = self._open[connection][1] if connection in self._open else {}
         self._was_single = len(items) == 1
         for item in items:
-            if type(item) is not list or [*map(type, item)] != _RESPONSE:
+            if not has_form(item, _RESPONSES):
                 raise _bad("RESPONSES.responses", item, "id, index, status and data")
             number, index, status, data = item
             if (done := calls.pop(number, None)) is not None:
@@ -268,7 +267,7 @@ class _Caller:
 
 
 def _request(item: Any) -> tuple[int, float | None, ClientRequest]:
-    if type(item) is list and [*map(type, item)] in _REQUESTS:
+    if has_form(item, _REQUESTS):
         number, timeout_ms, machine, session, serial, first_open, after, command = item
         if not (number | (timeout_ms or 0) | session | serial | first_open | after) >> 63:
             request = ClientRequest(command, Millis(0), machine, session, serial, first_open, after)
