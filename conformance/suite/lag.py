@@ -14,6 +14,9 @@ TICK_SECONDS: Final = 0.05
 LOST_SHARE: Final = 0.2
 """If the suite was late for more than this part of a time limit, it cannot say that the node broke it."""
 
+EXCUSE: Final = "the suite itself was"
+"""Begins each excuse."""
+
 
 class LagMeter:
     """A task that should run every `TICK_SECONDS`, and notes how much later it runs.
@@ -54,12 +57,12 @@ class LagMeter:
         """
         silent = self.lost(PING_DEAD_SECONDS)
         if failure.is_cut_off and silent > PING_DEAD_SECONDS / 2:
-            return f"the suite itself was silent for {silent:.1f} s, so the node could close: {failure}"
+            return f"{EXCUSE} silent for {silent:.1f} s, so the node could close: {failure}"
         limit = time_limit(failure, timeout)
         lost = self.lost(limit)
         if lost <= LOST_SHARE * limit:
             return ""
-        return f"the suite itself was late by {lost:.1f} s of {limit:.1f} s: {failure}"
+        return f"{EXCUSE} late by {lost:.1f} s of {limit:.1f} s: {failure}"
 
     async def _run(self) -> None:
         while True:

@@ -20,7 +20,7 @@ from conformance.harness.node.prerequisites import missing
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
 from conformance.suite import artifacts, interruption
 from conformance.suite.blame import blame
-from conformance.suite.lag import LagMeter
+from conformance.suite.lag import EXCUSE, LagMeter
 from conformance.suite.settings import Settings
 from conformance.suite.watchdog import Watchdog
 from conformance.trace.excerpt import last_messages
@@ -36,8 +36,17 @@ STRAY_SECONDS: Final = 1.0
 def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkServer | None = None) -> Outcome:
     """Runs a case against the command in the settings. Errors of the node are in the outcome, not raised.
 
-    The fork server makes the first process of the case, if `may_fork` allows it.
+    The fork server makes the first process of the case, if `may_fork` allows it. A case that has no result
+    because the suite was late runs once more.
     """
+    outcome = _run_once(case, settings, repeat, fork_server)
+    if outcome.state is State.INCONCLUSIVE and outcome.reason.startswith(EXCUSE):
+        first, outcome = outcome, _run_once(case, settings, repeat, fork_server)
+        outcome.notes.append(f"this is the second try; in the first, {first.reason}")
+    return outcome
+
+
+def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None) -> Outcome:
     seed = f"{settings.seed}/{case.id}/{repeat}"
     began = time.monotonic()
     outcome = Outcome(case.id, State.PASS, 0.0, seed, repeat)

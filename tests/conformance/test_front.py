@@ -134,6 +134,7 @@ def test_a_late_suite_does_not_blame_the_node(
     outcome = played(load()["E-01"], wait_in_vain, tmp_path)
     assert outcome.state is state
     assert ("the suite itself was late" in outcome.reason) is bool(blocked)
+    assert any("second try" in note for note in outcome.notes) is bool(blocked)
 
 
 @pytest.mark.parametrize(
