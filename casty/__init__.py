@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from casty.client.blocking import BlockingClient, BlockingRef, BlockingReplicatedRef, connect_blocking
     from casty.client.client import Client, connect
     from casty.cluster.network.tls import TLS
+    from casty.cluster.raft_host.probe import NodeHealth
     from casty.cluster.services.admin import Member
     from casty.cluster.services.events import (
         ClusterEvent,
@@ -117,6 +118,7 @@ __all__ = [
     "MessageTooLargeError",
     "NameTakenError",
     "NodeDown",
+    "NodeHealth",
     "NodeLeaving",
     "NodeUnreachableError",
     "NodeUp",

@@ -264,6 +264,11 @@ class ActorSystem(Spawner):
         return copy_value(message, keep=ActorRef)
 
 
+def registry_of(system: ActorSystem) -> Registry:
+    """The cells of a system, for its metrics. They are not public."""
+    return system._registry  # pyright: ignore[reportPrivateUsage] (the one way in)
+
+
 def _check_actor_class(call: str, actor: object) -> None:
     """Raises TypeError unless it is None or an Actor class, perhaps with type arguments."""
     kind = cast("object", get_origin(actor) or actor)

@@ -85,6 +85,7 @@ def _add_node(node: argparse.ArgumentParser) -> None:
         default=None,  # None, so that the environment and the file can set it
         help="demand that certificates name the node id",
     )
+    node.add_argument("--http", metavar="[HOST:]PORT", help="serve probes, metrics and a page (on 127.0.0.1)")
     node.add_argument("--event-loop", help="uvloop or asyncio (auto: uvloop if it is installed)")
     node.add_argument("--config", help="a JSON file with the same settings")
     node.add_argument(

@@ -12,6 +12,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from casty.base import platform
+from casty.base.histogram import Histogram
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.raft_host.applier import Applier
 from casty.runtime.cell import Cell
@@ -36,8 +37,9 @@ class LoopWatchdog:
     """Looks from another thread whether the loop runs. Logs each actor and callback that blocks it for longer
     than two heartbeats."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, heartbeat: float, node: str) -> None:
-        """`heartbeat` is the time between two heartbeats in seconds."""
+    def __init__(self, loop: asyncio.AbstractEventLoop, heartbeat: float, node: str, lag: Histogram) -> None:
+        """`heartbeat` is the time between two heartbeats in seconds. `lag` gets how late each timer is."""
+        self._lag = lag
         self._loop = loop
         self._seconds = max(heartbeat, SECONDS_MIN)
         self._node = node
@@ -65,6 +67,7 @@ class LoopWatchdog:
         now = time.monotonic()
         blocked, culprit = now - self._ran_at, self._culprit
         self._ran_at, self._culprit = now, None
+        self._lag.observe(max(0.0, blocked - self._seconds))
         if blocked > 2 * self._seconds:
             self._warn(blocked, culprit or Culprit("", "unknown code"))
         self._timer = self._loop.call_later(self._seconds, self._beat)

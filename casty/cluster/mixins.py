@@ -62,12 +62,7 @@ class PeerMixin(ClusterSystem):
     @property
     def peers(self) -> Mapping[NodeId, Address]:
         """The nodes that are connected to this one now, and their addresses."""
-        routes = self._parts.mesh.routes
-        here = {node_id for node_id, _ in [*routes.dialled, *routes.accepted]}
-        if not here:
-            return MappingProxyType({})
-        known = self._parts.mesh.address_book.known()
-        return MappingProxyType({node_id: address for node_id, address in known if node_id in here})
+        return MappingProxyType(self._parts.peers())
 
     def events(self) -> AsyncIterator[ClusterEvent]:
         """What this node knows about the cluster, as events, and then each change, until the node ends.

@@ -10,9 +10,11 @@ from typing import Any
 
 from casty.actor import Actor, ActorRef
 from casty.base import platform
+from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.network.tls import TLS
+from casty.cluster.node.address import Address
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import (
     EVERY_MEMBER,
@@ -20,6 +22,7 @@ from casty.cluster.node.options import (
     default_node_id,
 )
 from casty.cluster.raft_host.host import RaftHost
+from casty.cluster.raft_host.probe import Probe
 from casty.cluster.remote.groups import RemoteGroups
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.remote.relay import Relay
@@ -104,7 +107,16 @@ class Parts:
         self.singletons = Singletons(node, self.remote, self.leases)
         self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)
         self.cluster_events = Events(self.mesh, self.raft_host)
+        self.probe = Probe(self.raft_host)
+        self.loop_lag = Histogram()
         self._watchdog: LoopWatchdog | None = None
+
+    def peers(self) -> dict[NodeId, Address]:
+        """The nodes that are connected to this one now, and their addresses."""
+        here = {node_id for node_id, _ in [*self.mesh.routes.dialled, *self.mesh.routes.accepted]}
+        return (
+            {node_id: at for node_id, at in self.mesh.address_book.known() if node_id in here} if here else {}
+        )
 
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
         is_replicated = node_id == EVERY_MEMBER
@@ -139,7 +151,9 @@ class Parts:
             )
         self.singletons.start()
         if platform.current().has_watchdog:
-            self._watchdog = LoopWatchdog(node.loop, options.heartbeat_interval, str(node.known_as))
+            self._watchdog = LoopWatchdog(
+                node.loop, options.heartbeat_interval, str(node.known_as), self.loop_lag
+            )
             self._watchdog.start()
 
     async def _spawn[*Ts](self, name: str, service: Callable[[*Ts], Actor[Any]], *arguments: *Ts) -> None:

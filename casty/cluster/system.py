@@ -24,14 +24,16 @@ from casty.cluster.mixins import (
     PersistenceMixin,
     SnapshotMixin,
 )
+from casty.cluster.monitoring.http import HttpPort, http_address
 from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import parse_address
+from casty.cluster.node.address import Address, parse_address
 from casty.cluster.node.node import CancelScope, to_the_end
 from casty.cluster.node.options import (
     NodeOptions,
     listen_address,
 )
 from casty.cluster.parts import Parts
+from casty.cluster.raft_host.probe import NodeHealth
 from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
 from casty.errors import StorageError, SystemStoppedError
 from casty.runtime.message_types import message_hint
@@ -147,6 +149,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         )
         self._parts = Parts(options, self._registry, TypeRegistry(trusted), checked_tls(tls))
         self._parts.node.failure.listen(self._on_failure)
+        self._http: list[HttpPort] = []
 
     _scope: CancelScope | None = None
     _ended: asyncio.Future[None] | None = None
@@ -228,6 +231,39 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         self._parts.types.trust(cls)
         self._parts.types.admit(message_hint(kind))
 
+    # -------------------------------------------------------------------------------------------- monitoring
+
+    def health(self) -> NodeHealth:
+        """Whether this node is live, and whether it is ready for requests. Any thread may call this, at any
+        time.
+
+        A member is not ready until it has caught up with a leader, while it is some seconds behind, while it is
+        impaired, and from the start of its shutdown. It stays ready if other nodes, or the leader, are lost.
+        """
+        return self._parts.probe.health()
+
+    async def serve_http(self, address: str | int) -> Address:
+        """Serves the probes, the metrics and a page over HTTP, until this node has shut down.
+
+        `address` is "HOST:PORT", or only a port for the loopback address; port 0 means a free one. Returns the
+        real address. The paths are `/`, `/livez`, `/readyz`, `/metrics`, `/status` and `/cluster`. They change
+        nothing, and have no TLS and no authentication. Call this before the start, and the probes also answer
+        while a large log is read.
+
+        Raises OSError if it cannot listen, and SystemStoppedError after the shutdown. The caller's fault:
+        TypeError or ValueError for an invalid address, and RuntimeError outside the node's event loop.
+        """
+        where = http_address(str(address) if isinstance(address, int) else checked_text("address", address))
+        self._require_open()
+        self._registry.bind()
+        self._http.append(port := HttpPort(self._parts))
+        real = await port.open(where)
+        if self._registry.is_closed:
+            await port.close()
+            self._require_open()
+        logger.info("the page, the probes and the metrics of this node are at http://%s/", real)
+        return real
+
     # ----------------------------------------------------------------------------------------------- the end
 
     async def _announce_leave(self) -> None:
@@ -237,9 +273,12 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     async def _disconnect(self) -> None:
         """Phases 4 to 7: fails open asks, ends Raft, sends what is queued and closes connections, closes the
         store."""
-        if not self._parts.node.is_started:
-            return
-        await self._parts.end()
+        try:
+            if self._parts.node.is_started:
+                await self._parts.end()
+        finally:
+            for port in self._http:
+                await port.close()
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(None)
 

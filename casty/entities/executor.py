@@ -6,6 +6,7 @@ import contextvars
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
@@ -20,6 +21,7 @@ from casty.replication.layout import Call, Channel, Letter
 from casty.replication.runs import Write, version_of
 from casty.replication.schema import TIMER_TYPE
 from casty.replication.sessions import NOTHING, Response, Status
+from casty.runtime.meter import Meter
 from casty.runtime.no_await import run_without_await
 from casty.runtime.tracing import Tracing
 from casty.wire.dataclass_codec import DataclassCodec
@@ -97,6 +99,7 @@ class Executor:
         )
         self.on_error: Callable[[str, object, BaseException], None] = lambda address, message, error: None
         """Called when `receive` has failed."""
+        self.meter: Meter | None = None
         self._tracing = tracing
         self._variables = contextvars.Context()
         self._large: set[str] = set()
@@ -143,7 +146,14 @@ class Executor:
         transaction = Transaction(self.environment, data, call.address, now, stamps)
         if timer is not None:
             transaction.fire_timer(*timer)
-        return self.in_context(call.context, self._run, transaction, call.message)
+        if self.meter is None or (entity_type := self.entity_types.get(transaction.name)) is None:
+            return self.in_context(call.context, self._run, transaction, call.message)
+        totals, began = self.meter.totals[entity_type.kind], perf_counter()
+        result = self.in_context(call.context, self._run, transaction, call.message)
+        totals.seconds += perf_counter() - began
+        totals.messages += 1
+        totals.failures += result.response.status is Status.FAILED
+        return result
 
     def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
         """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does

@@ -51,6 +51,7 @@ from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE, Queue
 from casty.runtime.message_types import message_types
+from casty.runtime.meter import Meter
 from casty.runtime.stop_report import Fault, StopReport
 from casty.runtime.timers import Timers
 from casty.runtime.tracing import Tracing
@@ -94,6 +95,8 @@ class Cell(TreeNode["Cell"]):
         "host",
         "inbox",
         "kind",
+        "left",
+        "mark",
         "new_mailbox",
         "ref",
         "state",
@@ -122,6 +125,9 @@ class Cell(TreeNode["Cell"]):
         # has closed. The actor takes messages from `_queue`.
         self.inbox: Queue | None = None
         self._queue: Queue | None = None
+        self.left = BATCH_SIZE
+        self.mark: tuple[float, int] | None = None
+        """Both are for the `Meter`."""
         self._notices: deque[Callable[[], Awaitable[None]]] | None = None
         """What comes between two messages, such as the end of a child."""
         self._deferred: PendingSet[tuple[Asker, str]] | None = None
@@ -147,6 +153,11 @@ class Cell(TreeNode["Cell"]):
     def has_work(self) -> bool:
         """Whether it will handle another message: it is open, or stops after those that are queued."""
         return self.is_open or bool(self._queue)
+
+    @property
+    def queued(self) -> int:
+        """How many messages wait."""
+        return len(self._queue or ())
 
     @property
     def is_restarting(self) -> bool:
@@ -241,8 +252,10 @@ class Cell(TreeNode["Cell"]):
         queue, receive, unasked = self._queue, self.actor.receive, self.actor.context
         assert queue is not None, "an actor has a queue as long as it has a task"
         assert task is not None, "this runs in a task"
+        left, tracing, meter = BATCH_SIZE, self.host.tracing, self.host.meter
+        if meter is not None:
+            meter.begin(self)
         try:
-            left, tracing = BATCH_SIZE, self.host.tracing
             while True:
                 while queue or self._notices:
                     if tracing is not None and tracing.has_leftovers():
@@ -267,15 +280,16 @@ class Cell(TreeNode["Cell"]):
                     except BaseException as exc:
                         await self._recover(exc, receive, type(message).__qualname__, asker)
                         receive, unasked = self.actor.receive, self.actor.context  # perhaps of a new object
-                    left -= 1
+                    self.left = left = left - 1
                     if not left:
-                        left = BATCH_SIZE
-                        await asyncio.sleep(0)
+                        left, meter = BATCH_SIZE, await self._end_batch()
                 if not task.cancelling():
                     break
                 await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
                 if not queue and not self._notices:
                     break
+            if meter is not None:
+                meter.end(self)
             if self.state is CLOSING:
                 await self._finish()
         except BaseException as exc:
@@ -285,10 +299,21 @@ class Cell(TreeNode["Cell"]):
         if self.timers is not None:
             self.timers.idle_since = self.host.loop.time()
 
+    async def _end_batch(self) -> Meter | None:
+        """Lets other tasks run. Returns the meter of the next batch."""
+        if self.host.meter is not None:
+            self.host.meter.end(self)
+        await asyncio.sleep(0)
+        if self.host.meter is not None:
+            self.host.meter.begin(self)
+        return self.host.meter
+
     async def _renew_context(self, task: asyncio.Task[Any], tracing: Tracing) -> None:
         """Lets a new task continue, because a task cannot change its context. This one must end then."""
         if task.cancelling():
             await asyncio.sleep(0)  # raises a cancellation that came while no `await` could raise it
+        if self.host.meter is not None:
+            self.host.meter.end(self)
         self.variables = tracing.context_of(self.variables)
         self.task = None
         self._launch()
@@ -348,6 +373,7 @@ class Cell(TreeNode["Cell"]):
             if waiting is not None and not (torn_down and self.host.loop.is_closed()):
                 waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while it handled {kind}"))
             raise exc
+        self.host.note_failure(self.kind)
         exc = explained(exc, hook)
         if waiting is not None:
             waiting.fail(for_asker(exc, self.ref.node_id, self.ref.address, kind))

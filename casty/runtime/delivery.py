@@ -59,6 +59,7 @@ class Delivery:
             error = safe_exception(raised)
             if isinstance(error, KeyboardInterrupt | GeneratorExit) or is_cancelled(error):
                 raise
+            cell.host.note_failure(cell.kind)
             kind, text = (
                 type(message).__qualname__,
                 "actor %s failed in receive of %s, which will be repeated: %s",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
@@ -17,6 +18,7 @@ from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervisi
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import CastyError
 from casty.runtime.mailbox import ASKS_MAX, Queue, maker_of
+from casty.runtime.meter import Meter
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import Tracing
 
@@ -49,6 +51,10 @@ class Host[C]:
         """Numbers for actors without a name. Never used twice; in a cluster, not even after a restart."""
         self.dead_letters = dead_letters
         self.late_reply_count = 0
+        self.refused = Counter[str]()
+        """How many requests were refused, by reason."""
+        self.meter: Meter | None = None
+        """None while no collector wants the totals of the actors."""
         self.mailbox = mailbox
         """For actors whose class has none."""
         self.new_mailbox: Callable[[], Queue] = maker_of(mailbox)
@@ -128,6 +134,10 @@ class Host[C]:
             self.dead_letters.add(DeadLetter(message, address, self.system.node_id, str(error)))
         elif not asker.done():
             asker.fail(error)
+
+    def note_failure(self, kind: type) -> None:
+        if self.meter is not None:
+            self.meter.totals[kind].failures += 1
 
     def on_node(self) -> str:
         return "" if self.system.node_id is None else f" on node {self.system.node_id}"

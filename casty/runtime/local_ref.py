@@ -186,6 +186,7 @@ def make_room(cell: Cell, *, can_wait: bool) -> None:
     if (inbox.when_full == "wait" and can_wait) or inbox.has_room():
         return
     text = f"the mailbox of actor {cell.ref.address} is full: {inbox.size:,} messages{cell.host.on_node()}"
+    cell.host.refused["mailbox_full"] += 1
     if inbox.when_full == "drop_oldest":
         error = MailboxFullError(f"{text}; this was the oldest one")
         cell.host.refuse(cell.ref.address, inbox.popleft(), error)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import unicodedata
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
@@ -174,6 +174,9 @@ class Registry(Host["Cell"]):
 
     def find(self, address: str) -> Cell | None:
         return self._cells.get(address)
+
+    def cells(self) -> Collection[Cell]:
+        return self._cells.values()
 
     def find_live(self, name: str) -> Cell | None:
         """The actor for `lookup`: it has started, is not stopping, and has a name; else None."""

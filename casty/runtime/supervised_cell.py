@@ -107,6 +107,8 @@ class SupervisedCell(Cell):
         pause = self._next_pause(self.host.loop.time()) if self.has_work else None
         if pause is None:
             return False
+        if self.host.meter is not None:
+            self.host.meter.totals[self.kind].restarts += 1
         has_started = self.actor is not ENDED
         if has_started and not self.is_open:
             pause = 0.0  # the time for its messages is short

@@ -21,10 +21,10 @@ import pytest
 
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, Timer
 from casty.cli.admin.actors import run_actors
-from casty.cli.admin.report import OUTBOX_SECONDS, State
 from casty.cli.admin.status import look, shown
 from casty.cli.admin.values import value_text
 from casty.cli.arguments import parse
+from casty.cluster.monitoring.report import OUTBOX_SECONDS, State
 from casty.cluster.replicas.service import ITEMS_MAX, ReplicaService
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
 from casty.testing import Cluster, run

@@ -11,7 +11,7 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
-from casty.cli.admin.status import ask_again
+from casty.cluster.monitoring.survey import ask_again
 from casty.cluster.raft_host.snapshot_files import SnapshotFiles
 from casty.cluster.services.backups import KEEP_SECONDS, PART_BYTES
 from casty.cluster.system import parts_of
@@ -44,11 +44,13 @@ def test_several_backups_run_at_once(tmp_path: Path) -> None:
         cluster = Cluster()
         system = await cluster.start(1, lambda node: node.replicate("notes", Large()))
         await system.execute("old", to="notes")
-        slow, _abandoned = [await ask_again(system, "n1", NEW, 5) for _ in range(2)]
+        slow, _abandoned = [await ask_again(parts_of(system), "n1", NEW, 5) for _ in range(2)]
         await system.execute("new", to="notes")
         copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
         assert await asyncio.gather(*copies) == [{"notes": b"new"}] * 3
-        last = await ask_again(system, "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5)
+        last = await ask_again(
+            parts_of(system), "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5
+        )
         assert (last["reason"], last["index"]) == ("", slow["index"])
         kept = parts_of(cluster.systems["n1"]).raft_host.snapshots.backups
         assert len(kept) == 1
@@ -89,7 +91,7 @@ def test_a_leader_that_lacks_a_state_machine_gives_no_backup(tmp_path: Path) -> 
         await system.transfer_leadership("n1")
         await system.execute("committed", to="notes")
         await system.transfer_leadership("n3")
-        assert "replicate('notes'" in (await ask_again(system, "n3", NEW, 60))["reason"]
+        assert "replicate('notes'" in (await ask_again(parts_of(system), "n3", NEW, 60))["reason"]
         assert await states_in_backup(system, tmp_path / "backup") == {"notes": b"committed"}
 
     run(main)

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from casty import DistributedActorSystem, LogPosition, StateMachine
-from casty.cli.admin.report import State
 from casty.cli.admin.status import look, shown
+from casty.cluster.monitoring.report import State
 from casty.cluster.network.twins import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT

@@ -10,6 +10,7 @@ from contextvars import ContextVar
 import pytest
 
 from casty import Actor, Context
+from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from tests.cluster.harness import cluster, until, within
 
@@ -27,11 +28,12 @@ def blocks(caplog: pytest.LogCaptureFixture, words: str = " s by ") -> list[str]
 
 async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
     """It may be the machine, too, so the line does not blame the code alone."""
-    watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.01, "n1")
+    watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.01, "n1", lag := Histogram())
     watchdog.start()
     try:
         time.sleep(0.5)  # noqa: ASYNC251
         await until(lambda: blocks(caplog, ""))
+        assert lag.sum > 0.3
     finally:
         watchdog.end()
     assert "the machine is overloaded, or code outside of actors takes too long (" in blocks(caplog, "")[0]

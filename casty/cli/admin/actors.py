@@ -9,8 +9,8 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from casty.base.text import clipped, printable
-from casty.cli.admin.report import counted, outbox_summary
 from casty.cli.admin.values import value_text
+from casty.cluster.monitoring.report import counted, outbox_summary
 from casty.cluster.replicas.reads import Message, checked
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError

@@ -13,11 +13,12 @@ from typing import Any
 
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
-from casty.cli.admin.report import GONE, Report, State
-from casty.cli.admin.status import ask_again, look_at_one_cluster
+from casty.cli.admin.status import look_at_one_cluster
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
+from casty.cluster.monitoring.report import GONE, Report, State
+from casty.cluster.monitoring.survey import ask_again
 from casty.cluster.node.options import checked_node_id
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStoreError
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
@@ -82,7 +83,7 @@ async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Sna
 
     async def part_at(offset: int, number: int | None) -> dict[str, Any]:
         request = {"op": "snapshot", "backup": number, "offset": offset}
-        part = await ask_again(system, node_id, request, ANSWER_SECONDS)
+        part = await ask_again(parts_of(system), node_id, request, ANSWER_SECONDS)
         if part["reason"]:
             raise _NoBackupError(part["reason"])
         return part

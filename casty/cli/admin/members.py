@@ -8,8 +8,8 @@ import time
 from collections.abc import Collection, Iterable, Mapping
 
 from casty.base.threads import run_in_thread
-from casty.cli.admin.report import Listed, Report
 from casty.cli.admin.status import look, look_at_one_cluster, shown
+from casty.cluster.monitoring.report import Listed, Report
 from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError

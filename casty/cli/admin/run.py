@@ -14,10 +14,10 @@ from casty.base import platform
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
-from casty.cli.admin.report import Report, Status, several_clusters
 from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
+from casty.cluster.monitoring.report import Report, Status, several_clusters
 from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of

@@ -14,6 +14,7 @@ from typing import Any
 from casty import __version__
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
+from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.system import DistributedActorSystem
@@ -101,7 +102,7 @@ async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Pr
     ):  # asyncio's own handler would end the loop before the node
         if settings.exit_on_eof:
             _watch_standard_input(loop, told)
-        living = asyncio.create_task(_live(system, prepare))
+        living = asyncio.create_task(_live(system, settings, prepare))
         hearing = asyncio.create_task(told.wait())
         await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
         hearing.cancel()
@@ -112,14 +113,15 @@ async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Pr
             logger.info("node %s has shut down", system.node_id)
 
 
-async def _live(system: DistributedActorSystem, prepare: Prepare | None) -> None:
+async def _live(system: DistributedActorSystem, settings: Settings, prepare: Prepare | None) -> None:
+    http = {"http": str(await system.serve_http(settings.http))} if settings.http else {}
     async with system:
         await offer(system)
         if prepare is not None:
             await prepare(system)
-        ready = {"listen": str(system.listen), "node_id": system.node_id} | _named(description())
+        ready = {"listen": str(system.listen), "node_id": system.node_id} | http | _named(description())
         print(f"READY {json.dumps(ready)}", flush=True)
-        await asyncio.Event().wait()
+        await report_to_systemd(system.health)
 
 
 def _named(what: dict[str, Any]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, cast
 
 from casty.base.platform import absolute
 from casty.cli.node.event_loop import checked_choice
+from casty.cluster.monitoring.http import http_address
 from casty.cluster.network.tls import TLS
 from casty.cluster.node.address import parse_address
 from casty.cluster.node.options import checked_cluster_name, checked_node_id
@@ -47,6 +48,7 @@ class Settings:
     caps: list[str] = field(default_factory=list[str])
     exit_on_eof: bool = False
     event_loop: str = "auto"
+    http: str | None = None
     tls_cert: str | None = None
     tls_key: str | None = None
     tls_ca: str | None = None
@@ -88,6 +90,7 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
         caps=given.items("caps"),
         exit_on_eof=given.flag("exit_on_eof"),
         event_loop=given.text("event_loop", checked_choice) or defaults.event_loop,
+        http=given.text("http", http_address),
         tls_cert=given.text("tls_cert", absolute),
         tls_key=given.text("tls_key", absolute),
         tls_ca=given.text("tls_ca", absolute),

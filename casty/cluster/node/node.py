@@ -98,6 +98,7 @@ class Node(Endpoint):
         self.listen = options.listen
         """After the start, it has the real port."""
         self.registry = registry
+        self.refused = registry.refused
         self.known_as = None if options.node_id is None else NodeId(options.node_id)
         """The node id; None before the start, unless the user gave one."""
         self.failure = Failure()
@@ -108,6 +109,11 @@ class Node(Endpoint):
     def server(self) -> ServerId:
         """This node together with its store."""
         return ServerId(self.identity.node_id, self.identity.store_id)
+
+    @property
+    def is_running(self) -> bool:
+        """Whether its start has succeeded, and it does not close its connections yet."""
+        return self.start_finished.is_set() and not self.is_ending
 
     def require_not_over(self, call: str) -> None:
         """Raises the error that ended Raft here, SystemStoppedError after the end, and RuntimeError outside the

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -110,6 +111,8 @@ class RaftHost:
         self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
+        self.notices = Counter[type]()
+        """How many notices of each type the core has reported."""
         self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter, self.health)
         self._requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
         """The calls of `request` and `read_index` that wait for their outcome."""
@@ -221,6 +224,7 @@ class RaftHost:
                 self._snapshot_loader.load(load) if isinstance(load, LoadChunk) else self.log_store.load(load)
             )
             self.node.create_task(loading)
+        self.notices.update(map(type, ready.notices))
         for level, text, about in map(log_line, ready.notices):
             self._log.log(level, f"{self.node.known_as}: {text}", key=("raft", about))
         for lost in ready.lost_data:

@@ -27,6 +27,7 @@ from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 from casty.base import platform
+from casty.base.histogram import Histogram
 from casty.base.threads import run_in_thread
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.loop import RaftLoop
@@ -248,6 +249,8 @@ class LogStore:
         """None before `open` and after `close`."""
         self.writer: LogWriter | None = None
         """None for a store in memory, which writes at once."""
+        self.durations = Histogram()
+        """Of the writes."""
         self._node = node
         self._loop = loop
         self._durable = durable

@@ -8,6 +8,7 @@ from functools import partial
 from typing import cast
 
 from casty.base.futures import settle
+from casty.base.histogram import Histogram
 from casty.cluster.node.deadlines import OverdueError
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.applier import Applier
@@ -88,6 +89,8 @@ class Proposals:
         self._health = health
         self._commands = commands
         self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
+        self.durations: Histogram | None = None
+        """From appending an entry to its result; None while no collector wants them."""
         self._appending: set[object] = set()
         """The futures that the callers of `_append` wait for."""
         node.on_tick(self._end_deadlocks)
@@ -260,15 +263,26 @@ class Proposals:
             self._appending.remove(outcome)
 
     def _post(self, request: ClientRequest, done: Done, *, is_awaited: bool) -> object:
+        if self.durations is not None:
+            done = partial(self._measure, self.durations, self._node.loop.time(), done)
         proposal = _Proposal(self._applier, done)
         self._applier.proposed[proposal] = request
         self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
         return proposal
 
+    def _measure(self, durations: Histogram, began: float, done: Done, outcome: Applied | CastyError) -> None:
+        if isinstance(outcome, Applied):
+            durations.observe(self._node.loop.time() - began)
+        done(outcome)
+
     def _refuse_load(self, seconds: float | None) -> None:
         raft, applier = self._loop.raft, self._applier
         last = raft.log.last_index if raft is not None else 0
-        applier.refuse_load(max(last - applier.last_applied, len(applier.proposed)), seconds)
+        try:
+            applier.refuse_load(max(last - applier.last_applied, len(applier.proposed)), seconds)
+        except OverloadedError:
+            self._node.refused["overloaded"] += 1
+            raise
 
     # -------------------------------------------------------------------------------------- how the calls end
 
@@ -279,6 +293,7 @@ class Proposals:
         for proposal in ready.overloaded:
             most = self._node.options.raft.uncommitted_bytes_max
             text = f"more than {most:,} bytes of commands are not committed yet; nothing was appended"
+            self._node.refused["overloaded"] += 1
             settle(proposal, OverloadedError(text))
         for proposal in ready.lost:
             text = "leadership was lost before the command was committed; it may still be committed"

@@ -84,6 +84,7 @@ class Snapshotter:
         """Why the state must not be saved; empty if it may."""
         self.failure = ""
         """Why the last snapshot failed; empty if it did not."""
+        self.failures = 0
         self._machines = machines
         self._calls = calls
         self._schedule = schedule
@@ -147,6 +148,7 @@ class Snapshotter:
     def _note_outcome(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None
         self.failure = text_of(error, repr) if error is not None and self._ended is None else ""
+        self.failures += bool(self.failure)
 
     def _log_failure(self, snapshot: asyncio.Future[bool]) -> None:
         error = snapshot.exception() if not snapshot.cancelled() else None

@@ -264,6 +264,7 @@ def status(host: RaftHost) -> dict[str, Any]:
     raft, node, mesh = host.raft, host.node, host.mesh
     identity, (skew, log_ahead) = node.identity, host.health.clock_errors()
     answer: dict[str, Any] = {
+        "version": "0.1.0",
         "node": identity.node_id,
         "address": str(node.advertise),
         "cluster": identity.cluster,

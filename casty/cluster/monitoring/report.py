@@ -271,11 +271,16 @@ LONG = 10**12
 """Only the log of a restored cluster has such indexes, because it begins at the time of the restore."""
 
 
+def rows(report: Report) -> list[tuple[str, ...]]:
+    """The header, and the cells of each node."""
+    return [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
+
+
 def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
     """A line for each node. Those of members that do not work are red."""
-    rows = [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
+    cells = rows(report)
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
         line = _aligned(row, widths)
         yield f"{RED}{line}{END}" if is_coloured and row[0] in report.troubles else line
 

@@ -1,0 +1,44 @@
+"""Tells systemd how the node is, with the protocol of sd_notify(3). Without `NOTIFY_SOCKET` it does nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+from collections.abc import Callable
+from typing import NoReturn
+
+from casty.cluster.raft_host.probe import NodeHealth
+
+logger = logging.getLogger(__name__)
+
+
+def notify(text: str) -> None:
+    """Sends one message. It never waits, and a failure is only logged."""
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.setblocking(False)
+                sender.sendto(text.encode(errors="replace"), f"\0{path[1:]}" if path[0] == "@" else path)
+        except OSError as error:
+            logger.debug("systemd at %s was not told %r: %s", path, text, error)
+
+
+async def report_to_systemd(health: Callable[[], NodeHealth]) -> NoReturn:
+    """Says that the node has started, then its health until it is cancelled, and then that it stops.
+
+    READY does not wait for a leader: the first node of a cluster must start before the others.
+    """
+    notify("READY=1")
+    watchdog = os.environ.get("WATCHDOG_USEC", "")
+    seconds = min(1.0, int(watchdog) / 2e6) if watchdog.isdecimal() and int(watchdog) else 1.0
+    try:
+        while True:
+            now = health()
+            reason = " ".join(now.reason.split())
+            state = "STATUS=ready" if now.is_ready else f"STATUS=not ready: {reason}"
+            notify(f"{state}\nWATCHDOG=1" if now.is_live else state)
+            await asyncio.sleep(seconds)
+    finally:
+        notify("STOPPING=1")
