@@ -64,6 +64,7 @@ POSTGRES: Final = System(
     client_note="an UPDATE waits for a majority; a query is a SELECT on the primary, which asks no standby",
 )
 PEERS: Final = (
+    System("Casty, metrics", "metrics", ("local",), note="has a collector"),
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
     System(
         "Thespian",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -114,8 +114,9 @@ async def roles_of(hosts: list[Child]) -> Roles:
 
 
 @asynccontextmanager
-async def local(options: Options) -> AsyncIterator[Worker]:
+async def local(options: Options, prepare: Callable[[ActorSystem], object] = lambda system: None) -> AsyncIterator[Worker]:
     async with ActorSystem() as system:
+        prepare(system)
         counter = await system.spawn(Counter)
 
         async def send(count: int) -> None:
