@@ -7,8 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop
+from casty.base.logs import logger_of
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +44,10 @@ class DeadLetters:
     def add(self, letter: DeadLetter) -> None:
         self.count += 1
         if logger.isEnabledFor(logging.DEBUG):
-            logger.debug("dead letter for %s: %s (%s)", letter.place, _kind(letter.message), letter.reason)
+            text = "dead letter for %s: %s (%s)"
+            logger.debug(
+                text, letter.place, _kind(letter.message), letter.reason, extra={"actor": letter.address}
+            )
         if self._hook is not None:
             try:
                 self._hook(letter)
@@ -53,7 +57,8 @@ class DeadLetters:
                     raise_from_loop(error)
                 text = "on_dead_letter raised %s for a %s to %s"
                 kind = _kind(letter.message)
-                logger.error(text, line_of(error), kind, letter.place, exc_info=for_log(error))
+                fields = {"actor": letter.address}
+                logger.error(text, line_of(error), kind, letter.place, exc_info=for_log(error), extra=fields)
 
 
 def _kind(message: object) -> str:

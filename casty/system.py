@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine, Iterable
 from contextvars import ContextVar
 from types import TracebackType
@@ -28,6 +27,7 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import ActorNotFoundError, SystemStoppedError
 from casty.runtime.local_ref import LocalRef
@@ -39,7 +39,7 @@ from casty.wire.types import ADVICE_ON_SCRIPTS
 if TYPE_CHECKING:
     from casty.cluster.system import DistributedActorSystem
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class ActorSystem(Spawner):

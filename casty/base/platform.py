@@ -11,7 +11,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random, SystemRandom
@@ -50,8 +50,8 @@ class Platform:
         return os.getpid()
 
     def thread(self, run: Callable[[], object], name: str) -> Thread:
-        """A daemon thread that has not been started."""
-        return Thread(target=run, name=name, daemon=True)
+        """A daemon thread that has not been started. It has the caller's context variables."""
+        return Thread(target=copy_context().run, args=(run,), name=name, daemon=True)
 
     def queue[T](self) -> SimpleQueue[T]:
         return SimpleQueue()

@@ -147,7 +147,7 @@ class ClientParts(Endpoint):
         self.identity = Identity(
             name, StoreId(random.randbytes(16)), random.randbytes(16), self._cluster, 1, False
         )
-        self.loop, self.is_started = loop, True
+        self.loop, self.known_as, self.is_started = loop, name, True
         self.log.session.start(loop)
         if not self.is_ending:
             self.tick()

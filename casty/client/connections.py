@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.cluster.network.address_book import Dial
 from casty.cluster.network.connection import LINGER_SECONDS, Connection
 from casty.cluster.network.dialler import Dialler, failure_of, hand_over
@@ -43,7 +44,7 @@ from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import AskResponse, ErrorFrame, Hello, Peers, Ping, Responses
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CHECK_SECONDS: Final = 0.25
 """So often the connections are checked, and one more member is dialled while there is no leader."""
@@ -175,7 +176,8 @@ class Connections:
         leading = [each for each, place in self._connected.items() if place.leads and _is_usable(place)]
         if leading and self.leader not in leading:
             self.leader = leading[-1]
-            logger.info("client %s follows %s", self._endpoint.identity.node_id, self.leader.node_id)
+            name, leader = self._endpoint.known_as, self.leader.node_id
+            logger.info("client %s follows %s", name, leader, extra={"node": name, "peer": leader})
             self._calls.follow(self.leader.node_id)
         if leading:
             for connection in self._connected:
@@ -210,9 +212,8 @@ class Connections:
 
     def _note_trouble(self, place: _Place, text: str, is_refused: bool) -> None:
         place.trouble, place.is_refused = text, is_refused
-        self._log.log(
-            logging.WARNING if is_refused else logging.INFO, text, key=("dial", place.address), on_change=True
-        )
+        level = logging.WARNING if is_refused else logging.INFO
+        self._log.log(level, text, key=("dial", place.address), on_change=True, peer=str(place.address))
 
     def _note_certificates(self, text: str, is_trouble: bool) -> None:
         level = logging.WARNING if is_trouble else logging.INFO
@@ -294,7 +295,8 @@ class Connections:
             text = (
                 "this client follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
             )
-            logger.warning(text, hello.cluster_id.hex(), place.address, before.hex())
+            fields = {"peer": hello.node_id}
+            logger.warning(text, hello.cluster_id.hex(), place.address, before.hex(), extra=fields)
             self.leader = None
             for connection, other in self._connected.items():
                 if other is not place:

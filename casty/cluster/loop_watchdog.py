@@ -4,7 +4,6 @@ leadership."""
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 import threading
 import time
@@ -13,12 +12,13 @@ from typing import Final, NamedTuple
 
 from casty.base import platform
 from casty.base.histogram import Histogram
+from casty.base.logs import logger_of
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.raft_host.applier import Applier
 from casty.runtime.cell import Cell
 from casty.runtime.tracing import TracedActor
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 SECONDS_MIN: Final = 0.1

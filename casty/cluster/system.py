@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import os
 from collections.abc import Iterable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, get_origin
 
 from casty.base import platform
 from casty.base.arguments import checked_text, checked_texts
 from casty.base.exceptions import for_log
+from casty.base.logs import current_node, logger_of
 from casty.base.platform import absolute
 from casty.cluster.arguments import checked_tls
 from casty.cluster.mixins import (
@@ -40,7 +41,7 @@ from casty.runtime.message_types import message_hint
 from casty.wire import _protocol as p
 from casty.wire.types import TypeRegistry
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverride] (see `lookup`)
@@ -197,6 +198,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         self._registry.bind()
         node.is_started = True
         node.loop = asyncio.get_running_loop()
+        token = current_node.set(node.log_name)  # the tasks, threads and connections of the node inherit it
         try:
             await self._parts.start(self._require_open)
             logger.info("node %s listens on %s", self.node_id, self.listen)
@@ -208,6 +210,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             raise
         finally:
             node.start_finished.set()
+            with suppress(ValueError):  # a task that is destroyed ends in another context
+                current_node.reset(token)
 
     def _require_open(self) -> None:
         if self._registry.is_closed:
@@ -218,7 +222,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         """Ends Raft on this node: all open calls get the error."""
         cause = error.__cause__
         bug = None if isinstance(cause, OSError) else cause  # an error of the disk needs no traceback
-        logger.error("Raft has ended on node %s: %s", self.node_id, error, exc_info=for_log(bug))
+        text = "Raft has ended on node %s: %s"
+        logger.error(text, self.node_id, error, exc_info=for_log(bug), extra={"node": self.node_id})
         self._parts.end_raft(error)
         if self._scope is not None:
             self._scope.interrupt()
@@ -265,6 +270,10 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         return real
 
     # ----------------------------------------------------------------------------------------------- the end
+
+    async def _shut_down(self) -> None:
+        current_node.set(self._parts.node.log_name)  # this task is the node's own
+        await super()._shut_down()
 
     async def _announce_leave(self) -> None:
         """Phase 2: tells the other nodes, and lets another voter lead, while the actors here still answer."""

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextvars
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
+from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
 from casty.entities.actor import ReplicatedActor, is_query
 from casty.entities.entity_type import EntityType
@@ -28,7 +28,7 @@ from casty.wire.dataclass_codec import DataclassCodec
 from casty.wire.types import CommonTypes
 from casty.wire.value_codec import ValueCodec
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 LARGE_BYTES: Final = 8192
 """Attributes of more bytes make each message slow, so the log warns."""

@@ -43,6 +43,7 @@ from casty.base.exceptions import (
     safe_exception,
     text_of,
 )
+from casty.base.logs import logger_of
 from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
 from casty.runtime.context import MessageContext
 from casty.runtime.deadlocks import waiting_for
@@ -57,7 +58,7 @@ from casty.runtime.timers import Timers
 from casty.runtime.tracing import Tracing
 from casty.runtime.watches import Watches
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 NESTED_MAX = 16
 """Tasks that may be in their first step inside one another; each needs some of the C stack."""

@@ -4,7 +4,6 @@ returned."""
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 from uuid import UUID
@@ -12,10 +11,11 @@ from uuid import UUID
 from casty.actor import Context, Progress
 from casty.base.exceptions import for_asker, for_log, is_cancelled, line_of, safe_exception
 from casty.base.futures import fail, resolve
+from casty.base.logs import logger_of
 from casty.errors import CastyError
 from casty.runtime.context import MessageContext, Owner
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class _DeliveryContext(MessageContext):

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervision, System
+from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter, DeadLetters
 from casty.errors import CastyError
 from casty.runtime.mailbox import ASKS_MAX, Queue, maker_of
@@ -22,7 +22,7 @@ from casty.runtime.meter import Meter
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import Tracing
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Host[C]:
@@ -160,7 +160,8 @@ class Host[C]:
                 "accepted beyond the limit, here and for all actors of class %s"
             )
             circle = " for ".join([*names, names[0]])
-            logger.warning(text, names[0], self.on_node(), circle, kind.__qualname__)
+            fields = {"node": self.system.node_id, "actor": names[0]}
+            logger.warning(text, names[0], self.on_node(), circle, kind.__qualname__, extra=fields)
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from typing import Any
 
 from casty.actor import ActorRef, Envelope, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, for_log, line_of, raise_from_loop, text_of
 from casty.base.futures import fail
+from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import (
     ActorStoppedError,
     AskTimeoutError,
@@ -22,10 +22,10 @@ from casty.runtime.deadlocks import Wait, note_wait
 from casty.runtime.host import Host
 from casty.runtime.mailbox import ASKS_MAX, YIELD_SIZE, BoundedMailbox
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
-class LocalRef[M](ActorRef[M]):
+class LocalRef[M](ActorRef[M], Subject):
     """`send` appends to the actor's mailbox; `ask` runs an idle actor at once."""
 
     __slots__ = ("_cell",)
@@ -44,6 +44,9 @@ class LocalRef[M](ActorRef[M]):
     @property
     def node_id(self) -> str | None:
         return self._cell.host.system.node_id
+
+    def log_fields(self) -> Fields:
+        return {"node": self.node_id, "actor": self.address}
 
     @property
     def _home(self) -> object:

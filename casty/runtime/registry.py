@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import unicodedata
 from collections.abc import Callable, Collection
 from functools import partial
@@ -20,6 +19,7 @@ from casty.actor import (
     checked_strategy,
 )
 from casty.base.arguments import checked_text
+from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetters
 from casty.errors import (
     ActorFailedError,
@@ -38,7 +38,7 @@ from casty.runtime.mailbox import BoundedMailbox, maker_of
 from casty.runtime.supervised_cell import SupervisedCell
 from casty.runtime.tracing import Tracing
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 NAME_BYTES_MAX = 255
 """Also limits how much text a peer can make this node log."""

@@ -14,7 +14,6 @@ it has messages left.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -22,6 +21,7 @@ from typing import Any
 from casty.actor import Actor, Escalate, Restart, Resume, Stop, Supervision
 from casty.base import platform
 from casty.base.exceptions import ENDS_PROGRAM, for_log, is_cancelled, is_torn_down, line_of, safe_exception
+from casty.base.logs import logger_of
 from casty.runtime.cell import Cell, stop_in_order
 from casty.runtime.construction import give_context
 from casty.runtime.context import MessageContext
@@ -31,7 +31,7 @@ from casty.runtime.mailbox import remove_all
 from casty.runtime.stop_report import Fault
 from casty.runtime.timers import Tick
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class SupervisedCell(Cell):

@@ -19,6 +19,7 @@ from typing import Any, Final, cast
 
 from casty.actor import Actor, ActorRef, Envelope, Interceptor, Mailbox, Operation
 from casty.base.arguments import checked_callable, shown_value
+from casty.base.logs import current_node
 from casty.runtime.hooks import explained
 from casty.runtime.mailbox import BoundedMailbox
 
@@ -55,6 +56,7 @@ class Tracing:
     def run_with(self, headers: Mapping[object, object], deliver: Callable[[], None]) -> None:
         """Delivers a message that came with these headers from another node."""
         context = Context()
+        context.run(current_node.set, current_node.get())
         for variable in self.variables:
             if variable.name in headers:
                 context.run(variable.set, headers[variable.name])

@@ -22,7 +22,6 @@ What must never happen:
 from __future__ import annotations
 
 import errno
-import logging
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -30,6 +29,7 @@ from pathlib import Path
 
 from casty.base import platform
 from casty.base.disk import DEFAULT_SIZES, Disk, Sizes
+from casty.base.logs import logger_of
 from casty.base.platform import absolute
 from casty.errors import StorageError, UnusableStoreError
 from casty.raft.log import UNLIMITED, size_of
@@ -49,7 +49,7 @@ from casty.storage.segments import (
 )
 from casty.storage.snapshots import SnapshotWriter
 
-logger = logging.getLogger("casty.storage")
+logger = logger_of("casty.storage")
 
 ID_BYTES = 16
 """The length of store ids and boot ids: 128 random bits, so that they are unique."""

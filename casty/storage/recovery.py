@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from pathlib import Path
 from typing import NamedTuple
 
 from casty.base.disk import Sizes
+from casty.base.logs import logger_of
 from casty.errors import UnusableStoreError
 from casty.raft.log import UNLIMITED
 from casty.raft.types import NodeId
@@ -30,7 +30,7 @@ from casty.storage.segments import (
     segment_header,
 )
 
-logger = logging.getLogger("casty.storage")
+logger = logger_of("casty.storage")
 
 
 class NewestSegment(NamedTuple):

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from queue import SimpleQueue
 from threading import Thread
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.storage.directory import Directory
 
-logger = logging.getLogger("casty.storage")
+logger = logger_of("casty.storage")
 
 
 class Remover:

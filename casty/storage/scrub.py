@@ -6,13 +6,13 @@ be damaged, too.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 from zlib import crc32
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.raft.types import Snapshot
 from casty.storage import snapshots
 from casty.storage.directory import Directory
@@ -20,7 +20,7 @@ from casty.storage.records import scan
 from casty.storage.refusals import REMEDY
 from casty.storage.segments import closed_names
 
-logger = logging.getLogger("casty.storage")
+logger = logger_of("casty.storage")
 
 PAUSE_SECONDS: Final = 3600.0
 """The pause between two rounds."""

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import os
 import socket
 from collections.abc import Callable
 from typing import NoReturn
 
+from casty.base.logs import logger_of
 from casty.cluster.raft_host.probe import NodeHealth
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 def notify(text: str) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from casty import __version__
+from casty.base.logs import logger_of
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
 from casty.cli.node.notify import report_to_systemd
@@ -22,7 +23,7 @@ from casty.errors import StorageError, UnusableStoreError
 from casty.wire import _protocol as p
 from casty_console import complain
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 IMPLEMENTATION = f"casty/{__version__}"
 
@@ -110,7 +111,7 @@ async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Pr
         try:
             await living
         except asyncio.CancelledError:
-            logger.info("node %s has shut down", system.node_id)
+            logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
 async def _live(system: DistributedActorSystem, settings: Settings, prepare: Prepare | None) -> None:

@@ -10,13 +10,13 @@ import contextlib
 import dataclasses
 import heapq
 import json
-import logging
 from collections import deque
 from http import HTTPStatus
 from importlib import resources
 from typing import Any, Final, NamedTuple
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.cluster.monitoring.metrics import class_label, measure, of_node
 from casty.cluster.monitoring.report import Report, conclusions, rows, several_clusters
 from casty.cluster.monitoring.survey import survey
@@ -24,7 +24,7 @@ from casty.cluster.node.address import Address, parse_address
 from casty.cluster.parts import Parts
 from casty.cluster.services.admin import status
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CONNECTIONS_MAX: Final = 64
 """One more ends the oldest, so that idle connections cannot keep a probe out."""

@@ -10,11 +10,11 @@ is accepted, and this node stops reading from a peer that does not read its answ
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from typing import Any, Protocol, cast
 
 from casty.base import descriptors
+from casty.base.logs import Fields, Subject, logger_of
 from casty.cluster.network.address_book import Dial
 from casty.cluster.network.send_queue import HIGH_WATER, SendQueue
 from casty.cluster.node.address import Address
@@ -23,7 +23,7 @@ from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import Hello
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 HELLO_BYTES_MAX = 4096
 """Frame size limit until the peer's hello is accepted (spec HELLO-3)."""
@@ -63,7 +63,7 @@ class Owner(Protocol):
     def connection_ended(self, connection: Connection) -> None: ...
 
 
-class Connection(asyncio.BufferedProtocol):
+class Connection(asyncio.BufferedProtocol, Subject):
     """One connection. `dial` has the address and lane if this node dialled it, and is None if it was accepted.
 
     It reads into its own buffer. With `asyncio.Protocol`, the loop would allocate 256 KiB for each read, which
@@ -205,6 +205,14 @@ class Connection(asyncio.BufferedProtocol):
     def place(self) -> Address | str:
         """Where the peer is, before its hello: the dialled address, or the host that it came from."""
         return self.dial.address if self.dial is not None else self.peer_host
+
+    @property
+    def peer(self) -> str:
+        """The peer's id, or its place before its hello."""
+        return self.node_id or str(self.place)
+
+    def log_fields(self) -> Fields:
+        return {"peer": self.peer}
 
     def is_other_end_of(self, other: Connection) -> bool:
         """Whether both objects are the two ends of one connection, because this node dialled itself."""

@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.routes import Routes
 from casty.cluster.network.tls import TLS, certificate_names
@@ -21,7 +22,7 @@ from casty.wire._protocol import PROTOCOL_VERSION
 from casty.wire.frames import Frame
 from casty.wire.messages import ErrorFrame, Hello, Ping
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 ID_CONFLICT_SECONDS = 1.0
 """How long the owner of a node id has to answer a ping when another process claims the id (spec HELLO-7)."""
@@ -241,7 +242,7 @@ class Handshakes:
             incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
             incumbent.retire()
             said = f"closing the connections with another process that has the node id {hello.node_id}: {text}"
-            self._log.warning(said, key=("replaced", hello.node_id))
+            self._log.warning(said, key=("replaced", hello.node_id), peer=hello.node_id)
 
     def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
         """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""

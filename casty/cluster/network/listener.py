@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 import resource
 import socket
 import ssl
@@ -17,11 +16,12 @@ from typing import Any
 
 from casty.base import descriptors, platform
 from casty.base.containers import OrderedSet
+from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.cluster.network.connection import Connection
 from casty.cluster.node.address import Address
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 BACKLOG = 128
 """Length of the kernel's queue of new connections, and limit of those accepted in one loop iteration."""
@@ -151,7 +151,7 @@ class Listener:
         except OSError as error:  # of TLS, too
             if isinstance(error, ssl.SSLError):
                 self._note(("handshake", host), f"the TLS handshake of {host} fails: {error}")
-            logger.debug("a connection was not made: %r", error)
+            logger.debug("a connection was not made: %r", error, extra={"peer": host})
         finally:
             self.arriving.discard(connection)
 

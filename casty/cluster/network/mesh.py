@@ -27,6 +27,7 @@ import ssl
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from casty.base.logs import logger_of
 from casty.cluster.network.address_book import LANES, AddressBook, Dial
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.dialler import Dialler, failure_of, hand_over
@@ -55,7 +56,7 @@ from casty.wire.frames import Frame
 from casty.wire.messages import NODE_NAMED, AskResponse, ErrorFrame, Hello, Peer, Peers, Ping
 from casty.wire.schema import is_node_id
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CONNECT_SECONDS = 5.0
 HELLO_SECONDS = 5.0
@@ -223,9 +224,9 @@ class Mesh:
         )
         if self.address_book.lasts(where):
             self.refusals.trouble(where, said)
-            self._log.log(level, said, key=("dial", where), on_change=True)
+            self._log.log(level, said, key=("dial", where), on_change=True, peer=str(where))
         else:
-            logger.debug("%s", said)
+            logger.debug("%s", said, extra={"peer": str(where)})
         self._fail_dial(dial)
         self._dial_soon()
         for observer in self.observers:
@@ -317,7 +318,7 @@ class Mesh:
             self._log.reset("dial", connection.dial.address)
             self._announce_route(connection, lane)
         text = f"{'accepted' if connection.dial is None else 'reached'} node {connection.node_id} ({lane} lane)"
-        self._log.info(text, key=("open", text), burst=FLAPS_MAX)
+        self._log.info(text, key=("open", text), burst=FLAPS_MAX, peer=connection.peer)
         self._dial_due()
 
     def _peers_known(self) -> bytes:
@@ -356,7 +357,7 @@ class Mesh:
             self.routes.reverse[node_id, lane] = connection
             level = logging.INFO if connection.hello is not None and connection.hello.member else logging.DEBUG
             text = f"node {node_id} cannot be dialled: frames for it go on a connection that it dialled"
-            self._log.log(level, text, key=("reverse", node_id))
+            self._log.log(level, text, key=("reverse", node_id), peer=node_id)
             self._announce_route(connection, lane)
 
     def await_dial(self, node_id: NodeId) -> None:
@@ -432,9 +433,9 @@ class Mesh:
         if about not in connection.complaints:
             connection.complaints.add(about)
             subject = ("mistake", connection.node_id, fault.code, about)
-            self._log.warning(f"node {connection.node_id}: {fault}", key=subject)
+            self._log.warning(f"node {connection.node_id}: {fault}", key=subject, peer=connection.peer)
         else:
-            logger.debug("node %s: %s", connection.node_id, fault)
+            logger.debug("node %s: %s", connection.node_id, fault, extra={"peer": connection.peer})
         if not silently:
             connection.send(self.node.wire.encode_error(fault))
 
@@ -452,7 +453,7 @@ class Mesh:
             try:
                 address = parse_address(text)
             except ValueError as error:
-                logger.debug("node %s has an invalid address: %s", node_id, error)
+                logger.debug("node %s has an invalid address: %s", node_id, error, extra={"peer": node_id})
                 continue
             if is_node_id(node_id):
                 self.address_book.learn(NodeId(node_id), address, now)
@@ -469,9 +470,9 @@ class Mesh:
     def _on_error(self, connection: Connection, message: ErrorFrame) -> None:
         text = f"node {connection.node_id} says: {shown_error(message)}"
         if connection.is_new(text):
-            self._log.warning(text, key=("said", text))
+            self._log.warning(text, key=("said", text), peer=connection.peer)
         else:
-            logger.debug("%s", text)
+            logger.debug("%s", text, extra={"peer": connection.peer})
         if message.code == "STALE_DATA" and connection.hello is not None and connection.hello.member:
             self._on_stale_data(connection.node_id, message.text)
 
@@ -483,7 +484,7 @@ class Mesh:
         connection.has_failed = True
         self.refusals.trouble(where, text)
         code = said.code if said is not None else ""
-        self._log.log(level_of(code), text, key=("dial", where, code))
+        self._log.log(level_of(code), text, key=("dial", where, code), peer=connection.peer)
         if connection.dial is not None and code == "SELF_CONNECTION":
             self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
         connection.close()
@@ -529,7 +530,7 @@ class Mesh:
         if connection.hello is None:
             self.refusals.trouble(where, f"this node refuses {where}: {shown_error(said)}")
         about = ("dial", where) if connection.dial is not None else ("closing", where)
-        self._log.log(level_of(fault.code), text, key=(*about, fault.code))
+        self._log.log(level_of(fault.code), text, key=(*about, fault.code), peer=connection.peer)
         connection.send(self.node.wire.encode(said))
         connection.close()
         if connection.hello is None:
@@ -537,12 +538,12 @@ class Mesh:
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
         """Logs a connection that ended in the middle of a frame."""
-        self._log.info(f"{connection!r}: {what}", key=("cut", connection.place))
+        self._log.info(f"{connection!r}: {what}", key=("cut", connection.place), peer=connection.peer)
 
     def peer_stalled(self, connection: Connection) -> None:
         """MSG-10: logs that the connection ends because the peer does not read the answers to its asks."""
         text = f"{connection!r} does not read: {connection.out.backlog:,} unsent bytes; closing it"
-        self._log.warning(text, key=("unread", connection.node_id))
+        self._log.warning(text, key=("unread", connection.node_id), peer=connection.peer)
 
     def connection_ended(self, connection: Connection) -> None:
         """Removes a connection that has ended. If this node dialled it, it dials again."""
@@ -563,7 +564,7 @@ class Mesh:
         ):
             self.address_book.departed(connection.server, now)
             text = f"lost node {connection.node_id}"
-            self._log.info(text, key=("open", text), burst=FLAPS_MAX)
+            self._log.info(text, key=("open", text), burst=FLAPS_MAX, peer=connection.peer)
         if connection.server is not None:
             self._leave_reverse(connection)
         self._dial_soon()
@@ -581,7 +582,7 @@ class Mesh:
             hint = "check that a node listens there, and that it does not use TLS"
         text = f"{dial.address} closes the connection without a hello: {hint}"
         self.refusals.trouble(dial.address, text)
-        self._log.warning(text, key=("dial", dial.address), on_change=True)
+        self._log.warning(text, key=("dial", dial.address), on_change=True, peer=connection.peer)
 
     def _tick(self) -> None:
         """Pings silent peers, and ends the connections of those that stay silent. Runs once a second."""
@@ -596,7 +597,7 @@ class Mesh:
             if connection.pinged_at is not None and now - connection.pinged_at >= DEAD_SECONDS - PING_SECONDS:
                 text = f"node {connection.node_id} has been silent for {silent:.1f} s"
                 about = ("silent", connection.node_id)
-                self._log.warning(text, key=about, burst=FLAPS_MAX)
+                self._log.warning(text, key=about, burst=FLAPS_MAX, peer=connection.peer)
                 connection.abort()
             elif silent >= PING_SECONDS:
                 # The time counts from the ping, because this node itself may have been blocked until now.

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
+from contextvars import copy_context
 from typing import Any, NamedTuple
 
 from casty.base.containers import OrderedSet
 from casty.base.exceptions import for_log
+from casty.base.logs import current_node, logger_of
 from casty.cluster.node.deadlines import Deadlines
 from casty.cluster.node.log_limiter import LogLimiter
 from casty.cluster.node.timer import Timer
@@ -18,7 +19,7 @@ from casty.raft.types import Boot, NodeId, StoreId
 from casty.runtime.tracing import Tracing
 from casty.wire.messages import MessageCodec
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 TICK_SECONDS = 1.0
 """`Endpoint.tick` runs this often. It drives pings, lease expiry and the other periodic checks."""
@@ -43,19 +44,24 @@ class Endpoint(ABC):
     loop: asyncio.AbstractEventLoop
     """Set at the start, like `identity`."""
     identity: Identity
+    known_as: NodeId | None = None
 
     def __init__(self, wire: MessageCodec, dead_letters: DeadLetters, tracing: Tracing | None) -> None:
         self.wire = wire
         self.dead_letters = dead_letters
         self.tracing = tracing
         self.deadlines = Deadlines()
-        self.log_limiter = LogLimiter()
+        self.log_limiter = LogLimiter(self.log_name)
         self.is_started = False
         self.is_ending = False
         """It is closing its connections and makes no new ones."""
         self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         self._on_tick: list[Callable[[], None]] = []
         self._tick_timer = Timer(self.tick)
+
+    def log_name(self) -> str | None:
+        """The field `node` of its log records."""
+        return self.known_as
 
     @abstractmethod
     def check_loop(self) -> None:
@@ -93,7 +99,9 @@ class Endpoint(ABC):
 
     def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
         """Runs a coroutine in a task that ends with this node. With `eager`, it begins in this call."""
-        task = asyncio.Task(work, loop=self.loop, eager_start=eager)
+        context = copy_context()
+        context.run(current_node.set, self.log_name)
+        task = asyncio.Task(work, loop=self.loop, context=context, eager_start=eager)
         self._tasks.add(task)
         task.add_done_callback(self._forget_task)
         return task
@@ -101,7 +109,7 @@ class Endpoint(ABC):
     def _forget_task(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.error("a task of this node failed", exc_info=for_log(error))
+            logger.error("a task of this node failed", exc_info=for_log(error), extra={"node": self.known_as})
 
     async def end_tasks(self) -> None:
         """Cancels the tasks of this node, and waits until they have ended."""

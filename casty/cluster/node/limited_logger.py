@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from typing import Unpack
 
+from casty.base.logs import Fields
 from casty.cluster.node.log_limiter import Key, LogLimiter
+
+
+class Options(Fields, total=False):
+    burst: int
+    on_change: bool
 
 
 class LimitedLogger:
@@ -19,23 +26,27 @@ class LimitedLogger:
         self._logger = logger
         self._limiter = limiter or LogLimiter()
 
-    def info(self, text: str, *, key: Key, burst: int = 1, on_change: bool = False) -> None:
-        self._write(logging.INFO, text, key, burst, on_change)
+    def info(self, text: str, *, key: Key, **options: Unpack[Options]) -> None:
+        self._write(logging.INFO, text, key, options)
 
-    def warning(self, text: str, *, key: Key, burst: int = 1, on_change: bool = False) -> None:
-        self._write(logging.WARNING, text, key, burst, on_change)
+    def warning(self, text: str, *, key: Key, **options: Unpack[Options]) -> None:
+        self._write(logging.WARNING, text, key, options)
 
-    def error(self, text: str, *, key: Key, burst: int = 1, on_change: bool = False) -> None:
-        self._write(logging.ERROR, text, key, burst, on_change)
+    def error(self, text: str, *, key: Key, **options: Unpack[Options]) -> None:
+        self._write(logging.ERROR, text, key, options)
 
-    def log(self, level: int, text: str, *, key: Key, burst: int = 1, on_change: bool = False) -> None:
-        self._write(level, text, key, burst, on_change)
+    def log(self, level: int, text: str, *, key: Key, **options: Unpack[Options]) -> None:
+        self._write(level, text, key, options)
 
     def reset(self, *prefix: object) -> None:
         """Forgets the keys that begin with `prefix`, because their problem has ended."""
         self._limiter.reset(*prefix)
 
-    def _write(self, level: int, text: str, key: Key, burst: int, on_change: bool) -> None:
+    def _write(self, level: int, text: str, key: Key, options: Options) -> None:
         now = asyncio.get_running_loop().time()
+        burst, on_change = options.pop("burst", 1), options.pop("on_change", False)
         suffix = self._limiter.allow(key, text if on_change else "", now, burst=burst)
-        self._logger.log(logging.DEBUG if suffix is None else level, "%s%s", text, suffix or "", stacklevel=3)
+        if self._limiter.node is not None:
+            options["node"] = self._limiter.node()
+        level = logging.DEBUG if suffix is None else level
+        self._logger.log(level, "%s%s", text, suffix or "", stacklevel=3, extra=options)

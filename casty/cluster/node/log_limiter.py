@@ -7,6 +7,7 @@ Without this, a peer, a retry or a timer could fill the log with the same line.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 
 REPEAT_SECONDS = 300.0
@@ -31,7 +32,9 @@ class _Last:
 class LogLimiter:
     """The subjects of a node's log lines, with the last line of each."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: Callable[[], str | None] | None = None) -> None:
+        self.node = node
+        """Gives the id of that node."""
         self._last: OrderedDict[Key, _Last] = OrderedDict()
         self._left_out = _Last("", float("-inf"))
 

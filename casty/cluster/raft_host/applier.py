@@ -25,6 +25,7 @@ from casty.base.exceptions import (
     text_of,
 )
 from casty.base.futures import fail, resolve, settle
+from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.cluster.raft_host.reentrancy import CallbackCalls
 from casty.cluster.raft_host.skips import Skips, failed_here, name_of, unreadable
@@ -54,7 +55,7 @@ from casty.replication.sessions import LOST, NOTHING, Applied, Response, Status
 from casty.replication.snapshot_data import SnapshotData, read_contents
 from casty.wire._protocol import FRAME_BYTES_MAX
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 WAIT_SHARE: Final = 0.75
 """The share of its timeout that a command may be expected to take. Under overload each accepted command takes

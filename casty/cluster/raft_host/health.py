@@ -10,11 +10,11 @@ leads, it only replicates, and hands over (spec REQUEST-8).
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.endpoint import TICK_SECONDS
@@ -30,7 +30,7 @@ from casty.replication.divergence import Agreement, Difference, majority_against
 from casty.replication.log_time import AHEAD_RATE, LogClock, majority_time
 from casty.wire.messages import Peers
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 RENEWAL_SECONDS: Final = 0.5
 """How long a committed renewal may wait for the state machines of the leader."""

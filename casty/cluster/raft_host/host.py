@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -26,6 +25,7 @@ from typing import Any
 from casty.base.containers import OrderedSet
 from casty.base.exceptions import is_cancelled
 from casty.base.futures import fail, settle
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.endpoint import Identity
@@ -69,7 +69,7 @@ from casty.wire import _protocol as p
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 _RAFT_FRAMES = (
     p.VOTE_REQUEST,

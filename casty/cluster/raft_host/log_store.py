@@ -20,7 +20,6 @@ What must never happen:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -28,6 +27,7 @@ from typing import NamedTuple
 
 from casty.base import platform
 from casty.base.histogram import Histogram
+from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.loop import RaftLoop
@@ -39,7 +39,7 @@ from casty.storage.api import Store
 from casty.storage.files import FileStore
 from casty.storage.memory import MemoryStore
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CLOSE_SECONDS = 5.0
 """How long the disk has to finish its writes when the node ends. None of them was acknowledged."""

@@ -6,11 +6,11 @@ handshake's questions about the cluster (`ClusterView`), and announces what chan
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, cast
 
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.handshake import cluster_mismatch
 from casty.cluster.network.mesh import Mesh, MeshObserver
@@ -40,7 +40,7 @@ from casty.replication.compatibility import Compatibility
 from casty.wire import _protocol as p
 from casty.wire.messages import ErrorFrame, Hello, Peers
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Announced(NamedTuple):
@@ -120,7 +120,7 @@ class RaftPeers(MeshObserver):
                     frame = wire.encode_raft(self._node.identity.node_id, message)
             except MessageTooLargeError as error:  # the limit was higher when the command was appended
                 text = f"node {connection.node_id} cannot be brought up to date: {error}: raise max_frame_size"
-                self._log.error(text, key=("unsendable", connection.node_id))
+                self._log.error(text, key=("unsendable", connection.node_id), peer=connection.peer)
                 continue
             frames.setdefault(connection, []).append(frame)
         for connection, joined in frames.items():
@@ -230,7 +230,8 @@ class RaftPeers(MeshObserver):
         assert home is not None, "this node has met a member"
         if before is not None:
             text = "%s follows the cluster %s at %s, which replaces %s. Its open commands are uncertain"
-            logger.warning(text, self._node.known_as, home.hex(), via.place, before.hex())
+            fields = {"peer": via.peer}
+            logger.warning(text, self._node.known_as, home.hex(), via.place, before.hex(), extra=fields)
         if self._node.identity.member:
             return
         if before is not None:
@@ -428,7 +429,7 @@ class RaftPeers(MeshObserver):
     def exclude(self, lost: LostData) -> None:
         """Refuses the current boot of a member that has lost entries it had acknowledged (LEADER-10)."""
         why = self._rollbacks.lose(lost)
-        logger.error("%s", why)
+        logger.error("%s", why, extra={"peer": lost.server.node_id})
         for connection in self._mesh.routes.of(lost.server.node_id):
             if connection.server == lost.server and connection.boot_id == lost.boot_id:
                 self._mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))

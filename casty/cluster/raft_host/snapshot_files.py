@@ -7,12 +7,12 @@ No method holds the whole data in memory.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Iterator
 from zlib import crc32
 
 from casty.base.futures import resolve
+from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.cluster.node.limited_logger import LimitedLogger
@@ -26,7 +26,7 @@ from casty.raft.events import ChunkLoaded, LoadChunk, SnapshotTaken
 from casty.raft.types import Index, ServerId, Snapshot
 from casty.replication.snapshot_data import SnapshotData
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class SnapshotFiles:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from random import Random
@@ -11,6 +10,7 @@ from typing import Final
 
 from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, safe_exception, text_of
 from casty.base.futures import fail, resolve, settle
+from casty.base.logs import logger_of
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.raft_host.reentrancy import CallbackCalls
 from casty.errors import CastyError, SystemStoppedError
@@ -18,7 +18,7 @@ from casty.raft.types import Index
 from casty.replication.machines import StateMachines
 from casty.replication.snapshot_data import SnapshotData, as_failure
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 SNAPSHOT_ENTRIES: Final = 100_000
 """By default, a snapshot is due after so many entries."""

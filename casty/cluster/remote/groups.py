@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from typing import Any, Final, cast
 
+from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import MeshObserver
@@ -27,7 +27,7 @@ from casty.runtime.groups import MEMBERS_MAX, YIELD_EVERY, SharedGroup
 from casty.runtime.registry import check_name
 from casty.wire.messages import Peers
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 PAUSE: Final = 1e-5
 """Seconds for each member until this node asks again. So a large group that always changes costs little."""
@@ -128,10 +128,11 @@ class RemoteGroups(MeshObserver):
                     await asyncio.sleep(RETRY_SECONDS)
         except (ActorUnavailableError, SystemStoppedError) as error:
             # One of the two nodes shuts down, or the implementation of the other has no groups.
-            logger.debug("node %s has no members of group %r: %s", node_id, name, error)
+            text = "node %s has no members of group %r: %s"
+            logger.debug(text, node_id, name, error, extra={"peer": node_id})
         except (CastyError, TypeError, ValueError) as error:
             text = f"the members of group {name!r} on node {node_id} are not known: {error}"
-            self._log.warning(text, key=("group", node_id))
+            self._log.warning(text, key=("group", node_id), peer=node_id)
         finally:
             if self.followed.get((name, node_id)) is task:
                 del self.followed[name, node_id]

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 from itertools import chain, repeat
 from typing import NamedTuple
 
 from casty.base.containers import OrderedSet
 from casty.base.futures import fail
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
@@ -21,7 +21,7 @@ from casty.runtime.message_types import class_name
 from casty.wire import _protocol as p
 from casty.wire.messages import LookupRequest, LookupResponse
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 GRACE = 0.1
 """Seconds that the other nodes have to answer after one node has the actor. If several nodes have an actor of
@@ -164,7 +164,7 @@ class Lookups(MeshObserver):
         """
         if len(search.holders) > 1 and not search.name.startswith("$"):
             text = f"several nodes have an actor named {search.name!r}: {', '.join(search.holders)}"
-            self._log.warning(text, key=("several", search.name), on_change=True)
+            self._log.warning(text, key=("several", search.name), on_change=True, actor=search.name)
 
     def _ask_all(self, search: Search) -> None:
         for connection in self.mesh.routes.to_all("actor"):

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Coroutine
 from typing import Any
 
 from casty.actor import ActorRef, Progress, Terminated
 from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
 from casty.base.futures import fail, resolve
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
@@ -46,7 +46,7 @@ from casty.wire.messages import (
     Undecodable,
 )
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 REACH_SECONDS = 2.0
 """How long a message or an ask waits for the first connection to a known node."""
@@ -189,7 +189,7 @@ class RemoteAsker:
         who = f"actor {self.actor} on node {self._node.known_as} replied to {asked} of node {asker}"
         about = ("reply", asker, self.actor, type(problem))
         text = f"{who} with a {kind} that cannot be sent: {what}"
-        LimitedLogger(logger, self._node.log_limiter).error(text, key=about)
+        LimitedLogger(logger, self._node.log_limiter).error(text, key=about, actor=self.actor, peer=asker)
         code = "REPLY_TOO_LARGE" if isinstance(problem, MessageTooLargeError) else "BAD_REPLY"
         error_type = type(problem).__name__ if is_expected else "SerializationError"
         return _failure(self.number, code, error_type, f"the reply cannot be sent: {what}")
@@ -462,9 +462,10 @@ class RemoteMessaging(MeshObserver):
             error = message.message.error
             text = f"a message of node {connection.node_id} for actor {message.actor} was dropped: {error}"
             if connection.is_new(f"message: {error}"):
-                self._log.error(text, key=("dropped", connection.node_id, str(error)))
+                key = ("dropped", connection.node_id, str(error))
+                self._log.error(text, key=key, actor=message.actor, peer=connection.peer)
             else:
-                logger.debug("%s", text)
+                logger.debug("%s", text, extra={"actor": message.actor, "peer": connection.peer})
             letter = DeadLetter(None, message.actor, self.node.known_as, str(error))
             self.node.registry.dead_letters.add(letter)
             return

@@ -6,11 +6,11 @@ out: a trace must never cost a message.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
 from casty.cluster.node.limited_logger import LimitedLogger
@@ -20,7 +20,7 @@ from casty.runtime.tracing import Tracing
 from casty.wire import _protocol as p
 from casty.wire.messages import SenderContext
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class RemoteContext(MeshObserver):
@@ -53,27 +53,25 @@ class RemoteContext(MeshObserver):
                 try:
                     encode(value)
                 except SerializationError as error:
-                    self._left_out(f"to node {node_id}", str(error), f"the context variable {name}")
+                    self._left_out("to", node_id, str(error), f"the context variable {name}")
                     del headers[name]
             values = encode(headers)
         if len(values) > p.CONTEXT_BYTES_MAX:
-            return self._left_out(
-                f"to node {node_id}", f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}"
-            )
+            return self._left_out("to", node_id, f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}")
         return self._node.wire.encode(SenderContext(values))
 
     def _on_context(self, connection: Connection, message: SenderContext) -> None:
         try:
             values = self._node.wire.values.decode(message.values)
         except SerializationError as error:
-            self._left_out(f"from node {connection.node_id}", str(error))
+            self._left_out("from", connection.node_id, str(error))
         else:
             if isinstance(values, dict):
                 self._values[connection] = values
 
-    def _left_out(self, whose: str, why: str, what: str = "the context") -> bytes:
-        text = f"{what} of a message {whose} was left out: {why}"
-        self._log.error(text, key=("context", what, whose))
+    def _left_out(self, way: str, peer: str, why: str, what: str = "the context") -> bytes:
+        text = f"{what} of a message {way} node {peer} was left out: {why}"
+        self._log.error(text, key=("context", what, way, peer), peer=peer)
         return b""
 
     def _handle(self, handler: Callable[[Connection, Any], None], connection: Connection, message: Any) -> None:

@@ -7,7 +7,6 @@ the order stays. Each receiver has its own tasks, so one that is stuck delays no
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
@@ -15,6 +14,7 @@ from itertools import islice
 from typing import Final
 
 from casty.base.containers import OrderedSet
+from casty.base.logs import logger_of
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
@@ -28,7 +28,7 @@ from casty.raft.types import NodeId
 from casty.replication.layout import Channel, Letter
 from casty.replication.sessions import Applied
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 TASKS_MAX: Final = 32
 """So many channels of one receiver deliver at the same time."""
@@ -118,7 +118,8 @@ class Deliveries:
         seconds, self.problems[channel] = self._pauses[channel], str(error)
         self._pauses[channel] = min(2 * seconds, PAUSE_SECONDS_MAX)
         text = f"a message of {channel.sender} for {channel.receiver} will be repeated: {error}"
-        self._log.warning(text, key=("delivery", channel.receiver.partition("/")[0], type(error)))
+        key = ("delivery", channel.receiver.partition("/")[0], type(error))
+        self._log.warning(text, key=key, actor=channel.receiver)
 
         def resume() -> None:
             self._work.discard(handle)

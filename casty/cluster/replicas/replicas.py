@@ -8,6 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from casty.base.exceptions import for_log, line_of
+from casty.base.logs import logger_of
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
 from casty.cluster.remote.messaging import RemoteMessaging
@@ -20,7 +21,7 @@ from casty.errors import CastyError
 from casty.runtime.delivery import Delivery
 from casty.runtime.message_types import class_name
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 
 class Replicas:
@@ -82,4 +83,7 @@ class Replicas:
         if logger.isEnabledFor(level):
             text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
             kind = type(message).__qualname__
-            logger.log(level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error))
+            fields = {"node": self._node.known_as, "actor": address}
+            logger.log(
+                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
+            )

@@ -3,10 +3,10 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Final
 
+from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
@@ -21,7 +21,7 @@ from casty.replication import layout
 from casty.replication.layout import HAND_OVERS, TIME_BYTES, Call, Channel
 from casty.replication.runs import Run
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 RETURN_MILLIS: Final = 60_000
 """For so long, code that has handed over does not get the leadership back in this way."""
@@ -79,7 +79,7 @@ class Versions:
             key = _key_of(self._compatibility.checksum())
             ahead.add(Run([], writes=[[key, ahead.now.to_bytes(TIME_BYTES)]]))
             text = f"{self._node.known_as} lets {successor} lead, whose version can run this: {error}"
-            self._log.info(text, key=("hand over", successor))
+            self._log.info(text, key=("hand over", successor), actor=call.address)
         return True
 
     def report(self, ahead: Ahead, call: Call, error: UnreadableError) -> None:
@@ -90,7 +90,8 @@ class Versions:
         except NotExecutedError:
             return
         text = f"messages or timers for {call.address} wait, see `casty actors outbox`: {error}"
-        self._log.error(text, key=("unreadable", call.address.partition("/")[0], error.kind))
+        key = ("unreadable", call.address.partition("/")[0], error.kind)
+        self._log.error(text, key=key, actor=call.address)
 
     def hand_over(self) -> None:
         """Begins the transfer that `find_successor` has chosen."""

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
 from typing import Final
@@ -21,6 +20,7 @@ from casty.base import platform
 from casty.base.arguments import SECONDS_MAX
 from casty.base.containers import OrderedSet
 from casty.base.futures import fail
+from casty.base.logs import logger_of
 from casty.cluster.node.endpoint import Endpoint
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
@@ -33,7 +33,7 @@ from casty.raft.events import Role
 from casty.raft.types import ClusterId, NodeId
 from casty.replication.lease_table import LEASES, Grant
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CHECK_SECONDS: Final = 1.0
 """How often a holder looks at the clock: its timers stand still while the computer is suspended."""

@@ -8,7 +8,6 @@ next node spawns one at once.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from functools import partial
@@ -16,6 +15,7 @@ from typing import Any, Final
 
 from casty.actor import Actor, ActorRef, Supervision, Terminated
 from casty.base.exceptions import text_of
+from casty.base.logs import logger_of
 from casty.cluster.node.node import Node
 from casty.cluster.remote.messaging import RemoteMessaging
 from casty.cluster.services.leases import Lease, NodeLeases
@@ -33,7 +33,7 @@ from casty.errors import (
 from casty.raft.types import NodeId
 from casty.runtime.cell import Cell
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 CANCELS: Final = 32
 """How often an actor is cancelled that does not stop: each time after a quarter of the rest of its lease.
@@ -142,12 +142,14 @@ class Singletons:
                     await self._serve(name, partial(make, lease), lease, supervision)
             except LeaseLostError as error:
                 if not self._node.registry.is_closed:
-                    logger.warning("singleton %s was stopped on node %s: %s", name, self._node.known_as, error)
+                    text = "singleton %s was stopped on node %s: %s"
+                    logger.warning(text, name, self._node.known_as, error, extra={"actor": name})
                 continue
             except (StorageError, SystemStoppedError):
                 return
             except CastyError as error:
-                logger.warning("node %s did not get singleton %s: %s", self._node.known_as, name, error)
+                text = "node %s did not get singleton %s: %s"
+                logger.warning(text, self._node.known_as, name, error, extra={"actor": name})
             await asyncio.sleep(duration)  # the actor has ended here, so another node goes first
 
     async def _serve(
@@ -175,10 +177,12 @@ class Singletons:
         except ActorStartError as error:
             self._log_failed_start(name, error)
         else:
-            logger.info("node %s runs singleton %s (token %d)", self._node.known_as, name, lease.token)
+            text = "node %s runs singleton %s (token %d)"
+            logger.info(text, self._node.known_as, name, lease.token, extra={"actor": name})
 
     def _log_failed_start(self, name: str, error: Exception) -> None:
-        logger.error("singleton %s did not start on node %s: %s", name, self._node.known_as, text_of(error))
+        text = "singleton %s did not start on node %s: %s"
+        logger.error(text, name, self._node.known_as, text_of(error), extra={"actor": name})
 
     async def _stop(self, cell: Cell, lease: Lease) -> None:
         """Stops the actor before the lease ends. If it has ended, because this process was stopped, at once.
@@ -199,7 +203,7 @@ class Singletons:
             text = (
                 "singleton %s cannot be stopped on node %s, and its lease has ended: another node may run one"
             )
-            logger.error(text, cell.ref.address, self._node.known_as)
+            logger.error(text, cell.ref.address, self._node.known_as, extra={"actor": cell.ref.address})
         await stopped
 
     # ------------------------------------------------------------------------------------------------- messages

@@ -1,0 +1,90 @@
+"""The fields `node`, `actor` and `peer` of log records (docs/operations/tracing.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import Actor, ActorFailedError, Context, ReplicatedActor, ReplicatedContext
+from casty.base import platform
+from casty.base.logs import current_node
+from casty.testing import Cluster
+from casty.testing.sim.process import Process
+from tests.cluster import harness
+from tests.support import ROOT
+
+
+class Failing(Actor[str]):
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        raise KeyError(msg)
+
+
+class Refusing(ReplicatedActor[str]):
+    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+        raise KeyError(msg)
+
+
+def fields(caplog: pytest.LogCaptureFixture, text: str = "") -> set[tuple[Any, ...]]:
+    """Node, actor and peer of Casty's records with that text."""
+    records = [each for each in caplog.records if each.name.startswith("casty.") and text in each.getMessage()]
+    return {tuple(vars(record)[name] for name in ("node", "actor", "peer")) for record in records}
+
+
+def test_every_logger_adds_the_fields() -> None:
+    """Use `logger_of`. The simulator only listens."""
+    users = {path.name for path in (ROOT / "casty").rglob("*.py") if "getLogger(" in path.read_text()}
+    assert users == {"logs.py", "computers.py"}
+
+
+async def test_each_record_names_the_node_that_wrote_it(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The simulator knows which computer runs."""
+    writers: set[tuple[str, str]] = set()
+
+    def note(record: logging.LogRecord) -> bool:
+        if isinstance(process := platform.current(), Process):
+            writers.add((cluster.computers.name_of(process.host), vars(record)["node"]))
+        return True
+
+    with caplog.at_level(logging.DEBUG, "casty"), caplog.filtering(note):  # type: ignore[arg-type]
+        await cluster.start(3, lambda system: system.replicate("shop", Refusing))
+        leader = await cluster.leader()
+        async with cluster.connect() as client:
+            with suppress(ActorFailedError):
+                await client.ref("shop/1", Refusing).ask("buy")
+        cluster.partition([leader], cluster.systems.keys() - {leader})
+        await asyncio.sleep(30)
+        cluster.heal()
+        await cluster.kill("n1")
+        await cluster.restart("n1")
+        await cluster.restart("n2")
+    assert writers == {("n1", "n1"), ("n2", "n2"), ("n3", "n3"), ("test", "test"), ("test", "client")}
+    assert fields(caplog, "failed in receive") == {(leader, "shop/1", None)}
+    assert fields(caplog, "follows") >= {("client", None, leader)}
+    assert {(node, peer) for node, _, peer in fields(caplog)} >= {("n1", "n2"), ("n2", "n3"), ("n3", "test")}
+
+
+@pytest.mark.event_loops
+async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixture, tmp_path: Path) -> None:
+    """With real sockets and threads."""
+    caplog.set_level(logging.DEBUG, "casty")
+    async with (
+        harness.node(size=1, node_id="a", persistence_dir=tmp_path) as a,
+        harness.client(a, node_id="b") as b,
+    ):
+        assert current_node.get()() is None
+        await harness.meshed(a, b)
+        await a.spawn(Failing, name="shop")
+        with suppress(ActorFailedError):
+            await (await b.lookup("shop")).ask("buy")
+    assert fields(caplog, "created store") == {("a", None, None)}
+    assert fields(caplog, "listens on") == {("a", None, None), ("b", None, None)}
+    assert fields(caplog, "KeyError") == {("a", "shop", None)}
+    assert {("a", None, "b"), ("b", None, "a")} <= fields(caplog)
+    assert all(node in ("a", "b") and node != peer for node, _, peer in fields(caplog))
