@@ -10,13 +10,14 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, ActorFailedError, Context, ReplicatedActor, ReplicatedContext
+from casty import Actor, ActorFailedError, ActorSystem, Context, ReplicatedActor, ReplicatedContext
 from casty.base import platform
 from casty.base.logs import current_node
 from casty.testing import Cluster
 from casty.testing.sim.process import Process
 from tests.cluster import harness
-from tests.support import ROOT
+from tests.project.test_docs import blocks, namespace
+from tests.support import DOCS, ROOT
 
 
 class Failing(Actor[str]):
@@ -88,3 +89,16 @@ async def test_nodes_in_one_task_keep_their_names(caplog: pytest.LogCaptureFixtu
     assert fields(caplog, "KeyError") == {("a", "shop", None)}
     assert {("a", None, "b"), ("b", None, "a")} <= fields(caplog)
     assert all(node in ("a", "b") and node != peer for node, _, peer in fields(caplog))
+
+
+async def test_the_format_of_the_page_fits_all_records(capsys: pytest.CaptureFixture[str]) -> None:
+    handler = namespace(blocks((DOCS / "operations" / "tracing.md").read_text())["fields"][0])["handler"]
+    try:
+        logging.getLogger("shop").warning("sold out")
+        async with ActorSystem() as system:
+            await (await system.spawn(Failing, name="shop")).send("buy")
+    finally:
+        logging.getLogger().removeHandler(handler)
+    first, second, *_ = capsys.readouterr().err.splitlines()
+    assert first == "WARNING node=None actor=None peer=None sold out"
+    assert second.startswith("ERROR node=None actor=shop peer=None actor shop ")

@@ -12,6 +12,7 @@ variable that had no value, the actor continues in a new task with a new context
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar, Token
@@ -32,12 +33,27 @@ _tokens: ContextVar[tuple[Token[Any], ...]] = ContextVar("casty.tokens", default
 """What the current actor needs to take back the values of its last message."""
 
 
+class Instrumentation(ABC):
+    """An interceptor of Casty's own. It brings its variables with it, and also surrounds `execute`."""
+
+    variables: tuple[ContextVar[Any], ...]
+
+    @abstractmethod
+    def __call__(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[None]:
+        """See `Interceptor`."""
+
+    @abstractmethod
+    def around_execute(self, operation: str, machine: str, kind: type | None) -> AbstractContextManager[None]:
+        """Surrounds `execute` with a command of that class, or `execute_many`."""
+
+
 class Tracing:
     """What one system knows about it."""
 
     def __init__(self, variables: tuple[ContextVar[Any], ...], interceptor: Interceptor | None) -> None:
         self.variables = variables
         self._interceptor = interceptor
+        self.instrumentation = interceptor if isinstance(interceptor, Instrumentation) else None
         self.sender: Values = ()
         """The values of the message that was taken from a mailbox last. Valid until its `receive` begins."""
 
@@ -155,7 +171,7 @@ def tracing_of(context: Iterable[ContextVar[Any]], interceptor: Interceptor | No
     Raises TypeError if `context` contains anything but ContextVars or `interceptor` cannot be called, and
     ValueError if two variables have the same name.
     """
-    variables = tuple(context)
+    variables = (*context, *(interceptor.variables if isinstance(interceptor, Instrumentation) else ()))
     for variable in cast("tuple[object, ...]", variables):
         if not isinstance(variable, ContextVar):
             msg = f"context must contain ContextVar objects, not {shown_value(variable)}"

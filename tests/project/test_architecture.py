@@ -51,6 +51,7 @@ LAYERS = (
     {"casty.cluster"},
     {"casty.client", "casty.metrics"},
     {"casty"},
+    {"casty.otel"},
     {"casty.cli.exit_status"},
     {"casty.cli.arguments"},
     {"casty.cli.node"},

@@ -5,10 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from hashlib import pbkdf2_hmac
 from typing import Any
@@ -131,44 +128,6 @@ async def context() -> None:
     finally:
         logging.getLogger("shop").removeHandler(handler)
     assert lines == ["4bf9: sold out"]
-
-
-class Telemetry:
-    """Stands for the package `opentelemetry`, as far as the page uses it."""
-
-    def __init__(self) -> None:
-        self.propagate = self.trace = self
-        self.spans: list[tuple[str, str | None]] = []
-        self._current: ContextVar[str | None] = ContextVar("span", default=None)
-
-    def get_tracer(self, name: str) -> Telemetry:
-        return self
-
-    def inject(self, carrier: dict[str, str]) -> None:
-        carrier["traceparent"] = self._current.get() or ""
-
-    def extract(self, carrier: dict[str, str]) -> str | None:
-        return carrier.get("traceparent")
-
-    @contextmanager
-    def start_as_current_span(
-        self, name: str, context: str | None, attributes: dict[str, str]
-    ) -> Generator[None]:
-        self.spans.append((name, context or self._current.get()))
-        token = self._current.set(name)
-        yield
-        self._current.reset(token)
-
-
-@of_block
-async def spans() -> None:
-    """The span of the actor continues that of the asker."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setitem(sys.modules, "opentelemetry", telemetry := Telemetry())
-        names = code("spans")
-    async with names["create_traced_system"]() as system:
-        assert await (await system.spawn(Counter)).ask(Add(1)) == 1
-    assert telemetry.spans == [("ask Add", None), ("receive Add", "ask Add")]
 
 
 @dataclass(frozen=True)

@@ -52,12 +52,16 @@ class LogClient:
         self._sender = sender
         self._commands = commands
         self._results = results
+        self._spans = None if endpoint.tracing is None else endpoint.tracing.instrumentation
         self.session = SessionClient(self)
         leader.observers.append(self._follow_leader)
         endpoint.on_tick(self.session.acknowledge)
 
-    async def execute(self, command: object, machine: str, seconds: float) -> Any:
+    async def execute(self, command: object, machine: str, seconds: float, *, has_span: bool = False) -> Any:
         """See `LogReplicationMixin.execute`."""
+        if self._spans is not None and not has_span and not machine.startswith("$"):
+            with self._spans.around_execute("execute", machine, type(command)):
+                return await self.execute(command, machine, seconds, has_span=True)
         data = self.encode(command, machine)
         await self.admit("execute()")
         outcome: asyncio.Future[Applied] = self._endpoint.loop.create_future()
@@ -66,6 +70,12 @@ class LogClient:
 
     async def execute_many(self, commands: Iterable[object], machine: str, seconds: float) -> list[Any]:
         """See `LogReplicationMixin.execute_many`."""
+        if self._spans is None:
+            return await self._execute_many(commands, machine, seconds)
+        with self._spans.around_execute("execute_many", machine, None):
+            return await self._execute_many(commands, machine, seconds)
+
+    async def _execute_many(self, commands: Iterable[object], machine: str, seconds: float) -> list[Any]:
         await self.admit("execute()")
         loop, session = self._endpoint.loop, self.session
         deadline, calls = loop.time() + seconds, list[tuple[Command | None, asyncio.Future[Applied]]]()

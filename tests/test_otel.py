@@ -1,0 +1,271 @@
+"""`casty.otel` with the real SDK (docs/operations/tracing.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib
+import sys
+from collections.abc import Iterator
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from opentelemetry import baggage, context, trace
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from casty import (
+    Actor,
+    ActorFailedError,
+    ActorSystem,
+    Context,
+    DistributedActorSystem,
+    LogPosition,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    StateMachine,
+)
+from casty.cluster.system import parts_of
+from casty.otel import Spans
+from casty.testing import Cluster
+from tests.project.test_docs import blocks, namespace
+from tests.support import DOCS
+
+
+class Traces:
+    def __init__(self) -> None:
+        self._exporter, self.provider = InMemorySpanExporter(), TracerProvider(shutdown_on_exit=False)
+        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.spans = Spans(self.provider)
+        self.span = self.provider.get_tracer("test").start_as_current_span
+
+    def named(self, name: str) -> ReadableSpan:
+        (span,) = (span for span in self._exporter.get_finished_spans() if span.name == name)
+        return span
+
+    def paths(self) -> list[str]:
+        """For each span without children, the names from the root of its trace to it."""
+        spans = {(s.context.trace_id, s.context.span_id): s for s in self._exporter.get_finished_spans()}
+        parents = {key: (key[0], span.parent.span_id) for key, span in spans.items() if span.parent}
+
+        def path(key: tuple[int, int]) -> str:
+            return (f"{path(parents[key])} > " if key in parents else "") + spans[key].name
+
+        return sorted(path(key) for key in spans.keys() - parents.values())
+
+
+@pytest.fixture
+def traces(caplog: pytest.LogCaptureFixture) -> Iterator[Traces]:
+    yield Traces()
+    assert [record for record in caplog.get_records("call") if record.name.startswith("opentelemetry")] == []
+
+
+@dataclass(frozen=True)
+class Pay(Request[None]):
+    notify: str
+
+
+@dataclass(frozen=True)
+class Count(Query[int]):
+    pass
+
+
+class Account(ReplicatedActor[Pay | Count]):
+    def __init__(self) -> None:
+        self.count = 0
+
+    async def receive(self, msg: Pay | Count, ctx: ReplicatedContext[Pay | Count]) -> None:
+        if isinstance(msg, Count):
+            ctx.reply(self.count)
+        else:
+            self.count += 1
+            await ctx.ref(msg.notify).send("paid" if msg.notify == "mail" else Pay("mail"))
+
+
+class Mail(Actor[str]):
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        if msg == "fail":
+            raise KeyError(msg)
+        ctx.reply(baggage.get_baggage("tenant"))
+
+
+class Stock(StateMachine[int, int]):
+    def apply(self, command: int, at: LogPosition) -> int:
+        return command
+
+    def snapshot(self) -> bytes:
+        return b""
+
+    def restore(self, data: bytes) -> None:
+        pass
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("account", Account)
+    system.replicate("stock", Stock())
+
+
+async def spawn_mail(system: DistributedActorSystem) -> None:
+    await system.spawn(Mail, name="mail")
+
+
+PAYMENT = "account/{key} > process account/{key} > process account/{key} > process mail"
+
+
+@pytest.mark.parametrize("caller", ["leader", "follower", "client"])
+async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces: Traces, caller: str) -> None:
+    """Each step has one span, although three members apply it and one replays it."""
+    await cluster.start(3, setup, interceptor=traces.spans)
+    leader = await cluster.leader()
+    follower, host = sorted(cluster.systems.keys() - {leader})
+    await cluster.run_on(host, spawn_mail)
+
+    async def request(system: Any) -> None:
+        if caller == "client":
+            mail, account = system.ref("mail", Mail), system.ref("account/1", Account)
+        else:
+            mail, account = await system.lookup("mail"), await system.lookup("account/1")
+        async with system.lease("no span"):
+            token = context.attach(baggage.set_baggage("tenant", "ann"))
+            with traces.span("request"):
+                assert await mail.ask("hello") == "ann"
+                await mail.send("hello")
+                await account.ask(Pay("account/2"))
+                await account.send(Pay("account/2"))
+                assert await account.ask(Count()) == 2
+                assert await system.execute(1, to="stock") == 1
+                assert await system.execute_many(iter([2, 3]), to="stock") == [2, 3]
+            context.detach(token)
+
+    if caller == "client":
+        async with cluster.connect(interceptor=traces.spans) as client:
+            await request(client)
+    else:
+        await cluster.run_on(leader if caller == "leader" else follower, request)
+    await asyncio.sleep(2)
+    await cluster.restart(follower)
+    assert traces.paths() == [
+        "request > ask account/{key} > process account/{key}",
+        f"request > ask {PAYMENT}",
+        "request > ask mail > process mail",
+        "request > execute stock",
+        "request > execute_many stock",
+        f"request > send {PAYMENT}",
+        "request > send mail > process mail",
+    ]
+    assert traces.named("execute stock").kind is trace.SpanKind.CLIENT
+
+
+async def test_the_outbox_keeps_the_trace_for_the_next_leader(cluster: Cluster, traces: Traces) -> None:
+    await cluster.start(3, setup, interceptor=traces.spans)
+    async with cluster.connect(interceptor=traces.spans) as client:
+        await client.ref("account/1", Account).ask(Pay("account/2"))
+    await asyncio.sleep(2)
+    await cluster.kill(await cluster.leader())
+    await cluster.run_on(min(cluster.systems), spawn_mail)
+    await asyncio.sleep(30)
+    assert traces.paths() == [f"ask {PAYMENT}"]
+
+
+async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, traces: Traces) -> None:
+    """The outbox holds contexts, which a member without `Spans` stores like any other."""
+    await cluster.start(3, setup, interceptor=traces.spans)
+    async with cluster.connect(interceptor=traces.spans) as client:
+        account = client.ref("account/1", Account)
+        await account.ask(Pay("mail"))
+        del cluster.computers._options["interceptor"]  # for the next starts
+        for name in ("n1", "n2", "n3"):
+            await cluster.restart(name)
+            await account.ask(Pay("mail"))
+            await asyncio.sleep(1)
+            stores = [parts_of(each).raft_host.applier.machines.actors for each in cluster.systems.values()]
+            first, second, third = (list(store.data.items(b"", b"\xff")) for store in stores)
+            assert first == second == third
+            assert any(b"traceparent" in value for _, value in first)
+        assert await account.ask(Count()) == 4
+    assert "ask account/{key}" in traces.paths()
+    assert "ask account/{key} > process account/{key}" in traces.paths()
+
+
+def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
+    """So the garbage collector ends a task whose event loop is closed."""
+
+    async def call() -> None:
+        with traces.spans.around_execute("execute", "", int):
+            await asyncio.sleep(0)
+
+    begun = call()
+    copy_context().run(begun.send, None)
+    begun.close()
+    assert traces.paths() == []
+
+
+@pytest.mark.parametrize("sent", [7, {"traceparent": 7, 7: ""}, {"traceparent": "00-wrong", "baggage": [1]}])
+async def test_a_wrong_context_costs_no_message(cluster: Cluster, traces: Traces, sent: object) -> None:
+    await cluster.start(1, spawn_mail, interceptor=traces.spans)
+    variable = ContextVar[object]("opentelemetry")
+    variable.set(sent)
+    async with cluster.connect(context=[variable]) as client:
+        assert await client.ref("mail", Mail).ask("hello") is None
+    assert traces.paths() == ["process mail"]
+
+
+async def test_spans_follow_the_conventions_for_messaging(traces: Traces) -> None:
+    async with ActorSystem(interceptor=traces.spans) as system:
+        await (await system.spawn(Mail)).send("hello")
+        with pytest.raises(ActorFailedError):
+            await (await system.spawn(Mail, name="mail/7")).ask("fail")
+    assert traces.paths() == ["ask mail/{key} > process mail/{key}", "send > process"]
+    asked, processed = traces.named("ask mail/{key}"), traces.named("process mail/{key}")
+    assert (asked.kind, processed.kind) == (trace.SpanKind.PRODUCER, trace.SpanKind.CONSUMER)
+    assert asked.status.status_code is processed.status.status_code is trace.StatusCode.ERROR
+    assert [event.name for event in processed.events] == ["exception"]
+    assert processed.attributes == {
+        "messaging.system": "casty",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": "mail/7",
+        "messaging.destination.template": "mail/{key}",
+        "casty.message.type": "str",
+        "error.type": "KeyError",
+    }
+    sent = traces.named("send").attributes or {}
+    assert (sent["messaging.operation.type"], sent["messaging.destination.anonymous"]) == ("send", True)
+
+
+async def test_a_timer_does_not_join_the_trace_of_the_spawner(traces: Traces) -> None:
+    fired = asyncio.Event()
+
+    class Clock(Actor[str]):
+        async def on_start(self) -> None:
+            self.context.send_after(0, "tick")
+
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            with traces.span("own"):
+                fired.set()
+
+    async with ActorSystem(interceptor=traces.spans) as system:
+        with traces.span("start"):
+            await system.spawn(Clock, name="clock")
+        await fired.wait()
+    assert traces.paths() == ["process clock > own", "start"]
+
+
+async def test_the_page_uses_the_global_provider(traces: Traces, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: traces.provider)
+    page = blocks((DOCS / "operations" / "tracing.md").read_text())
+    assert page.keys() == {"spans", "fields"}  # test_log_fields.py runs the other block
+    async with namespace(page["spans"][0])["create_system"]() as system:
+        await (await system.spawn(Mail, name="mail")).ask("hello")
+    assert traces.paths() == ["ask mail > process mail"]
+
+
+def test_without_the_extra_the_error_names_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(sys.modules, "casty.otel")
+    monkeypatch.setitem(sys.modules, "opentelemetry", None)
+    with pytest.raises(ModuleNotFoundError, match=r"pip install 'casty\[otel\]'"):
+        importlib.import_module("casty.otel")
