@@ -17,6 +17,7 @@ CastyError
 ├── MessageTooLargeError          larger than one frame (also ValueError); nothing was sent
 ├── ProtocolError                 the peer broke a rule of the specification (also ValueError)
 ├── HandshakeError                the seeds refused this node, or its data is stale (also ConnectionError)
+├── NotPermittedError             the role in the caller's certificate does not allow it; nothing was done
 ├── OverloadedError               the leader has too much to do; nothing was appended, try later
 ├── ChangeRefusedError            the members or the leader did not change; the text gives the reason
 ├── NotExecutedError              no leader took the command or read; it has no effect (also TimeoutError)
@@ -145,6 +146,11 @@ class HandshakeError(CastyError, ConnectionError):
     says what to do. `wait_ready()` raises it, and the text gives the reason for each peer. A wrong option on
     one of the nodes is the usual cause. The node keeps dialling, and `wait_ready()` may be called again.
     """
+
+
+class NotPermittedError(CastyError):
+    """The role in the caller's certificate does not allow the call; the text names the one that does. Nothing
+    was done."""
 
 
 class OverloadedError(CastyError):

@@ -328,6 +328,7 @@ ERROR_CLOSES: Final[Mapping[str, bool]] = MappingProxyType(
         "SELF_CONNECTION": True,
         "IDENTITY_CHANGED": True,
         "CERTIFICATE_MISMATCH": True,
+        "FRAME_NOT_PERMITTED": False,
         "NOT_A_MEMBER": False,
         "COMMITTED_CONFLICT": False,
         "TWO_LEADERS": False,
@@ -397,6 +398,7 @@ ASK_HANDLED: Final[Mapping[str, str]] = MappingProxyType(
         "MAILBOX_FULL": "no",
         "UNKNOWN_TYPE": "no",
         "BAD_MESSAGE": "no",
+        "NOT_PERMITTED": "no",
         "BAD_REPLY": "yes",
         "REPLY_TOO_LARGE": "yes",
     }

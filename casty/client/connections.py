@@ -153,7 +153,12 @@ class Connections:
     def check(self) -> None:
         """Pings silent members and looks for the leader, now and then regularly."""
         now = self._endpoint.loop.time()
+        if self._certificates is not None:
+            self._certificates.check()
         for connection, place in list(self._connected.items()):
+            if self._certificates is not None and (why := self._certificates.distrust(connection.caller)):
+                self._note_trouble(place, f"this client leaves {place.address}: {why}", False)
+                connection.abort()
             connection.out.check_progress()
             is_awaited = connection.pinged_at is not None or connection.hello is None
             place.silent_checks = place.silent_checks + 1 if is_awaited else 0

@@ -13,6 +13,7 @@ from casty.base import platform
 from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
 from casty.cluster.network.mesh import Mesh
+from casty.cluster.network.roles import is_open
 from casty.cluster.network.tls import TLS
 from casty.cluster.node.address import Address
 from casty.cluster.node.node import Node
@@ -70,6 +71,7 @@ class Parts:
 
     def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
         self.types = types
+        self._has_roles = tls is not None
         values = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref)
         commands = ValueCodec(
             CommonTypes(types),
@@ -119,6 +121,8 @@ class Parts:
         )
 
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
+        if self._has_roles and not is_open(address):
+            address = f"@{address[1:]}"  # it leads nowhere, so a client cannot make an actor call `$cluster`
         is_replicated = node_id == EVERY_MEMBER
         if current.get() is not None:
             return OutboxRef(address, None if is_replicated else node_id, is_replicated=is_replicated)

@@ -328,6 +328,7 @@ ERROR_CLOSES: Final[Mapping[str, bool]] = MappingProxyType(
         "SELF_CONNECTION": True,
         "IDENTITY_CHANGED": True,
         "CERTIFICATE_MISMATCH": True,
+        "FRAME_NOT_PERMITTED": False,
         "NOT_A_MEMBER": False,
         "COMMITTED_CONFLICT": False,
         "TWO_LEADERS": False,
@@ -345,6 +346,7 @@ ASK_ERRORS: Final[Mapping[str, str]] = MappingProxyType(
         "MAILBOX_FULL": "MailboxFullError",
         "UNKNOWN_TYPE": "UnknownTypeError",
         "BAD_MESSAGE": "SerializationError",
+        "NOT_PERMITTED": "NotPermittedError",
         "BAD_REPLY": "SerializationError",
         "REPLY_TOO_LARGE": "MessageTooLargeError",
     }

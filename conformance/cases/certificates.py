@@ -1,4 +1,4 @@
-"""Cases for TLS: a node ignores peers without TLS or without a valid certificate (T-04 … T-06, T-12)."""
+"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12, T-13)."""
 
 from __future__ import annotations
 
@@ -164,3 +164,28 @@ async def _offer(env: CaseEnv, name: str, listening: socket.socket) -> None:
         return
     transport.close()
     raise ExpectationFailed(expected, "a complete handshake")
+
+
+@case("T-13", "HELLO-14", "HELLO-15", harm=Harm.SECURITY, capabilities=("mtls", "roles"))
+async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
+    """A certificate with the role client allows no hello of a member, no Raft frame and no change of members.
+
+    given: n1 has a certificate and follows n2 in term 1
+    when: n4 shows a client's certificate and says hello as a member. Then it says hello as no member, sends
+        AppendEntries of term 9, and asks $cluster for a change
+    expect: n1 refuses the first hello. It answers the frame with FRAME_NOT_PERMITTED and the ask with
+        NOT_PERMITTED, and still follows n2
+    why: otherwise every web worker can take over the cluster
+    """
+    scripted = await secured(env)
+    n4 = env.peer("n4")
+    n4.credentials = Credentials("client")
+    await expect_refused(scripted, n4, n4.hello(), code="CERTIFICATE_MISMATCH")
+    connection = await n4.connect(scripted.node.address, "n1")
+    connection.send(n4.hello("actor", member=False))
+    await connection.receive("PEER_LIST.hello")
+    connection.send(message("APPEND_ENTRIES_REQ", "n4", seq=1, **n4.append(9, (1, 1)).fields))
+    (await connection.receive("ERROR")).expect(code="FRAME_NOT_PERMITTED")
+    connection.send(message("ASK_REQ", "$cluster", id=1, message={"op": "change", "remove": ["n2"]}))
+    (await connection.receive("ASK_RES")).expect(code="NOT_PERMITTED")
+    await expect_follower(scripted)

@@ -14,7 +14,8 @@ from conformance.case import Level, load
 FILE_NAME: Final = "reading.md"
 CORE, SHOULD, UNCHECKED, BACKGROUND = "core", "SHOULD", "unchecked", "background"
 _PARTS: Final = (
-    CORE, "snapshot", "reads", "sessions", "replicas", "members", "actors", "light", "skip", "mtls", "tls"
+    CORE, "snapshot", "reads", "sessions", "replicas", "members", "actors", "light", "skip",
+    "mtls", "roles", "tls",
 )  # fmt: skip
 """A case is in the last part whose capability it needs."""
 _OBSERVING: Final = {"introspect", "prevote", "checkquorum"}
@@ -31,6 +32,7 @@ _PAGES: Final = {
 """The part that the prose of each page belongs to."""
 _SECTIONS: Final = {
     ("cluster.md", "Light clients"): "light",
+    ("cluster.md", "Roles"): "roles",
     ("messaging.md", "Watches, groups and spawns"): "actors",
     ("raft.md", "Reads"): "reads",
     ("raft.md", "Snapshots"): "snapshot",

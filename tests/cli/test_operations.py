@@ -135,9 +135,9 @@ async def test_the_commands_use_tls(tmp_path: Path) -> None:
     async with node(tmp_path, *ALONE, *options("n1"), "--tls-check-node-id") as n1:
         await n1.ready()
         own = options("me")
-        assert (await casty_until(0, "status", n1.listen, *own, "--node-id", "me")).err == ""
+        assert (await casty_until(0, "status", n1.listen, *own)).err == ""
         for arguments, status, text in (
-            (own, 69, "the certificate"),
+            ((*own, "--node-id", "other"), 69, "the certificate"),
             ((), 69, "TLS"),
             (own[:2], 64, "tls_key, tls_ca missing"),
         ):

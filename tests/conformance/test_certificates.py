@@ -16,6 +16,7 @@ NAMES = {
     "n1": "n1",
     "n2": "n2",
     "n3": "n3",
+    "client": "n3",
     "wrong-authority": "n3",
     "expired": "n3",
     "not-yet-valid": "n3",

@@ -33,7 +33,7 @@ from tests.support import DOCS, ROOT, run
 from tests.testing.test_backups import make_backup, version
 
 README = (ROOT / "README.md").read_text()
-GUIDE = (DOCS / "guides" / "guide.md").read_text() + PAGE.read_text()
+GUIDE = "".join(page.read_text() for page in (DOCS / "guides/guide.md", PAGE, DOCS / "operations/security.md"))
 
 BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
 
@@ -374,7 +374,7 @@ async def guide_skip() -> None:
 async def guide_tls() -> None:
     names = namespace(blocks(GUIDE)["tls"][0])
     system = names["secured"]("127.0.0.1", [])
-    assert system._parts.mesh._tls.cert.name == "node.pem"
+    assert system._parts.mesh._tls.cert.name == "n1.pem"
 
 
 def in_virtual_time(before: str, name: str, test: str) -> None:

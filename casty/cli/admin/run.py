@@ -18,10 +18,12 @@ from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.monitoring.report import Report, Status, several_clusters
+from casty.cluster.network.tls import Certificates
 from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
+from casty.wire.schema import is_node_id
 from casty_console import complain
 
 FIND_ATTEMPTS = 5
@@ -69,12 +71,15 @@ def _options(arguments: argparse.Namespace) -> str:
 
 
 def _client(arguments: argparse.Namespace, settings: Settings, seeds: Sequence[str]) -> DistributedActorSystem:
-    """A node that only asks others."""
+    """A node that only asks others. Its id begins with the name in its certificate (spec HELLO-9)."""
+    name = Certificates(settings.tls, lambda text, is_trouble: None).name if settings.tls is not None else ""
+    number = f"{platform.current().random.getrandbits(32):08x}"
+    own = f"{name}:{number}" if name and is_node_id(f"{name}:{number}") else f"operator-{number}"
     return DistributedActorSystem(
         "127.0.0.1",
         0,
         seeds,
-        node_id=arguments.node_id or f"operator-{platform.current().random.getrandbits(32):08x}",
+        node_id=arguments.node_id or own,
         advertise=NOWHERE,
         cluster=settings.cluster,
         member=False,

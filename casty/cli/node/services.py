@@ -38,6 +38,7 @@ CAPABILITIES = (
     "light",
     "tls",
     "mtls",
+    "roles",
 )
 """The optional capabilities that the node reports."""
 

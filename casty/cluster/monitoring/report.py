@@ -41,6 +41,7 @@ class State(StrEnum):
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
     SKEWED = "has a wrong clock"
+    EXPIRING = "needs a new certificate"
 
 
 GONE: Final = frozenset({State.AWAY, State.FAILED, State.LOST})
@@ -171,6 +172,7 @@ class Report:
             State.DAMAGED: status.get("damage"),
             State.UNSAVED: status.get("snapshot_failure"),
             State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
+            State.EXPIRING: status.get("expiring"),
         }
         return [state for state, is_so in found.items() if is_so]
 
@@ -441,6 +443,8 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.SKEWED:
             way = "ahead of" if status["skew"] > 0 else "behind"
             return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Set it."
+        case State.EXPIRING:
+            return f"It {status['expiring']}. Replace the files; it needs no restart: casty certificates --help"
         case _:
             return None
 

@@ -11,12 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import re
+import ssl
+import sys
 from typing import Any, Protocol, cast
 
 from casty.base import descriptors
 from casty.base.logs import Fields, Subject, logger_of
 from casty.cluster.network.address_book import Dial
+from casty.cluster.network.roles import MEMBER
 from casty.cluster.network.send_queue import HIGH_WATER, SendQueue
+from casty.cluster.network.x509 import Caller, read_der
 from casty.cluster.node.address import Address
 from casty.errors import ProtocolError
 from casty.raft.types import ClusterId, NodeId, ServerId
@@ -80,6 +84,10 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.node_id = NodeId("")
         self.server: ServerId | None = None
         """None before the hello, and for a light client."""
+        self.caller: Caller | None = None
+        """Set by `identify`, like `role`; None without TLS."""
+        self.role = MEMBER
+        """Without TLS, every peer may do everything."""
         self.heard_at = 0.0
         """When bytes last arrived, on the loop's clock."""
         self.pinged_at: float | None = None
@@ -233,6 +241,23 @@ class Connection(asyncio.BufferedProtocol, Subject):
         if self._transport is None:
             return None
         return cast("dict[str, Any] | None", self._transport.get_extra_info("peercert"))
+
+    def identify(self) -> Caller:
+        """Reads the peer's certificate under TLS. Raises ProtocolError if the handshake has verified none."""
+        assert self._transport is not None, "a hello has arrived"
+        tls = self._transport.get_extra_info("ssl_object")
+        if sys.version_info >= (3, 13):
+            chain: list[bytes] = [] if tls.session_reused else tls.get_verified_chain()
+        else:
+            found: Any = tls._sslobj.get_verified_chain() or ()
+            chain = [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in found]
+        try:
+            self.caller = Caller.of([read_der(each) for each in chain])
+        except (ValueError, IndexError):
+            text = "the certificate cannot be read, or the TLS session was resumed"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text) from None
+        self.role = self.caller.role
+        return self.caller
 
     # -------------------------------------------------------------------- asyncio.BufferedProtocol's methods
 

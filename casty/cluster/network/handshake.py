@@ -9,6 +9,7 @@ from typing import Protocol
 
 from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
+from casty.cluster.network.roles import MEMBER
 from casty.cluster.network.routes import Routes
 from casty.cluster.network.tls import TLS, certificate_names
 from casty.cluster.node.address import Address, parse_address
@@ -96,10 +97,15 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
 
 
 def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
-    """Raises ProtocolError if the peer's certificate must name its node id, and does not (spec HELLO-9)."""
-    if tls is not None and tls.check_node_id:
+    """Raises ProtocolError if the peer's certificate does not allow its hello (spec HELLO-9, HELLO-14)."""
+    if tls is None:
+        return
+    caller = connection.identify()
+    if hello.member and caller.role < MEMBER:
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", f"a member {caller.lacks(MEMBER)}")
+    if tls.check_node_id:
         names = certificate_names(connection.certificate)
-        if hello.node_id not in names:
+        if hello.node_id not in names and (hello.member or hello.node_id.rpartition(":")[0] not in names):
             text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
 
@@ -202,19 +208,32 @@ class Handshakes:
         """
         hello = self._node.wire.decode_hello(frame)
         rejection = check_hello(hello, self._node.identity, self._cluster.cluster_id)
+        if rejection is None or rejection.code == "NODE_ID_IN_USE":  # a client must not pass for a twin
+            check_certificate(self._tls, connection, hello)
+            self._check_claim(connection, hello)
         if rejection is not None:
             if rejection.code == "SELF_CONNECTION":
                 self._found_self(connection)
             if rejection.code == "NODE_ID_IN_USE":
                 self._routes.note_twin(connection, hello, self._node.loop.time())
             raise rejection
-        check_certificate(self._tls, connection, hello)
         if hello.light and connection.dial is None:
             self._accept(connection, hello)
             return
         hello = hello._replace(light=False)
         self._cluster.check_cluster(connection, hello)
         self._admit(connection, hello)
+
+    def _check_claim(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if the hello has the ids of a node with a higher role (spec HELLO-14)."""
+        if connection.role is MEMBER or (hello.light and connection.dial is None):
+            return
+        me = self._node.identity
+        is_taken = hello.node_id in self._cluster.member_ids or (me.member and hello.node_id == me.node_id)
+        higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
+        if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
+            text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
 
     def _found_self(self, connection: Connection) -> None:
         """Finds the dialled address that is this node's own, by the other end of the connection."""
@@ -223,6 +242,9 @@ class Handshakes:
                 self._found_own(pending.dial.address)
 
     def _admit(self, connection: Connection, hello: Hello) -> None:
+        for other in self._routes.of(hello.node_id):
+            if other.role < connection.role:  # spec HELLO-14
+                other.disown()
         incumbents = [other for other in self._routes.of(hello.node_id) if other.boot_id != hello.boot_id]
         if not all(self._cluster.is_preferred(hello, incumbent) for incumbent in incumbents):
             self._begin_id_conflict(connection, hello, incumbents)
@@ -267,6 +289,11 @@ class Handshakes:
             self._routes.note_twin(connection, hello, self._node.loop.time())
             text = f"another running node has the node id {hello.node_id}"
             self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
+            return
+        try:
+            self._check_claim(connection, hello)  # a member may have come meanwhile
+        except ProtocolError as error:
+            self._refuse(connection, error)
             return
         for incumbent in incumbents:
             incumbent.disown()

@@ -15,6 +15,7 @@ A connection passes through these steps:
 What must never happen:
 
 - a frame is handled, or anything but a hello is sent, before the peer's hello is accepted;
+- under TLS, a frame reaches its handler without passing `Gate`;
 - a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
 
 `handlers` has a function for each frame type, and `observers` hear of peers that come and go.
@@ -31,6 +32,7 @@ from casty.base.logs import logger_of
 from casty.cluster.network.address_book import LANES, AddressBook, Dial
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.dialler import Dialler, failure_of, hand_over
+from casty.cluster.network.gate import Gate
 from casty.cluster.network.handshake import (
     FAULT_CHARS_MAX,
     ClusterView,
@@ -42,6 +44,7 @@ from casty.cluster.network.handshake import (
 from casty.cluster.network.light_clients import FRAME_TYPES, LightClients
 from casty.cluster.network.listener import Listener
 from casty.cluster.network.pings import Pings
+from casty.cluster.network.roles import MEMBER, OPERATIONS
 from casty.cluster.network.routes import Routes, address_of, remove_connection
 from casty.cluster.network.tls import TLS, Certificates
 from casty.cluster.node.address import Address, parse_address
@@ -121,6 +124,7 @@ class Mesh:
         self.node = node
         self.routes = Routes()
         self.pings = Pings(node)
+        self.gate = Gate(node)
         self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
@@ -132,17 +136,18 @@ class Mesh:
         }
         """The function that handles each frame type, once the peer's hello is accepted."""
         self._tls = tls
-        self._certificates: Certificates | None = None
+        self.certificates: Certificates | None = None
         self._dialler = Dialler()
         self._dial_timer = Timer(self._dial_due)
         node.on_tick(self._tick)
+        node.on_tick(self._check_certificates)
 
     # ------------------------------------------------------------------------------- the start and the end
 
     async def listen(self, address: Address) -> Address:
         """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
         if self._tls is not None:
-            self._certificates = Certificates(self._tls, self._note_certificates)
+            self.certificates = Certificates(self._tls, self._note_certificates)
         elif not is_loopback(address.host):
             logger.warning(
                 "listening on %s without TLS: anyone who can reach it can join the cluster", address.host
@@ -150,7 +155,7 @@ class Mesh:
         self.listener = Listener(
             lambda: Connection(self),
             self._has_room_for_pending,
-            tls=self._certificates.for_accepting if self._certificates is not None else None,
+            tls=self.certificates.for_accepting if self.certificates is not None else None,
             tls_seconds=HELLO_SECONDS,
             note=lambda about, text: self._log.warning(text, key=about),
         )
@@ -186,6 +191,18 @@ class Mesh:
             await self.listener.close()
         await self.routes.close(self.clients.connections)
 
+    def _check_certificates(self) -> None:
+        """Closes the connections of peers that are no longer trusted (spec HELLO-16)."""
+        if self.certificates is None:
+            return
+        self.certificates.check()
+        for connection in [*self.routes.all(), *self.clients.connections]:
+            if not connection.is_over and (why := self.certificates.distrust(connection.caller)):
+                self.node.refused["certificate"] += 1
+                text = f"closing the connection with {connection.node_id}: {why}"
+                self._log.warning(text, key=("distrusted", why))
+                connection.abort()
+
     def _note_certificates(self, text: str, is_trouble: bool) -> None:
         if not is_trouble:
             self._log.reset("certificates")
@@ -209,7 +226,7 @@ class Mesh:
 
     async def _dial(self, dial: Dial) -> None:
         """Connects to the host's address that answers first."""
-        context = self._certificates.for_dialling() if self._certificates is not None else None
+        context = self.certificates.for_dialling() if self.certificates is not None else None
         try:
             transport = await self._dialler.connect(dial.address, CONNECT_SECONDS, context)
             hand_over(transport, Connection(self, dial))
@@ -399,7 +416,10 @@ class Mesh:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
                 text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
-            handler(connection, self.node.wire.decode(frame))
+            if connection.caller is None and frame.name not in OPERATIONS:
+                handler(connection, self.node.wire.decode(frame))
+            elif (message := self.gate.admit(connection, frame)) is not None:
+                handler(connection, message)
         except ProtocolError as fault:
             if fault.code not in KEEPS_CONNECTION:
                 raise
@@ -488,8 +508,8 @@ class Mesh:
         if connection.dial is not None and code == "SELF_CONNECTION":
             self._found_own(connection.dial.address)  # through a proxy, only the peer's ERROR shows it
         connection.close()
-        if said is None:
-            return
+        if said is None or (self._tls is not None and connection.identify().role < MEMBER):
+            return  # only a member can say that this node's data is stale
         if code == "STALE_DATA" and connection.dial is not None:
             self._on_stale_data(str(connection.dial.address), said.text)
         else:
@@ -524,6 +544,8 @@ class Mesh:
     def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
         """Ends a connection whose peer broke a rule. The node continues (spec ERROR-2, ERROR-3)."""
         where, connection.has_failed = connection.place, True
+        if fault.code == "CERTIFICATE_MISMATCH":
+            self.node.refused["role" if fault.rule == "HELLO-14" else "certificate"] += 1
         said = ErrorFrame(fault.code, fault.rule, fault.text[:FAULT_CHARS_MAX])
         peer = connection.node_id or where or "an unknown peer"
         text = f"closing the connection with {peer}: {shown_error(said)}"
@@ -576,7 +598,7 @@ class Mesh:
         """Logs a dialled connection that ended without a hello and without an ERROR."""
         if connection.has_failed or not self.address_book.lasts(dial.address) or self.node.is_ending:
             return
-        if self._certificates is not None:
+        if self.certificates is not None:
             hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:
             hint = "check that a node listens there, and that it does not use TLS"

@@ -14,6 +14,7 @@ from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.handshake import cluster_mismatch
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.network.roles import MEMBER
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.affiliation import Affiliation
@@ -175,7 +176,7 @@ class RaftPeers(MeshObserver):
             return self.followed
         routes, home = self._mesh.routes, self.home
         connection = routes.to(self._reported_leader, "actor")
-        if connection is None or connection.server is None:
+        if connection is None or connection.server is None or connection.role < MEMBER:
             return None
         if (connection.cluster_id or routes.clusters().get(connection.server)) != home:
             return None

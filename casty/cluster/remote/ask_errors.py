@@ -10,6 +10,7 @@ from casty.errors import (
     ActorStoppedError,
     CastyError,
     MailboxFullError,
+    NotPermittedError,
     ProtocolError,
     ResultLostError,
     SerializationError,
@@ -50,6 +51,8 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
             return ActorStoppedError(text)
         case "MAILBOX_FULL":
             return MailboxFullError(text)
+        case "NOT_PERMITTED":
+            return NotPermittedError(text)
         case "UNKNOWN_TYPE":
             return UnknownTypeError(text)
         case "BAD_MESSAGE":

@@ -18,6 +18,7 @@ from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.mesh import Mesh, MeshObserver
+from casty.cluster.network.roles import MEMBER, OF_MEMBERS
 from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.node.open_requests import OpenRequests
@@ -284,6 +285,9 @@ class RemoteMessaging(MeshObserver):
         if connection is None:
             await asyncio.sleep(0)  # a loop of retries must let others run
             raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
+        if connection.role < MEMBER and address in OF_MEMBERS:
+            await asyncio.sleep(0)
+            raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, which is no member")
         context = self.context.frame(node_id) if self.context is not None else b""
         ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
         if connection.out.is_busy:

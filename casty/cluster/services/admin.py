@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.actor import Context
 from casty.base.sorted_map import end_of
 from casty.base.text import shown
+from casty.cluster.network.gate import log_call
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.host import RaftHost
@@ -133,6 +134,7 @@ class LeaderCalls:
     async def call(self, request: dict[str, Any], seconds: float) -> None:
         """Raises ChangeRefusedError if nothing has changed, and CommitUncertainError if that is not known."""
         await self._node.require_running("this call")
+        log_call(ACTOR, request, "this process")
         deadline = self._node.loop.time() + seconds
         call = _Call(request, deadline, deadline - min(PAUSE_SECONDS, seconds / 2))
         try:
@@ -276,6 +278,8 @@ def status(host: RaftHost) -> dict[str, Any]:
         "skew": skew,
         "log_ahead": log_ahead,
         "stale": mesh.refusals.stale,
+        "expires": mesh.certificates and mesh.certificates.expires,
+        "expiring": mesh.certificates and mesh.certificates.warning,
         "leader": host.peers.leader_id,
         "role": "none",
         "store": identity.store_id,

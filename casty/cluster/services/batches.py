@@ -174,12 +174,14 @@ class RequestHandler(MeshObserver):
         """Raises ProtocolError if one of the requests has another form."""
         requests = [_request(item) for item in _items("REQUESTS.requests", message.requests)]
         if connection not in self._callers:
-            is_member = connection.hello is not None and connection.hello.member
-            self._callers[connection] = _Caller(self._node, connection, partial(self._begin, is_member))
+            self._callers[connection] = _Caller(self._node, connection, partial(self._begin, connection))
         self._callers[connection].take(requests)
 
-    def _begin(self, is_member: bool, request: ClientRequest, seconds: float | None, done: Done) -> None:
+    def _begin(self, connection: Connection, request: ClientRequest, seconds: float | None, done: Done) -> None:
+        is_member = connection.hello is not None and connection.hello.member
         try:
+            if connection.caller is not None:
+                self._host.mesh.gate.check_machine(connection, request.machine)
             if request.session == 0 and request.machine == REPLICAS:
                 self._query(request.command, done)
             else:

@@ -43,6 +43,7 @@ FAILURES = (
     ("MAILBOX_FULL", "", "1000 messages wait"),
     ("UNKNOWN_TYPE", "", "type 'shop.orders:Refund' is not admitted"),
     ("BAD_MESSAGE", "", "shop.orders:Order lacks its field 'id'"),
+    ("NOT_PERMITTED", "", "spawn needs the role administrator"),
     ("BAD_REPLY", "", "cannot send a value of type socket.socket"),
     ("REPLY_TOO_LARGE", "", "ASK_RES frame of 20,000,000 bytes; the limit is 16,777,216"),
 )

@@ -41,10 +41,13 @@ class Authority(NamedTuple):
     def file(self) -> Path:
         return self.directory / "ca.pem"
 
-    def issue(self, *names: str, until: datetime.datetime = NOW + DAY, common: str = "") -> TLS:
-        """A certificate for these names, with its key."""
+    def issue(
+        self, *names: str, until: datetime.datetime = NOW + 30 * DAY, common: str = "", role: str = "member"
+    ) -> TLS:
+        """A certificate for these names, with its key. An empty role is none."""
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = _name(common or names[0])
+        units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"casty-{role}")] if role else []
+        subject = x509.Name([*_name(common or names[0]), *units])
         certificate = (
             _builder(subject, self.name, key, until)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False)
@@ -80,13 +83,13 @@ def _builder(
     )
 
 
-def authority(directory: Path, name: str = "authority") -> Authority:
+def authority(directory: Path, name: str = "authority", until: datetime.datetime = NOW + 60 * DAY) -> Authority:
     """A new one, its own certificate in a file."""
     directory.mkdir(exist_ok=True)
     key = ec.generate_private_key(ec.SECP256R1())
     constraints = x509.BasicConstraints(ca=True, path_length=None)
     certificate = (
-        _builder(_name(name), _name(name), key, NOW + DAY)
+        _builder(_name(name), _name(name), key, until)
         .add_extension(constraints, critical=True)
         .sign(key, hashes.SHA256())
     )
