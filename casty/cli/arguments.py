@@ -33,6 +33,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_operations(commands.add_parser)
     _add_actors(commands.add_parser("actors", help="look at replicated actors and their outbox"))
     _add_disaster_recovery(commands.add_parser)
+    _add_certificates(commands.add_parser("certificates", help="make or renew certificates with roles"))
     return parser
 
 
@@ -151,7 +152,7 @@ def _add_connection(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--tls-key", metavar="FILE", help="key of that certificate")
     parser.add_argument("--tls-ca", metavar="FILE", help="authority that signs the nodes' certificates")
     parser.add_argument("--config", help="a JSON file with these settings, as for `casty node`")
-    parser.add_argument("--node-id", help="name for the connection, if certificates must name their node")
+    parser.add_argument("--node-id", help="name for the connection (default: the certificate's, and a number)")
 
 
 def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> None:
@@ -170,6 +171,21 @@ def _add_disaster_recovery(command: Callable[..., argparse.ArgumentParser]) -> N
     recover.add_argument("directory", help="the data directory of a node that has ended")
     recover.add_argument("--new-cluster", action="store_true", required=True, help="give up the old cluster")
     recover.add_argument("--yes", action="store_true", help="do not ask")
+
+
+def _add_certificates(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("directory", help="for all files; the first call makes it, with an authority")
+    for option, value, text in (
+        ("--member", "NAME", "node ids of members"),
+        ("--administrator", "NAME", "they may change the members, back up and spawn"),
+        ("--client", "NAME", "they may call actors and state machines"),
+        ("--host", "HOST", "more names or addresses for each certificate; {name} stands for its name"),
+    ):
+        parser.add_argument(option, nargs="+", action="extend", default=[], metavar=value, help=text)
+    parser.add_argument("--days", type=int, default=365, help="how long the certificates are valid (365)")
+    step = parser.add_mutually_exclusive_group()
+    step.add_argument("--new-authority", action="store_true", help="add one to ca.pem; it signs from now on")
+    step.add_argument("--drop-old-authorities", action="store_true", help="keep only the newest one in ca.pem")
 
 
 def _add_demo(demo: argparse.ArgumentParser) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
+from importlib.util import find_spec
 
 from casty.cli.arguments import parse
-from casty.cli.exit_status import EXIT_INTERRUPTED
-from casty_console import program
+from casty.cli.exit_status import EXIT_INTERRUPTED, EXIT_UNSUPPORTED
+from casty_console import complain, program
 
 
 @program
@@ -30,6 +31,13 @@ def _run(parsed: argparse.Namespace) -> int:
         from casty.cli.demo.steps import run_demo
 
         return run_demo(parsed)
+    if parsed.command == "certificates":
+        if find_spec("cryptography") is None:
+            complain("casty certificates needs the package cryptography: pip install 'casty[certificates]'")
+            return EXIT_UNSUPPORTED
+        from casty.cli.admin.certificates import run_certificates
+
+        return run_certificates(parsed)
     if parsed.command in ("restore", "recover"):
         from casty.cli.admin.backup import run_offline
 

@@ -1,0 +1,152 @@
+"""`casty certificates`: makes an authority, and certificates with roles.
+
+DIR/ca.pem has the trusted authorities, and DIR/NAME.pem and DIR/NAME.key are for each name. The keys of the
+authorities are in DIR/authorities, so that a copy of the files in DIR leaves them out. The newest one signs.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Iterable, Iterator
+from datetime import UTC, datetime, timedelta
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from casty.cli.exit_status import EXIT_DISK, EXIT_USAGE
+from casty.cluster.network.roles import Role
+from casty.wire.schema import NODE_ID_FORM, is_node_id
+from casty_console import complain
+
+AUTHORITY_DAYS: Final = 3650
+
+EARLY: Final = timedelta(hours=1)
+"""A certificate is valid from so long before it is made, for clocks that are behind."""
+
+type Key = ec.EllipticCurvePrivateKey
+type Period = tuple[datetime, datetime]
+
+
+class Authority(NamedTuple):
+    """It signs certificates that pass strict verification, the default from Python 3.13 on."""
+
+    certificate: x509.Certificate
+    key: Key
+
+    @classmethod
+    def new(cls, name: str, key: Key, period: Period) -> Authority:
+        subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+        builder = _builder(subject, key, period, is_authority=True).issuer_name(subject)
+        return cls(builder.sign(key, hashes.SHA256()), key)
+
+    def issue(self, name: str, role: Role, key: Key, period: Period, hosts: Iterable[str] = ()) -> bytes:
+        """A certificate in PEM. All roles may dial and be dialled."""
+        fields = (NameOID.ORGANIZATIONAL_UNIT_NAME, role.unit), (NameOID.COMMON_NAME, name)
+        subject = x509.Name([x509.NameAttribute(*field) for field in fields])
+        builder = _builder(subject, key, period, is_authority=False).issuer_name(self.certificate.subject)
+        for extension in (
+            x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]),
+            x509.SubjectAlternativeName([x509.DNSName(name), *map(_host, hosts)]),
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(self.key.public_key()),
+        ):
+            builder = builder.add_extension(extension, critical=False)
+        return builder.sign(self.key, hashes.SHA256()).public_bytes(Encoding.PEM)
+
+
+def _builder(subject: x509.Name, key: Key, period: Period, *, is_authority: bool) -> x509.CertificateBuilder:
+    others = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement")
+    unused = dict.fromkeys((*others, "encipher_only", "decipher_only"), False)
+    usage = x509.KeyUsage(not is_authority, key_cert_sign=is_authority, crl_sign=is_authority, **unused)
+    return (
+        x509.CertificateBuilder(None, subject, key.public_key(), x509.random_serial_number())
+        .not_valid_before(period[0])
+        .not_valid_after(period[1])
+        .add_extension(x509.BasicConstraints(is_authority, 0 if is_authority else None), critical=True)
+        .add_extension(usage, critical=True)
+        .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    )
+
+
+def _host(text: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ip_address(text))
+    except ValueError:
+        return x509.DNSName(text)
+
+
+def run_certificates(arguments: argparse.Namespace) -> int:
+    """Runs the command. Returns its exit status."""
+    try:
+        for line in _make(Path(arguments.directory), arguments):
+            print(line)
+    except (ValueError, OSError) as error:
+        complain(f"casty certificates: {error}")
+        return EXIT_USAGE if isinstance(error, ValueError) else EXIT_DISK
+    return 0
+
+
+def _make(folder: Path, arguments: argparse.Namespace) -> Iterator[str]:
+    wanted = [(name, role) for role in Role for name in getattr(arguments, str(role))]
+    names = ["ca", "authorities", *(name.lower() for name, _ in wanted)]
+    if len(set(names)) < len(names) or not all(map(is_node_id, names)):
+        raise ValueError(f"give each name once, and neither ca nor authorities; a name is {NODE_ID_FORM}")
+    if not 1 <= arguments.days <= AUTHORITY_DAYS:
+        raise ValueError(f"--days is {arguments.days}; expected 1 to {AUTHORITY_DAYS}")
+    own, trusted, now = folder / "authorities", folder / "ca.pem", datetime.now(UTC)
+    number = max((int(path.stem) for path in own.glob("[0-9]*.pem")), default=0)
+    if not number and trusted.exists() and not arguments.new_authority:
+        raise ValueError(f"{own} has no authority for {trusted}: put it back, or add one with --new-authority")
+    if arguments.new_authority or not number:
+        number += 1
+        own.mkdir(0o700, parents=True, exist_ok=True)
+        name, period = f"Casty authority {os.urandom(4).hex()}", (now - EARLY, now + timedelta(AUTHORITY_DAYS))
+        pem = Authority.new(name, _key(own / f"{number}.key"), period).certificate.public_bytes(Encoding.PEM)
+        _write(trusted, (trusted.read_bytes() + b"\n" if trusted.exists() else b"") + pem)
+        _write(own / f"{number}.pem", pem)
+        yield f"{trusted}: trusts a new authority. Keep {own} secret; no node needs it"
+    pem = (own / f"{number}.pem").read_bytes()
+    authority = Authority(x509.load_pem_x509_certificate(pem), _read_key(own / f"{number}.key"))
+    end = min(now + timedelta(arguments.days), authority.certificate.not_valid_after_utc)
+    if wanted and end <= now:
+        raise ValueError("the authority has expired: add one with --new-authority")
+    for name, role in wanted:
+        key, hosts = _key(folder / f"{name}.key"), [host.replace("{name}", name) for host in arguments.host]
+        _write(folder / f"{name}.pem", authority.issue(name, role, key, (now - EARLY, end), hosts))
+        yield f"{folder / name}.pem, {name}.key: {role}, until {end:%Y-%m-%d}"
+    if arguments.drop_old_authorities:
+        _write(trusted, pem)
+        yield f"{trusted}: trusts only the newest authority"
+
+
+def _key(path: Path) -> Key:
+    """The key in the file. If there is no file, it makes one that only its owner can read."""
+    if not path.exists():
+        key = ec.generate_private_key(ec.SECP256R1())
+        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    return _read_key(path)
+
+
+def _read_key(path: Path) -> Key:
+    try:
+        key = serialization.load_pem_private_key(path.read_bytes(), None)
+    except (TypeError, ValueError):
+        key = None
+    if not isinstance(key, ec.EllipticCurvePrivateKey):
+        raise ValueError(f"{path}: expected an elliptic-curve key without a password; move the file away")
+    return key
+
+
+def _write(path: Path, pem: bytes) -> None:
+    """Replaces the file in one step, because a running node may read it."""
+    if path.exists() and b"PRIVATE KEY" in path.read_bytes():
+        raise ValueError(f"{path} holds a private key, which is never overwritten; move the file away")
+    path.with_suffix(".new").write_bytes(pem)
+    path.with_suffix(".new").replace(path)

@@ -1,0 +1,91 @@
+"""`casty certificates`: its files, and a real node that uses them."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+import pytest
+
+from casty import TLS
+from casty.cli.main import main
+from casty.cluster.network.x509 import read_pem
+from tests.cli.commands import casty, casty_until
+from tests.conformance.test_certificates import shake_hands
+from tests.processes.nodes import ALONE, node
+
+
+def make(folder: Path, words: str) -> int:
+    return main(["certificates", str(folder), *words.split()])
+
+
+def meet(folder: Path, dialler: str, listener: str) -> None:
+    """A strict handshake that checks the host."""
+    one, other = (
+        TLS(folder / f"{name}.pem", folder / f"{name}.key", folder / "ca.pem", check_hostname=True)
+        for name in (dialler, listener)
+    )
+    contexts = one.client_context(), other.server_context()
+    for context in contexts:
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+    assert shake_hands(*contexts)
+
+
+def test_renewal_and_a_new_authority_keep_all_keys(tmp_path: Path) -> None:
+    """The steps of security.md. Old and new certificates work together until the last one."""
+    hosts = "--host 127.0.0.1 {name}.casty.svc"
+    assert make(tmp_path, f"--member n1 n2 --client web {hosts}") == 0
+    keys = {path: path.read_bytes() for path in tmp_path.rglob("*.key")}
+    assert [path.stat().st_mode & 0o777 for path in keys] == [0o600] * 4
+    assert b"n2.casty.svc" in read_pem((tmp_path / "n2.pem").read_bytes())[0].signed
+    meet(tmp_path, "web", "n1")
+    assert make(tmp_path, "--new-authority") == 0
+    assert make(tmp_path, f"--member n1 --client web {hosts}") == 0
+    meet(tmp_path, "n1", "n2")
+    meet(tmp_path, "n2", "web")
+    assert make(tmp_path, "--drop-old-authorities") == 0
+    meet(tmp_path, "web", "n1")
+    with pytest.raises(ssl.SSLCertVerificationError):
+        meet(tmp_path, "n1", "n2")
+    assert keys == {path: path.read_bytes() for path in keys}
+
+
+def test_mistakes_are_explained(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert make(tmp_path, "--member n1") == 0
+    (tmp_path / "both.pem").write_bytes((tmp_path / "n1.key").read_bytes())
+    (tmp_path / "other.key").write_text("nonsense")
+    for folder, words, status, text in (
+        (tmp_path, "--member a --client a", 64, "each name once"),
+        (tmp_path, "--member ca", 64, "neither ca"),
+        (tmp_path, "--member ../a", 64, "a name is"),
+        (tmp_path, "--days 0", 64, "--days is 0"),
+        (tmp_path, "--member both", 64, "never overwritten"),
+        (tmp_path, "--member other", 64, "elliptic-curve key"),
+        (tmp_path / "n1.pem", "", 74, "n1.pem"),
+    ):
+        assert (make(folder, words), text in capsys.readouterr().err) == (status, True), words
+    (tmp_path / "authorities").rename(tmp_path / "away")
+    assert (make(tmp_path, "--member n1"), "put it back" in capsys.readouterr().err) == (64, True)
+    monkeypatch.setattr("casty.cli.main.find_spec", lambda name: None)
+    assert (make(tmp_path, ""), "casty[certificates]" in capsys.readouterr().err) == (127, True)
+
+
+@pytest.mark.processes
+async def test_the_commands_obey_the_roles(tmp_path: Path) -> None:
+    """HELLO-9, HELLO-15: they need no node id. The status shows a certificate that expires."""
+    folder, file = tmp_path / "tls", str(tmp_path / "backup")
+    assert make(folder, "--member n1 --client web --administrator ops --days 3") == 0
+
+    def tls(name: str) -> list[str]:
+        files = {"cert": f"{name}.pem", "key": f"{name}.key", "ca": "ca.pem"}
+        return [f"--tls-{option}={folder / file}" for option, file in files.items()]
+
+    async with node(tmp_path, *ALONE, *tls("n1"), "--tls-check-node-id") as n1:
+        await n1.ready()
+        status = await casty_until(1, "status", n1.listen, *tls("web"))
+        assert "n1 needs a new certificate. It has a TLS certificate that expires in" in status.out
+        refused, done = [await casty("backup", file, "--seeds", n1.listen, *tls(who)) for who in ("web", "ops")]
+        assert (refused.status, "needs the role administrator" in refused.err) == (1, True)
+        assert (done.status, done.err) == (0, "")
