@@ -76,7 +76,7 @@ if TYPE_CHECKING:
     from casty.replication.machines import DiskStateMachine, LogPosition, StateMachine
     from casty.system import ActorSystem
 
-__version__ = "0.1.0"
+__version__: str
 
 __all__ = [
     "TLS",
@@ -175,10 +175,12 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
 
     def __getattr__(name):
         """Imports a public name when it is first used, so that `casty node` handles signals early."""
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from importlib import import_module
 
+        if name == "__version__":
+            return import_module(f"{__name__}.base.version").__version__
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         modules = (import_module(f"{__name__}.{module}") for module in _MODULES)
         found = globals()[name] = next(vars(module)[name] for module in modules if name in vars(module))
         return found

@@ -98,6 +98,15 @@ class Disk:
         """The names in the directory, sorted."""
         return sorted(os.listdir(path))
 
+    def space(self, path: Path) -> tuple[int, int]:
+        """The bytes of the file system that are free for ordinary users, and all its bytes."""
+        found = os.statvfs(path)
+        return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
+
+    def size(self, path: Path) -> int:
+        """The length of the file in bytes."""
+        return os.stat(path).st_size
+
     def read(self, path: Path, start: int = 0, end: int | None = None) -> bytes:
         """The file's bytes from `start` to `end`; None means the end of the file."""
         with path.open("rb") as file:  # buffered, because one system call returns at most 2 GiB

@@ -53,3 +53,9 @@ def shown(value: object) -> str:
             return f"a map of {len(content)}"
         case _:
             return f"a {type(content).__name__}"
+
+
+def in_units(size: int) -> str:
+    """A number of bytes for people, for example "1.5 GiB"."""
+    power = min(max(size.bit_length() - 1, 10) // 10, 4)
+    return f"{size / 1024**power:,.1f} {' KMGT'[power]}iB"

@@ -21,6 +21,7 @@ What must never happen:
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from collections.abc import Callable, Iterable, Sequence
@@ -48,6 +49,7 @@ from casty.storage.segments import (
     segment_header,
 )
 from casty.storage.snapshots import SnapshotWriter
+from casty.storage.space import Space
 
 logger = logger_of("casty.storage")
 
@@ -134,6 +136,14 @@ class FileStore:
     def damage(self) -> str:
         """The first damage that the scrubber has found in a segment that is still needed; empty if none."""
         return min(self._scrubber.damaged.copy().values(), default="") if self._scrubber is not None else ""
+
+    def space(self) -> Space:
+        """Measures the disk and the log. Any thread may call it. Raises OSError."""
+        disk, path, snapshot, log = self._directory.disk, self._directory.path, self._metadata.snapshot, 0
+        for name in self._directory.names():
+            with contextlib.suppress(FileNotFoundError):  # it was removed or renamed just now
+                log += disk.size(path / name) if name.endswith((".log", ".open")) else 0
+        return Space(*disk.space(path), log, snapshot.size if snapshot is not None else 0)
 
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
         """See `Store.load`."""

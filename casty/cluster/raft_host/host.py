@@ -33,6 +33,7 @@ from casty.cluster.node.limited_logger import LimitedLogger
 from casty.cluster.node.node import Node
 from casty.cluster.node.options import random_from
 from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.disk_watch import DiskWatch
 from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.log_lines import log_line
 from casty.cluster.raft_host.log_store import (
@@ -109,6 +110,7 @@ class RaftHost:
         self.compatibility = Compatibility(types, applier.machines)
         self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
         self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
+        self.disks = DiskWatch(node, self.log_store)
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
         self.notices = Counter[type]()

@@ -117,6 +117,7 @@ class _Batch(NamedTuple):
     size: int
     token: int
     """The highest one."""
+    seconds: float
 
 
 class LogWriter:
@@ -132,6 +133,11 @@ class LogWriter:
         durable: Callable[[int], None],
         failed: Callable[[StorageError], None],
     ) -> None:
+        self.on_write: Callable[[float], None] | None = None
+        """Called on the loop with the seconds that each write has taken, its fsync included."""
+        self.slowest = 0.0
+        """The seconds of the slowest write since this was last set to 0."""
+        self._uptime = platform.current().uptime
         self._store = store
         self._loop = loop
         self._durable = durable
@@ -187,6 +193,9 @@ class LogWriter:
         self._open -= batch.size
         if self._open:
             self._busy_since = self._loop.time()
+        self.slowest = max(self.slowest, batch.seconds)
+        if self.on_write is not None:
+            self.on_write(batch.seconds)
         self._durable(batch.token)
 
     def stop(self) -> None:
@@ -216,6 +225,7 @@ class LogWriter:
         return batch, False
 
     def _write(self, batch: list[Write]) -> bool:
+        began = self._uptime()
         try:
             self._store.write(batch)
         except StorageError as error:
@@ -226,7 +236,7 @@ class LogWriter:
             failure.__cause__ = error
             self._tell(self._failed, failure)
             return False
-        self._finished.put(_Batch(len(batch), max([write.token for write in batch])))
+        self._finished.put(_Batch(len(batch), max([write.token for write in batch]), self._uptime() - began))
         if not self._is_waiting:
             self._tell(self._report)
         return True
@@ -267,6 +277,7 @@ class LogStore:
         node = self._node
         if isinstance(self.store, FileStore):
             self.writer = LogWriter(self.store, node.loop, self._durable, node.failure.happen)
+            self.writer.on_write = self.durations.observe
             self.writer.start()
             if node.options.scrub_rate is not None:
                 self.store.scrub(node.options.scrub_rate, damaged)

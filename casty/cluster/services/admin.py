@@ -13,6 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 from casty.actor import Context
 from casty.base.sorted_map import end_of
 from casty.base.text import shown
+from casty.base.version import __version__
 from casty.cluster.network.gate import log_call
 from casty.cluster.network.mesh import Mesh
 from casty.cluster.node.node import Node
@@ -266,12 +267,14 @@ def status(host: RaftHost) -> dict[str, Any]:
     raft, node, mesh = host.raft, host.node, host.mesh
     identity, (skew, log_ahead) = node.identity, host.health.clock_errors()
     answer: dict[str, Any] = {
-        "version": "0.1.0",
         "node": identity.node_id,
         "address": str(node.advertise),
         "cluster": identity.cluster,
         "cluster_id": host.peers.cluster_id,
         "disk": node.options.directory is not None,
+        "version": __version__,
+        **host.disks.status(),
+        "refusing": "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
         "difference": host.health.difference,
         "impaired": host.health.impairment,

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 
-from casty.testing.sim.files import File, Names, SimulatedDisk, changed, contents_kept
+from casty.testing.sim.files import CAPACITY, File, Names, SimulatedDisk, changed, contents_kept
 from casty.testing.sim.threads import Threads
 
 SYNCS = frozenset({"sync", "sync_data", "sync_directory"})
@@ -26,6 +26,7 @@ class HostDisk:
         self.has_failed = False
         """A call has failed since it was last repaired."""
         self.syncs = 0
+        self.capacity = CAPACITY
         self.files: SimulatedDisk = SimulatedDisk()
 
     def repair(self) -> None:
@@ -88,6 +89,7 @@ class ProcessDisk(SimulatedDisk):
         self._host = host
         self._threads = threads
         self.before_call = self._take_time
+        self.capacity = lambda: host.capacity
 
     @property
     def open_files(self) -> int:

@@ -16,6 +16,8 @@ from random import Random
 from casty.base.disk import Disk
 
 SECTOR = 512
+CAPACITY = 1 << 40
+"""The size of a disk in bytes, unless a test sets another one."""
 
 
 @dataclass
@@ -65,6 +67,7 @@ class SimulatedDisk(Disk):
         """A kind of sync that does nothing, for the tests of the tests."""
         self.failing_syncs = 0
         """So many syncs fail, as a kernel's do: the pages are clean afterwards, and not durable."""
+        self.capacity: Callable[[], int] = lambda: CAPACITY
         self._open: dict[int, File] = {}
         self._fds = itertools.count(3)
         self._lock: int | None = None
@@ -96,6 +99,14 @@ class SimulatedDisk(Disk):
     def names(self, path: Path) -> list[str]:
         return sorted(self.cached_names)
 
+    def space(self, path: Path) -> tuple[int, int]:
+        return max(
+            0, self.capacity() - sum(len(file.cached) for file in self.cached_names.values())
+        ), self.capacity()
+
+    def size(self, path: Path) -> int:
+        return len(self.cached_names[path.name].cached)
+
     def read(self, path: Path, start: int = 0, end: int | None = None) -> bytes:
         if path.name not in self.cached_names:
             raise FileNotFoundError(errno.ENOENT, "no such file", str(path))
@@ -118,6 +129,8 @@ class SimulatedDisk(Disk):
 
     def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
         self.before_call("write")
+        if offset + len(data) - len(self._open[fd].cached) > self.space(Path())[0]:
+            raise OSError(errno.ENOSPC, "no space left on device")
         self._open[fd].change((offset, bytes(data)))
 
     def truncate(self, fd: int, size: int) -> None:
