@@ -126,9 +126,10 @@ def _replaced(text: str, names: dict[str, str]) -> str:
 
 
 def settled(text: str) -> str:
-    """The text without what differs from run to run: who leads, and how long the log is."""
+    """The text without what differs from run to run: who leads, the length of the log, disk use and version."""
     text = re.sub(r" leader | voter  ", " voter ", text)
     text = re.sub(r"(?<= )…?[\d,]+(?=  )|(?<=entry )[\d,]+", "N", text)
+    text = re.sub(r"\d+% +\d\S*", "DISK VERSION", text)
     return re.sub(r" +", " ", text)
 
 

@@ -157,9 +157,9 @@ def test_a_cluster_that_has_not_formed_says_what_is_missing() -> None:
 def test_the_table_shows_a_member_without_answer_in_red() -> None:
     lines = [*table(Report(cluster("n1", n2=None)), is_coloured=True)]
     assert [line.split() for line in lines] == [
-        ["NODE", "ROLE", "STATE", "TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT", "DISK", "ADDRESS"],
-        ["n1", "leader", "ok", "3", "9", "9", "0", "0", "yes", "n1:1"],
-        ["\x1b[31mn2", "voter", "does", "not", "answer", "-", "-", "-", "-", "-", "-", "n2:1\x1b[0m"],
+        ["NODE", "ROLE", "STATE", "TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT", "DISK", "VERSION", "ADDRESS"],
+        ["n1", "leader", "ok", "3", "9", "9", "0", "0", "yes", "-", "n1:1"],
+        ["\x1b[31mn2", "voter", "does", "not", "answer", "-", "-", "-", "-", "-", "-", "-", "n2:1\x1b[0m"],
     ]
 
 
@@ -253,7 +253,7 @@ def test_the_table_leaves_out_the_digits_that_all_long_indexes_share() -> None:
     nodes = cluster("n1", "n2")
     nodes["n1"] |= {"commit": start + 4, "applied": start + 4, "snapshot": start}
     nodes["n2"] |= {"commit": 0, "applied": 0}
-    assert [line.split()[-6:-2] for line in table(Report(nodes, start + 4), is_coloured=False)][1:] == [
+    assert [line.split()[-7:-3] for line in table(Report(nodes, start + 4), is_coloured=False)][1:] == [
         ["…061,000,127", "…061,000,127", "0", "…061,000,123"],
         ["0", "0", "all", "0"],
     ]

@@ -121,6 +121,8 @@ async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedA
     report = await look(system)
     assert (report.exit_status, report.troubles, report.spare) == (1, {"n3": State.HANGS}, 0)
     await asyncio.sleep(20)
+    assert (await look(system)).troubles == {"n3": State.SLOW}
+    await asyncio.sleep(20)
     assert (await look(system)).exit_status == 0
 
 

@@ -8,6 +8,8 @@ from enum import StrEnum
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
+from casty.base.text import in_units
+from casty.cluster.raft_host.disk_watch import SLOW_SECONDS
 from casty.raft.quorum import majority
 
 type Status = dict[str, Any]
@@ -33,6 +35,7 @@ class State(StrEnum):
     FAILED = "has failed"
     LOST = "lost its data"
     TWICE = "runs twice"
+    FULL = "has a full disk"
     HANGS = "waits for its disk"
     IMPAIRED = "is impaired"
     LACKS = "lacks a state machine"
@@ -40,6 +43,8 @@ class State(StrEnum):
     STUCK = "is stuck"
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
+    LOW = "is low on disk space"
+    SLOW = "has a slow disk"
     SKEWED = "has a wrong clock"
     EXPIRING = "needs a new certificate"
 
@@ -166,14 +171,21 @@ class Report:
             State.IMPAIRED: status.get("impaired"),
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
-        found = causes | {
-            State.DIFFERS: status.get("difference") and not status.get("impaired"),
-            State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
-            State.DAMAGED: status.get("damage"),
-            State.UNSAVED: status.get("snapshot_failure"),
-            State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
-            State.EXPIRING: status.get("expiring"),
-        }
+        space: dict[str, Any] = status.get("space") or {}
+        found = (
+            {State.FULL: space.get("is_full")}
+            | causes
+            | {
+                State.DIFFERS: status.get("difference") and not status.get("impaired"),
+                State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
+                State.DAMAGED: status.get("damage"),
+                State.UNSAVED: status.get("snapshot_failure"),
+                State.LOW: space.get("is_low") and not space.get("is_full"),
+                State.SLOW: (status.get("fsync") or 0) >= SLOW_SECONDS and not causes[State.HANGS],
+                State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
+                State.EXPIRING: status.get("expiring"),
+            }
+        )
         return [state for state, is_so in found.items() if is_so]
 
     def _is_cut_off(self, member: Listed, status: Status) -> bool:
@@ -243,6 +255,8 @@ class Report:
         if self.leader is None:
             is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
             return "its leader does not answer" if is_silent else "they are electing a leader"
+        if refusing := (self.nodes[self.leader] or {}).get("refusing"):
+            return f"it accepts no commands, because {refusing}"
         leader = self.members.get(self.leader)
         return "its leader applies no commands" if leader and State.STUCK in self.flaws(leader) else None
 
@@ -266,7 +280,7 @@ class Report:
 # ------------------------------------------------------------------------------------------------- the table
 
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
-HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "ADDRESS")
+HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
 RED, END = "\x1b[31m", "\x1b[0m"
 INDEXES = ("commit", "applied", "snapshot")
 LONG = 10**12
@@ -293,7 +307,7 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
     if member is not None:
         role, state, lag = member.role, str(report.state(member)), report.lag(node_id)
         if status is None:
-            return node_id, role, state, *["-"] * (len(NUMBERS) + 1), member.address or "-"
+            return node_id, role, state, *["-"] * (len(NUMBERS) + 2), member.address or "-"
     assert status is not None, "only members are known without an answer"
     commit, applied, snapshot = (_index(report, status.get(name)) for name in INDEXES)
     shown = (
@@ -304,7 +318,10 @@ def _row(report: Report, node_id: str) -> tuple[str, ...]:
         snapshot,
     )
     disk = "yes" if status["disk"] else "memory"
-    return node_id, "leader" if node_id == report.leader else role, state, *shown, disk, status["address"]
+    if space := status.get("space"):
+        disk = f"{1 - space['free'] / space['total']:.0%}"
+    role = "leader" if node_id == report.leader else role
+    return node_id, role, state, *shown, disk, status.get("version", "-"), status["address"]
 
 
 def _number(number: int | None) -> str:
@@ -419,6 +436,11 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return f"The member is at {address}. Stop {which}."
         case State.HANGS:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
+        case State.FULL | State.LOW:
+            free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
+            return f"It has {free} free, and its reserve is {reserve}. Free space, or grow the disk."
+        case State.SLOW:
+            return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
         case State.LACKS:
             machines = [
                 repr(name) if name else "the apply callback" for name in report.lacking(node_id, "machines")
