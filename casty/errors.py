@@ -21,6 +21,7 @@ CastyError
 ├── OverloadedError               the leader has too much to do; nothing was appended, try later
 ├── ChangeRefusedError            the members or the leader did not change; the text gives the reason
 ├── NotExecutedError              no leader took the command or read; it has no effect (also TimeoutError)
+│   └── DiskFullError             the disks of the cluster are full; it resumes when they have space
 ├── CommitUncertainError          the command may or may not be committed (also TimeoutError)
 ├── LeaseLostError                a lease could not be renewed; the block that used it was cancelled
 ├── ApplyError                    the command is committed, but the apply callback raised
@@ -163,6 +164,10 @@ class ChangeRefusedError(CastyError):
 
 class NotExecutedError(CastyError, TimeoutError):
     """The cluster did not execute the command, and never will; or it did not answer a read. Try again later."""
+
+
+class DiskFullError(NotExecutedError):
+    """No majority of the voters has disk space beyond its reserve. The command has no effect."""
 
 
 class CommitUncertainError(CastyError, TimeoutError):

@@ -176,6 +176,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("clock", "u63", optional=True),
             Field("results", "bin", optional=True),
             Field("impaired", "bool", optional=True),
+            Field("room", "u63", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

@@ -413,6 +413,7 @@ class LogReplicationMixin(ClusterSystem):
           one;
         - NotExecutedError: no leader took it in time, or a member lacks the state machine. It has no effect,
           now or later;
+        - DiskFullError, a NotExecutedError: the disks of the cluster are full;
         - OverloadedError: the leader had too much to do for nine tenths of `timeout`. It has no effect;
         - SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it has no effect;
         - the common errors (see `DistributedActorSystem`).
@@ -475,7 +476,7 @@ class LogReplicationMixin(ClusterSystem):
 
         After any other error the command was certainly not appended:
 
-        - OverloadedError if too many commands wait to be committed or applied;
+        - OverloadedError if too many commands wait to be committed or applied, and DiskFullError;
         - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
           fit a frame;
         - ReentrancyError in a callback of the state machine, because the call would wait for that callback;

@@ -113,6 +113,8 @@ class SnapshotTaken(NamedTuple):
     """The application's state was serialised, and the store has saved it."""
 
     snapshot: Snapshot
+    keeps_entries: bool = True
+    """False if the disk has no space for `Options.kept_entries`."""
 
 
 class ChunkLoaded(NamedTuple):

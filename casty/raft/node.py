@@ -301,8 +301,8 @@ class Raft:
                 on_transfer_requested(state, event)
             case ReadRequested():
                 on_read_requested(state, event)
-            case SnapshotTaken(snapshot):
-                on_snapshot_taken(state, snapshot)
+            case SnapshotTaken(snapshot, keeps_entries):
+                on_snapshot_taken(state, snapshot, keeps_entries=keeps_entries)
             case ChunkLoaded(load, data):
                 on_chunk_loaded(state, load, data)
             case BarrierSet(key, via):

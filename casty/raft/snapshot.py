@@ -10,7 +10,7 @@ from casty.raft.state import State
 from casty.raft.types import Index, Snapshot
 
 
-def on_snapshot_taken(state: State, snapshot: Snapshot) -> None:
+def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) -> None:
     """The application has saved its state after some entry: discards most of the log up to it (paper §7).
 
     A second snapshot of the same state replaces the first one, whose data was damaged.
@@ -21,12 +21,12 @@ def on_snapshot_taken(state: State, snapshot: Snapshot) -> None:
     state.snapshot = snapshot
     sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
     state.disk.snapshot_changed(snapshot, kept=tuple(sent))
-    state.log.compact(Index(_first_kept(state, snapshot) - 1))
+    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries) - 1))
     if state.configurations is not None:
         state.configurations.compact(index)
 
 
-def _first_kept(state: State, snapshot: Snapshot) -> Index:
+def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool) -> Index:
     """The first entry that stays in the log.
 
     The last entries that the snapshot covers stay, so that a follower that lacks only these needs no snapshot:
@@ -36,7 +36,7 @@ def _first_kept(state: State, snapshot: Snapshot) -> Index:
     """
     options, log, end = state.options, state.log, snapshot.last_included_index
     first = Index(end + 1)
-    if options.kept_entries:
+    if options.kept_entries and keeps_entries:
         few = max(Index(end - options.kept_entries + 1), log.begin_of_last(options.kept_bytes_max, end))
         first = min(few, log.begin_of_last(snapshot.size, end))
     for transfer in _transfers(state):

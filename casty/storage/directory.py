@@ -6,12 +6,14 @@ import contextlib
 import itertools
 import os
 import re
+import sys
 from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 
 from casty.base import descriptors
 from casty.base.disk import Disk
 from casty.errors import UnusableStoreError
+from casty.storage.space import Claims
 
 PIECE_BYTES = 1 << 20
 """How much one system call writes. A single call accepts at most 2 GiB."""
@@ -92,6 +94,7 @@ class Directory:
         """Creates the directory if it is missing, and locks it. Raises UnusableStoreError if it is locked."""
         self.path = path
         self.disk = disk
+        self.claims = Claims(self._free)
         self._numbers = itertools.count(1)
         """Numbers for temporary files, because two threads may write the same snapshot."""
         self._locks: list[int] = []
@@ -154,6 +157,11 @@ class Directory:
         """Releases the locks. A second call does nothing."""
         while self._locks:
             self.disk.close(self._locks.pop())
+
+    def _free(self) -> int:
+        """A file system that tells no size counts as empty."""
+        free, total = self.disk.space(self.path)
+        return free if total else sys.maxsize
 
     def _check_place(self) -> None:
         """Raises OSError if the path now leads to another directory: that one is not locked."""

@@ -24,7 +24,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -55,6 +55,9 @@ logger = logger_of("casty.storage")
 
 ID_BYTES = 16
 """The length of store ids and boot ids: 128 random bits, so that they are unique."""
+
+SEGMENTS_MIN = 32
+"""A disk holds at least so many segments, because a snapshot does not free the newest one."""
 
 VERDICT = "wrong-state"
 """The name of the file of STORE-21."""
@@ -89,6 +92,10 @@ class FileStore:
             try:
                 node_id = node_id or _remembered(directory) or default_node_id
                 assert node_id is not None, "a new store needs the id of its node"
+                if total := directory.disk.space(place)[1]:
+                    sizes = sizes._replace(
+                        segment_bytes_max=min(sizes.segment_bytes_max, total // SEGMENTS_MIN)
+                    )
                 return cls(directory, node_id, sizes, random_bytes, Remover(directory, threaded=threaded))
             except BaseException:
                 directory.close()
@@ -108,6 +115,7 @@ class FileStore:
     ) -> None:
         """Use `open`."""
         self._directory = directory
+        self.claims = directory.claims
         self.node_id = node_id
         self.verdict = ""
         """Why the state in the snapshot that `load` has found may be wrong; empty if nothing is known."""
@@ -216,7 +224,8 @@ class FileStore:
             self._require_running()
             self._saving += 1
         try:
-            saved = snapshots.save(self._directory, snapshot, chunks, first)
+            with contextlib.closing(self._claimed(chunks)) as claimed:
+                saved = snapshots.save(self._directory, snapshot, claimed, first)
             with self._saved_changed:
                 self._saved.add(saved)
             return saved
@@ -224,6 +233,12 @@ class FileStore:
             with self._saved_changed:
                 self._saving -= 1
                 self._saved_changed.notify_all()
+
+    def _claimed(self, chunks: Iterable[bytes]) -> Generator[bytes]:
+        """Raises OSError before a chunk that would leave the log no space to grow."""
+        for chunk in chunks:
+            with self.claims.claim(len(chunk) + self._sizes.room_bytes, waits=False):
+                yield chunk
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
         """See `Store.read_chunk`."""
@@ -367,7 +382,8 @@ class FileStore:
             self._received = self._received or snapshots.begin(self._directory, chunk.snapshot)
             if chunk.offset != self._received.size:
                 raise ValueError(f"a chunk at offset {chunk.offset}; expected {self._received.size}")
-            self._received.append(chunk.data)
+            with self.claims.claim(len(chunk.data)):
+                self._received.append(chunk.data)
 
     def _discard_received(self) -> None:
         if self._received is not None:

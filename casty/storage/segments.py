@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
+from contextlib import nullcontext
 from operator import attrgetter
 from threading import Lock
 from typing import NamedTuple
@@ -18,6 +19,8 @@ from casty.storage.directory import Directory
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
 from casty.storage.records import ALIGNMENT_BYTES, Chain, RecordType, scan_part
 from casty.storage.replayed_state import Change, Metadata
+
+_NO_CLAIM = nullcontext()
 
 
 class Owner(NamedTuple):
@@ -108,7 +111,7 @@ class Segment:
         self._counts_names = not self._disk.is_removed(
             self._fd
         )  # some file systems report 0 names for all files
-        self._size = size
+        self.size = size
         self._room_bytes = room_bytes
 
     @property
@@ -119,9 +122,9 @@ class Segment:
         """Appends a record and makes it durable: one write, one fdatasync. Raises OSError."""
         offset = self.chain.offset
         data = self.chain.append(RecordType.CHANGES, payload)
-        if self.chain.offset > self._size:
-            self._size = self.chain.offset + -self.chain.offset % self._room_bytes
-            data += bytes(self._size - self.chain.offset)
+        if self.chain.offset > self.size:
+            self.size = self.chain.offset + -self.chain.offset % self._room_bytes
+            data += bytes(self.size - self.chain.offset)
         try:
             self._disk.write(self._fd, data, offset)
             self._disk.sync_data(self._fd)
@@ -161,11 +164,14 @@ class SegmentedLog:
         """
         payload = pack(changes)
         end = self._segment.chain.offset + len(payload) + 2 * ALIGNMENT_BYTES
-        if end > self._sizes.segment_bytes_max and self._segment.holds_changes:
-            self._roll(before)
-        segment, chain = self._segment, self._segment.chain
-        start = chain.offset, chain.checksum, chain.salt
-        segment.append(payload)
+        rolls = end > self._sizes.segment_bytes_max and self._segment.holds_changes
+        grows, claims = rolls or end > self._segment.size, self._directory.claims
+        with claims.claim(len(payload) + self._sizes.room_bytes) if grows else _NO_CLAIM:
+            if rolls:
+                self._roll(before)
+            segment, chain = self._segment, self._segment.chain
+            start = chain.offset, chain.checksum, chain.salt
+            segment.append(payload)
         for change in changes:
             if change.first_index is not None:
                 self._entry_index.record(change.first_index, segment.number, start, chain.offset)

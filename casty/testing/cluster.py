@@ -9,6 +9,7 @@ from itertools import combinations
 from typing import Any, Unpack
 
 from casty.base import platform
+from casty.base.arguments import checked_count
 from casty.client.client import Client, ClientOptions
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import SystemStoppedError
@@ -176,6 +177,10 @@ class Cluster:
                     pair = self._host(one).address, self._host(other).address
                     network.cut(*pair)
                     network.cut(*reversed(pair))
+
+    def resize_disk(self, node: str, size: int) -> None:
+        """Sets the size of a node's disk in bytes; at first it is 1 TiB. Files stay, also if they take more."""
+        self._host(node).disk.capacity = checked_count("size", size, least=1, unit=" bytes")
 
     def heal(self) -> None:
         """Ends all partitions."""

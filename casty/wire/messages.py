@@ -115,6 +115,8 @@ class Peers(NamedTuple):
     results: bytes | None = None
     impaired: bool | None = None
     """The member's clock, its agreement with the checks of results, and whether it is impaired (PEER-21)."""
+    room: int | None = None
+    """The free bytes of the member's disk beyond its reserve (REQUEST-9)."""
 
 
 class LookupRequest(NamedTuple):

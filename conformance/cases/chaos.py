@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
@@ -150,11 +151,12 @@ async def slow_disk_of_a_leader(env: CaseEnv) -> None:
 
 @case("C-26", "PERSIST-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.DURABILITY, tools=("tmpfs",), seconds=180)
 async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
-    """A node whose disk is full ends, and the others continue.
+    """A node whose disk is full ends or waits, and the others continue.
 
     given: one of three nodes has a disk of 4 MiB
-    when: clients put values of 300,000 bytes until that node ends with status 74
-    expect: the clients make progress on the other nodes, and no data is lost
+    when: clients put values of 300,000 bytes until that node ends with status 74, or 9 MB in all. Then the
+        disk is enlarged
+    expect: the clients make progress, and no data is lost. A node that has not ended catches up (PERSIST-8)
     why: a node that continues without its disk acknowledges entries that it does not have
     """
     cluster = await env.cluster(is_started=False)
@@ -164,14 +166,21 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
     env.closing.push_async_callback(disk.close)
     node.launch, node.under = replace(node.launch, data_dir=str(disk.place / "data")), disk.under
     await cluster.start()
-    ending = asyncio.create_task(node.exited(cluster.timeout))
+    ending = asyncio.create_task(node.exited(math.inf))
+    env.closing.callback(ending.cancel)
     async with cluster.run_clients() as clients:
         await clients.progress(5)
-        while not ending.done():
-            await cluster.put("large", bytes(300_000))
-        if (status := await ending) != 74:
+        for number in range(30):
+            if not ending.done():
+                await cluster.put(f"large-{number}", bytes(300_000))
+        await asyncio.wait([ending], timeout=cluster.timeout / 4)
+        if not ending.done():
+            ending.cancel()
+            await disk.resize("64m")
+        elif (status := await ending) != 74:
             raise ExpectationFailed(f"exit status 74 of {small}, whose disk is full", f"{status}")
-        cluster.network.serve(small, None)
+        else:
+            cluster.network.serve(small, None)
         await clients.progress()
     await cluster.expect_consistent(clients)
 

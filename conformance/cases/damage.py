@@ -163,7 +163,8 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
     given: n1 has a disk of 4 MiB
     when: n2 sends entries of 300,000 bytes until n1 accepts no more. Then the disk is enlarged and n1 starts
         again
-    expect: exit status 74; every acknowledged entry is there after the restart
+    expect: exit status 74, or n1 waits and goes on when there is space (PERSIST-8); every acknowledged entry
+        is there after the restart
     why: an acknowledged entry that is not on the disk can be a lost committed entry
     """
     launch = env.launch()
@@ -172,15 +173,21 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
     scripted = await env.scripted(launch=launch, under=disk.under)
     n2, n3 = scripted.peers
     await scripted.follow(n2)
-    last = 1
+    last, entry = 1, Entry(1, "command", pack({"op": "put", "key": "k", "value": bytes(300_000)}))
     try:
         for index in range(2, 40):
-            entry = Entry(1, "command", pack({"op": "put", "key": "k", "value": bytes(300_000)}))
             await scripted.replicate(n2, (index - 1, 1), [entry])
             last = index
     except ExpectationFailed:
-        status = await scripted.node.exited(env.timeout)
-        expect_exit(status, 74, "on a full disk")
+        try:
+            status = await scripted.node.exited(env.timeout)
+        except ExpectationFailed:
+            await disk.resize("64m")
+            await scripted.replicate(n2, (last, 1), [entry])
+            await scripted.node.kill()
+            last += 1
+        else:
+            expect_exit(status, 74, "on a full disk")
     else:
         raise ExpectationFailed(
             "no more acknowledgements when 4 MiB are full", f"{last} entries of 300,000 bytes"

@@ -15,6 +15,7 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ApplyError,
     CommitUncertainError,
+    DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
@@ -166,7 +167,7 @@ class KV(Service):
             return self._no("bad_request", definite=True, text=str(error))
         except CommitUncertainError as error:
             return self._no("uncertain", definite=False, text=str(error))
-        except OverloadedError as error:
+        except (OverloadedError, DiskFullError) as error:
             return self._no("overloaded", definite=True, text=str(error))
         except (SerializationError, MessageTooLargeError) as error:
             return self._no("bad_request", definite=True, text=str(error))

@@ -73,6 +73,8 @@ class Health(MeshObserver):
         """For about so long, committed entries have waited and none was applied."""
         self.ticks = 0
         """How many ticks Raft has run."""
+        self.room: Callable[[], int | None] = lambda: None
+        """The free bytes of this disk beyond its reserve, for the reports."""
         self._applied_at_tick: Index | None = None
         self._is_own_snapshot_next = False
         self._log_store = log_store
@@ -147,7 +149,8 @@ class Health(MeshObserver):
             agreement = self._applier.machines.results.agreement
             results = None if agreement is None else agreement.encode()
             message = Peers(self._node.identity.node_id, (), clock=wall_clock(), results=results)
-            connection.send(self._node.wire.encode(message._replace(impaired=bool(self.impairment) or None)))
+            message = message._replace(impaired=bool(self.impairment) or None, room=self.room())
+            connection.send(self._node.wire.encode(message))
 
     def peer_up(self, connection: Connection) -> None:
         hello, server = connection.hello, connection.server
@@ -169,7 +172,7 @@ class Health(MeshObserver):
         return clock / 1000 - self._platform.uptime()
 
     @property
-    def _voters(self) -> tuple[ServerId, ...]:
+    def voters(self) -> tuple[ServerId, ...]:
         raft = self._loop.raft
         return raft.configuration.voters if raft is not None and raft.configuration is not None else ()
 
@@ -190,7 +193,7 @@ class Health(MeshObserver):
         return self._clock.advance(max(self._applier.machines.time / 1000, continued), uptime)
 
     def _agreed_time(self, uptime: float) -> float | None:
-        voters, me, reports = self._voters, self._node.server, self._reports
+        voters, me, reports = self.voters, self._node.server, self._reports
         clocks, silent = [self._platform.time()] if me in voters else [], 0
         for voter in voters:
             if (report := reports.get(voter)) is not None:
@@ -249,9 +252,9 @@ class Health(MeshObserver):
         mine = self._applier.machines.results.agreement
         if self.outvoted or mine is None or not self._compatibility.is_uniform:
             return
-        reports = (self._reports.get(voter) for voter in self._voters)
+        reports = (self._reports.get(voter) for voter in self.voters)
         others = [report.agreement for report in reports if report is not None and report.agreement is not None]
-        if (entry := majority_against(mine, others, len(self._voters))) is not None:
+        if (entry := majority_against(mine, others, len(self.voters))) is not None:
             self._note_outvoted(
                 f"a majority agrees on another result of entry {entry} than {self._node.known_as}"
             )
@@ -289,7 +292,7 @@ class Health(MeshObserver):
                 follower.server,
             )
             for follower in raft.followers()
-            if follower.server in self._voters and follower.server in serving
+            if follower.server in self.voters and follower.server in serving
         )
         able = (server for is_late, _, server in ranked if not (is_late and only_current) and is_able(server))
         return next((server.node_id for server in able), None)

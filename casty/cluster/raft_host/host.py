@@ -63,6 +63,7 @@ from casty.raft.events import (
     Role,
     TransferRequested,
 )
+from casty.raft.messages import AppendEntriesRequest
 from casty.raft.node import Raft
 from casty.raft.types import Index, NodeId, PeerRevision, Write
 from casty.replication.compatibility import Compatibility
@@ -110,8 +111,9 @@ class RaftHost:
         self.compatibility = Compatibility(types, applier.machines)
         self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
         self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
-        self.disks = DiskWatch(node, self.log_store)
-        self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, commands)
+        self.disks = DiskWatch(node, mesh, self.log_store, applier.snapshotter, self.health)
+        self.snapshots.is_space_low = lambda: self.disks.is_low
+        self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
         self.notices = Counter[type]()
         """How many notices of each type the core has reported."""
@@ -196,7 +198,9 @@ class RaftHost:
     def _on_message(self, connection: Connection, message: Any) -> None:
         if self.readiness.waiters:
             self.readiness.hear_leader(connection, message)
-        if connection.server is not None:
+        if type(message) is AppendEntriesRequest and message.entries:
+            message = self.disks.taken(message)
+        if connection.server is not None and message is not None:
             post = self.loop.post_now if connection.is_single else self.loop.post
             post(Received(connection.server, message, connection))
 

@@ -276,6 +276,7 @@ class LogStore:
         """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
         node = self._node
         if isinstance(self.store, FileStore):
+            self.store.claims.may_wait = True
             self.writer = LogWriter(self.store, node.loop, self._durable, node.failure.happen)
             self.writer.on_write = self.durations.observe
             self.writer.start()
@@ -285,6 +286,8 @@ class LogStore:
     async def close(self) -> None:
         """Closes the store after the queued writes."""
         store, self.store = self.store, None
+        if isinstance(store, FileStore):
+            store.claims.may_wait = False
         if store is not None and not await close_store(store, self.writer):
             text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
             logger.error(text, self._node.known_as, CLOSE_SECONDS)

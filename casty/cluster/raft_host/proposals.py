@@ -12,11 +12,13 @@ from casty.base.histogram import Histogram
 from casty.cluster.node.deadlines import OverdueError
 from casty.cluster.node.node import Node
 from casty.cluster.raft_host.applier import Applier
+from casty.cluster.raft_host.disk_watch import DiskWatch
 from casty.cluster.raft_host.health import Health
 from casty.cluster.raft_host.loop import RaftLoop
 from casty.errors import (
     CastyError,
     CommitUncertainError,
+    DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
@@ -79,6 +81,7 @@ class Proposals:
         applier: Applier,
         compatibility: Compatibility,
         health: Health,
+        disks: DiskWatch,
         commands: ValueCodec,
     ) -> None:
         """`commands` encodes the commands, with types that every member can read."""
@@ -87,6 +90,7 @@ class Proposals:
         self._applier = applier
         self._compatibility = compatibility
         self._health = health
+        self._disks = disks
         self._commands = commands
         self.bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD
         self.durations: Histogram | None = None
@@ -119,8 +123,12 @@ class Proposals:
         self._refuse_load(seconds)
         deadline = self._node.loop.time() + seconds if seconds is not None else None
         try:
+            self._disks.admit(len(request.command))
             return await self._append(request, deadline)
+        except DiskFullError:
+            raise
         except NotExecutedError:
+            await asyncio.sleep(0)
             return None
         except OverdueError:
             text = f"the command was not committed and applied within {seconds:g} s; it may still be"
@@ -134,12 +142,14 @@ class Proposals:
         `seconds` is how long the client still waits; None if the request must not be refused for that.
 
         The call raises, or `done` gets, NotExecutedError if this node does not lead, or if a member lacks
-        the state machine; and with SerializationError, OverloadedError, MessageTooLargeError and
-        CommitUncertainError.
+        the state machine; and with SerializationError, OverloadedError, MessageTooLargeError, DiskFullError
+        and CommitUncertainError.
         """
         self._require_unimpaired()
         if request.machine not in self._compatibility.checked:
             request = self._admitted(request)
+        if request.machine not in (SESSIONS, LEASES):
+            self._disks.admit(len(request.command))
         self._refuse_load(seconds)
         self._post(request.at(self._health.now()), done, is_awaited=is_awaited)
 
@@ -267,7 +277,9 @@ class Proposals:
             done = partial(self._measure, self.durations, self._node.loop.time(), done)
         proposal = _Proposal(self._applier, done)
         self._applier.proposed[proposal] = request
-        self._loop.post(Proposed(proposal, encode_request(request), is_awaited))
+        data = encode_request(request)
+        self._disks.spend(len(data))
+        self._loop.post(Proposed(proposal, data, is_awaited))
         return proposal
 
     def _measure(self, durations: Histogram, began: float, done: Done, outcome: Applied | CastyError) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from zlib import crc32
 
 from casty.base.futures import resolve
@@ -36,6 +36,7 @@ class SnapshotFiles:
         self._node = node
         self._loop = loop
         self._log_store = log_store
+        self.is_space_low: Callable[[], bool] = lambda: False
         self.backups: dict[int, Snapshot] = {}
         """The snapshots that `casty backup` copies, by the number of the backup. The store keeps them."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
@@ -63,7 +64,7 @@ class SnapshotFiles:
         latest = raft.snapshot
         if latest is None or (latest != saved and latest.last_included_index <= index):
             self._waiting = saved, asyncio.get_running_loop().create_future()
-            self._loop.post(SnapshotTaken(saved))
+            self._loop.post(SnapshotTaken(saved, keeps_entries=not self.is_space_low()))
             await self._waiting[1]
         return True
 

@@ -100,6 +100,16 @@ class Snapshotter:
         return self._saving is not None and not self._saving.done()
 
     @property
+    def is_busy(self) -> bool:
+        """Whether a snapshot is requested or being saved."""
+        return self._wanted is not None or self.is_saving
+
+    @property
+    def unsaved_bytes(self) -> int:
+        """The size of the commands that were applied since the last attempt at a snapshot."""
+        return self._schedule.bytes
+
+    @property
     def is_wanted(self) -> bool:
         """Whether `take` is due. A snapshot that is requested while another is being saved waits for that
         one."""

@@ -9,6 +9,7 @@ from casty.errors import (
     ActorNotFoundError,
     ActorStoppedError,
     CastyError,
+    DiskFullError,
     MailboxFullError,
     NotPermittedError,
     ProtocolError,
@@ -27,8 +28,8 @@ def code_of(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_FAILED", error.error_type, error.message
         case ActorNotFoundError():
             return "ACTOR_NOT_FOUND", "ActorNotFoundError", str(error)
-        case MailboxFullError():
-            return "MAILBOX_FULL", "MailboxFullError", str(error)
+        case MailboxFullError() | DiskFullError():
+            return "MAILBOX_FULL", type(error).__name__, str(error)
         case ResultLostError():
             return "BAD_REPLY", "ResultLostError", str(error)
         case UnknownTypeError():
@@ -50,7 +51,7 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
         case "ACTOR_STOPPED":
             return ActorStoppedError(text)
         case "MAILBOX_FULL":
-            return MailboxFullError(text)
+            return DiskFullError(text) if response.error_type == "DiskFullError" else MailboxFullError(text)
         case "NOT_PERMITTED":
             return NotPermittedError(text)
         case "UNKNOWN_TYPE":

@@ -29,6 +29,7 @@ from casty.errors import (
     AskTimeoutError,
     CastyError,
     CommitUncertainError,
+    DiskFullError,
     MailboxFullError,
     NodeUnreachableError,
     NotExecutedError,
@@ -221,6 +222,8 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
     """The error of `ActorRef.ask` for an error of the log."""
     text = _with_actor(error, address, message)
     match error:
+        case DiskFullError():
+            return DiskFullError(text)
         case NotExecutedError():
             return NodeUnreachableError(f"the message was not handled: {text}")
         case CommitUncertainError():

@@ -274,7 +274,7 @@ def status(host: RaftHost) -> dict[str, Any]:
         "disk": node.options.directory is not None,
         "version": __version__,
         **host.disks.status(),
-        "refusing": "",
+        "refusing": host.disks.refusing if host.proposals.leads else "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
         "difference": host.health.difference,
         "impaired": host.health.impairment,

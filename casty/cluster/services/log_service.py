@@ -16,6 +16,7 @@ from casty.cluster.remote.service import Service
 from casty.errors import (
     CastyError,
     CommitUncertainError,
+    DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
@@ -33,12 +34,13 @@ TIMEOUT_SECONDS_MAX: Final = 86_400.0
 """A longer timeout is not sent to the leader, because it may not fit an integer of the protocol."""
 
 _ERRORS: Final[dict[str, type[CastyError]]] = {
+    "disk_full": DiskFullError,
     "not_executed": NotExecutedError,
     "uncertain": CommitUncertainError,
     "overloaded": OverloadedError,
     "invalid": SerializationError,
 }
-"""The codes of requests that have no response. After the second one the request may still take effect."""
+"""The codes of requests that have no response. After "uncertain" the request may still take effect."""
 
 
 class Submit(Protocol):

@@ -29,6 +29,7 @@ from casty.cluster.node.timer import Timer
 from casty.errors import (
     CastyError,
     CommitUncertainError,
+    DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
     OverloadedError,
@@ -66,7 +67,13 @@ _OPEN: Final = ClientRequest(pack(None), _UNKNOWN, SESSIONS)
 
 _EXPIRED: Final = Applied(Index(0), Response(Status.EXPIRED))
 
-_REFUSALS: Final = (SerializationError, MessageTooLargeError, ReentrancyError, UnknownMachineError)
+_REFUSALS: Final = (
+    SerializationError,
+    MessageTooLargeError,
+    ReentrancyError,
+    UnknownMachineError,
+    DiskFullError,
+)
 """The errors of a request that was certainly not appended, and that another attempt would get, too."""
 
 

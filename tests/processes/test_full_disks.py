@@ -1,0 +1,87 @@
+"""Three real nodes on small file systems, which the log and another program fill."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from itertools import count, cycle
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from conformance.harness.node.disk import SmallDisk
+from tests.cli.commands import PAUSE_SECONDS, casty_until
+from tests.cluster.harness import free_port
+from tests.processes.nodes import BOUND, STABLE, node
+from tests.support import run
+from tests.support.peers import Peer
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(180), pytest.mark.needs("tmpfs")]
+
+
+async def shell(disk: SmallDisk, command: str) -> None:
+    process = await asyncio.create_subprocess_exec(*disk.under, "sh", "-c", f"cd {disk.place} && {command}")
+    await process.wait()
+
+
+class Writer:
+    """Asks `$kv` of the node that leads."""
+
+    def __init__(self, peers: list[Peer]) -> None:
+        self._peers, self._numbers = cycle(peers), count(1)
+        self._peer = next(self._peers)
+
+    async def ask(self, **request: Any) -> dict[str, Any]:
+        while True:
+            payload = await self._peer.ask("$kv", request, next(self._numbers), timeout_ms=int(BOUND * 1000))
+            answer: dict[str, Any] = payload["value"]
+            if answer.get("code") not in ("not_leader", "uncertain"):
+                return answer
+            self._peer = next(self._peers)
+            await asyncio.sleep(PAUSE_SECONDS)
+
+    async def insist(self, **request: Any) -> Any:
+        while not (answer := await self.ask(**request))["ok"]:
+            assert "too little disk space" in answer["text"]
+            await asyncio.sleep(PAUSE_SECONDS)
+        return answer["value"]
+
+
+def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
+    """REQUEST-9, PERSIST-8: no node exits, and nothing acknowledged is lost."""
+
+    async def main(stack: AsyncExitStack) -> None:
+        ports = [str(free_port()) for _ in range(3)]
+        seeds = ("--seeds", ",".join(f"127.0.0.1:{port}" for port in ports))
+        disks, nodes, peers = list[SmallDisk](), list[Any](), list[Peer]()
+        for number, port in enumerate(ports):
+            disks.append(disk := await SmallDisk.make(tmp_path / f"n{number}", "16m"))
+            stack.push_async_callback(disk.close)
+            started = node(tmp_path, "--port", port, *seeds, *STABLE, node_id=f"n{number}", under=disk.under)
+            nodes.append(await stack.enter_async_context(started))
+        for each in nodes:
+            await each.ready()
+            peers.append(peer := await each.connect())
+            stack.callback(peer.close)
+            await peer.greet()
+        writer = Writer(peers)
+        for number in range(60):  # more than a disk holds
+            await writer.insist(op="put", key="large", value=bytes(300_000))
+            await writer.insist(op="put", key=f"k{number}", value=number)
+        for disk in disks:
+            await shell(disk, "cat /dev/zero > other 2> /dev/null")
+        late = asyncio.create_task(writer.insist(op="put", key="late", value=bytes(300_000)))
+        while (await casty_until(2, "status", *seeds)).out.count("has a full disk. It has 0.0 KiB free") < 3:
+            await asyncio.sleep(PAUSE_SECONDS)
+        for disk in disks:
+            await shell(disk, "rm other")
+        await late
+        assert [await writer.insist(op="get", key=f"k{number}") for number in range(60)] == list(range(60))
+        assert [each.process.returncode for each in nodes] == [None] * 3
+
+    async def closed() -> None:
+        async with AsyncExitStack() as stack:
+            await main(stack)
+
+    run(closed(), timeout=150)
