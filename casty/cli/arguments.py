@@ -121,6 +121,7 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     transfer.add_argument("to", nargs="?", help="its node id (default: the one with the newest log)")
     backup = command("backup", help="save the state of a running cluster in a file")
     backup.add_argument("file")
+    backup.add_argument("--verify", action="store_true", help="only check the file, and show what it holds")
     for parser in (add, replace, remove, promote, demote, transfer):
         parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait (30)")
     for parser in (status, add, replace, remove, promote, demote, transfer, backup):

@@ -38,7 +38,7 @@ def _run(parsed: argparse.Namespace) -> int:
         from casty.cli.admin.certificates import run_certificates
 
         return run_certificates(parsed)
-    if parsed.command in ("restore", "recover"):
+    if parsed.command in ("restore", "recover") or (parsed.command == "backup" and parsed.verify):
         from casty.cli.admin.backup import run_offline
 
         return run_offline(parsed)

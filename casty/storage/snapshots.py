@@ -155,7 +155,8 @@ def verify(read: Read) -> tuple[Snapshot, Iterator[bytes]]:
     if (size, checksum) != (snapshot.size, snapshot.checksum):
         found = f"{size} bytes with checksum {checksum:08x}"
         wanted = f"{snapshot.size} with {snapshot.checksum:08x}"
-        raise ValueError(f"data at offset {start} is {found}; expected {wanted}")
+        cut = ", so the file is cut short" if size < snapshot.size else ""
+        raise ValueError(f"data at offset {start} is {found}; expected {wanted}{cut}")
     return snapshot, _chunks(read, start)
 
 
@@ -223,6 +224,12 @@ def read_file(path: Path) -> tuple[Snapshot, Iterator[bytes]]:
     except ValueError as error:
         what = f"no backup, or a damaged one: {error}; use another copy, or an older backup"
         raise UnusableStoreError(f"{path}: {what}") from error
+
+
+def data_reader(path: Path) -> Callable[[int, int], bytes]:
+    """A function that reads the data of such a file, from an offset on and of a size. Raises OSError."""
+    start = begin_of_data(Disk().read(path, 0, ALIGNMENT_BYTES))
+    return lambda offset, size: Disk().read(path, start + offset, start + offset + size)
 
 
 def are_in(directory: Directory) -> bool:

@@ -66,15 +66,9 @@ def check_backup(file: str | os.PathLike[str], setup: Setup) -> dict[str, int]:
 
 def _read(path: Path) -> tuple[list[str], SortedMap]:
     """The names of the state machines in a backup, and the data of its replicated actors."""
-    size, store = snapshots.read_file(path)[0].size, ActorStore()
-    with path.open("rb") as file:
-
-        def read(offset: int, length: int) -> bytes:
-            file.seek(offset - size, os.SEEK_END)  # the data ends the file
-            return file.read(length)
-
-        states = read_contents(read, size).states
-        store.restore(read_chunks(read, *states.get(REPLICAS, (0, 0))))
+    size, read, store = snapshots.read_file(path)[0].size, snapshots.data_reader(path), ActorStore()
+    states = read_contents(read, size).states
+    store.restore(read_chunks(read, *states.get(REPLICAS, (0, 0))))
     return list(states), store.data
 
 

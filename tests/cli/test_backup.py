@@ -10,8 +10,12 @@ from pathlib import Path
 import pytest
 
 from casty.cli.main import main
-from casty.raft.types import ClusterId, Configuration, Index, NodeId, ServerId, Snapshot, StoreId, Term
+from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
+from casty.replication.lease_table import LEASES
 from casty.replication.new_cluster import begin_new_cluster
+from casty.replication.requests import REPLICAS
+from casty.replication.runs import ActorStore
+from casty.replication.snapshot_data import SnapshotData, State
 from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty.storage.records import Chain, RecordType
@@ -162,3 +166,48 @@ def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> N
     assert main(["recover", str(place), "--new-cluster", "--yes"]) == 0
     assert {(path.stat().st_uid, path.stat().st_gid) for path in place.parent.rglob("*")} == {owner}
     assert place.stat().st_mode & 0o777 == 0o750
+
+
+def backup_of(path: Path, states: dict[str, State]) -> bytes:
+    data = SnapshotData(Millis(86_400_000), None, states).whole()
+    file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data))
+    file.append(data)
+    snapshots.name_file(path, file, snapshot)
+    return path.read_bytes()
+
+
+def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    actors = ActorStore()
+    actors.data.extend([b"acart/1", b"acart/2", b"astock"], [b""] * 3)
+    backup_of(tmp_path / "backup", {"orders": bytes(2048), REPLICAS: actors.snapshot()})
+    assert main(["backup", "--verify", str(tmp_path / "backup")]) == 0
+    first, _, *rest = capsys.readouterr().out.splitlines()
+    assert first == "backup is intact: the state after entry 7"
+    assert rest == [
+        "last command: 1970-01-02 00:00:00 UTC",
+        f"cluster: {'0' * 32}, voters n1, n2",
+        "state machine 'orders': 2.0 KiB",
+        "replicated actors 'cart': 2",
+        "replicated actors 'stock': 1",
+        "outbox: 0 waiting messages, 0 dead letters, 0 timers",
+        "leases: 0",
+    ]
+
+
+def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    path, actors = tmp_path / "backup", ActorStore()
+    actors.data.extend([b"oletter"], [b"\x01"])
+    good = backup_of(path, {"orders": b"state"})
+    invalid: list[dict[str, State]] = [{REPLICAS: b"\xc1"}, {LEASES: b"\xc1"}, {REPLICAS: actors.snapshot()}]
+    for content, text in [
+        (good[:-1], "the file is cut short"),
+        (b"a letter\n" * 100, "no backup"),
+        *((good[:size], "no backup") for size in range(0, len(good), 17)),
+        *((good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "damaged") for at in (0, 40, len(good) - 1)),
+        *((backup_of(path, states), "but its content is not") for states in invalid),
+    ]:
+        path.write_bytes(content)
+        assert main(["backup", "--verify", str(path)]) == 78
+        out, err = capsys.readouterr()
+        assert not out
+        assert text in err

@@ -161,7 +161,8 @@ def test_a_snapshot_cut_short_is_refused(tmp_path: Path) -> None:
     """STORE-14: with what was found and what was expected."""
     text = damaged_snapshot(tmp_path, b"", rest=slice(0, -1))
     assert re.fullmatch(
-        r"corrupt: data at offset \d+ is 19 bytes with checksum \w{8}; expected 20 with \w{8}",
+        r"corrupt: data at offset \d+ is 19 bytes with checksum \w{8}; expected 20 with \w{8}"
+        r", so the file is cut short",
         text,
     )
 

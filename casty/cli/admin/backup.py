@@ -14,6 +14,7 @@ from typing import Any
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
 from casty.cli.admin.status import look_at_one_cluster
+from casty.cli.admin.verify import verify
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cluster.monitoring.report import GONE, Report, State
 from casty.cluster.monitoring.survey import ask_again
@@ -121,6 +122,8 @@ def _snapshot_of(part: dict[str, Any]) -> Snapshot:
 def run_offline(arguments: argparse.Namespace) -> int:
     """Runs a command that works on files. Returns its exit status."""
     try:
+        if arguments.command == "backup":
+            return verify(absolute(arguments.file, "the file"))
         return _restore(arguments) if arguments.command == "restore" else _recover(arguments)
     except ValueError as error:
         status, text = EXIT_USAGE, str(error)
