@@ -114,7 +114,9 @@ async def roles_of(hosts: list[Child]) -> Roles:
 
 
 @asynccontextmanager
-async def local(options: Options, prepare: Callable[[ActorSystem], object] = lambda system: None) -> AsyncIterator[Worker]:
+async def local(
+    options: Options, prepare: Callable[[ActorSystem], object] = lambda system: None
+) -> AsyncIterator[Worker]:
     async with ActorSystem() as system:
         prepare(system)
         counter = await system.spawn(Counter)
