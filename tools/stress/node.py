@@ -18,7 +18,7 @@ from typing import Any, override
 
 from child import read_line
 
-from casty import DistributedActorSystem
+from casty import TLS, DistributedActorSystem
 from casty.base import platform
 from casty.base.disk import Disk
 from casty_console import program
@@ -56,7 +56,8 @@ async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]
     the workload's part of the report.
     """
     disk = platform.current().disk = SlowDisk(disk_rate)
-    system = DistributedActorSystem("127.0.0.1", 0, **options)
+    tls = TLS(*options.pop("tls")) if "tls" in options else None
+    system = DistributedActorSystem("127.0.0.1", 0, tls=tls, **options)
     async with import_module(f"stress.{workload}.node").serve(system, **parameters) as report:
         print(system.listen, flush=True)
         while line := await read_line():

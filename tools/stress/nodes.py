@@ -62,8 +62,8 @@ class Nodes:
     ) -> str:
         """Starts a node and returns its address.
 
-        `parameters` are for the workload's `serve`, and `options` for `DistributedActorSystem`. `disk_rate`
-        limits the bytes that the node writes in a second.
+        `parameters` are for the workload's `serve`, and `options` for `DistributedActorSystem`. `tls` is a list
+        of three paths. `disk_rate` limits the bytes that the node writes in a second.
         """
         defaults = {
             "seeds": self.addresses,

@@ -1,0 +1,56 @@
+"""The files in `casty/docs/deploy` fit the code. `tools/dev deploy-check` tries them with other programs."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from casty.cli.arguments import parse
+from casty.cli.node.settings import Settings, settings_from
+from casty.cluster.monitoring.metrics import METRICS
+from deploy_check import files, programs
+from stress.nodes import CheckError
+
+
+def settings_of(launch: files.Launch) -> Settings:
+    """`casty node` ignores a variable that it does not know, so this function refuses one."""
+    known = {f"CF_{name.upper()}" for name in Settings.__dataclass_fields__}
+    assert {name for name in launch.environment if name.startswith("CF_")} <= known
+    arguments = parse(launch.arguments)
+    assert arguments.command == "node"
+    return settings_from(arguments, launch.environment)
+
+
+def test_the_rules_name_only_metrics_that_exist() -> None:
+    """Prometheus accepts any name, and the alert would never fire."""
+    known = {f"casty_{name}" for name in METRICS}
+    known |= {f"casty_{name}_bucket" for name, metric in METRICS.items() if metric.kind == "histogram"}
+    named = set(re.findall(r"casty_\w+", files.text_of("alerts.yml")))
+    assert named and named <= known
+
+
+def test_the_page_of_the_alerts_is_up_to_date() -> None:
+    assert files.PAGE.read_text() == files.page(), "run tools/dev deploy-check --write"
+
+
+@pytest.mark.parametrize("launch", [files.unit(), files.image(), files.pod(0)], ids=["unit", "image", "pod"])
+def test_a_deployed_node_has_a_disk_and_fixed_ports(launch: files.Launch) -> None:
+    settings = settings_of(launch)
+    assert (settings.data_dir or "").startswith("/var/lib/casty")
+    assert (settings.host, settings.port, (settings.http or "")[-5:]) == ("0.0.0.0", 8001, ":9400")
+
+
+def test_the_pods_are_each_other_s_seeds() -> None:
+    pods = [settings_of(files.pod(number)) for number in range(3)]
+    assert [(pod.node_id, pod.n) for pod in pods] == [("casty-0", 3), ("casty-1", 3), ("casty-2", 3)]
+    assert all(pod.seeds == [each.advertise for each in pods] and pod.tls for pod in pods)
+
+
+def test_a_missing_program_is_an_error_that_says_how_to_install_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with pytest.raises(CheckError, match=r"promtool is missing: apt-get .*\netcd is missing: micromamba"):
+        programs.require(["promtool", "etcd"])

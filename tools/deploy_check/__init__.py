@@ -1,0 +1,1 @@
+"""Checks the files in `casty/docs/deploy` with the programs that read them."""

@@ -1,0 +1,5 @@
+"""`python tools/deploy_check`."""
+
+from deploy_check.cli import main
+
+raise SystemExit(main())

@@ -1,0 +1,48 @@
+"""The command line: runs the checks one after the other."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from casty_console import complain, program
+from deploy_check import files, live, programs, static
+from stress.nodes import CheckError
+
+CHECKS: Final = {
+    "rules": (static.check_rules, ["promtool"]),
+    "systemd": (static.check_unit, ["systemd-analyze"]),
+    "kubernetes": (static.check_kubernetes, ["etcd", "kube-apiserver", "kubectl"]),
+    "alerts": (live.check_alerts, ["prometheus", "promtool", "mount"]),
+}
+"""Each check, and the programs that it needs."""
+
+
+@program
+def main() -> int:
+    """Ends with 1 at the first failure, and keeps its logs."""
+    parser = argparse.ArgumentParser(prog="tools/dev deploy-check", description="Checks casty/docs/deploy.")
+    parser.add_argument("check", nargs="*", help=f"{', '.join(CHECKS)} (default: all)")
+    parser.add_argument("--write", action="store_true", help="only write the page of the alerts")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.check) - set(CHECKS):
+        parser.error(f"unknown checks: {', '.join(sorted(unknown))}")
+    if arguments.write:
+        files.PAGE.write_text(files.page(), encoding="utf-8")
+        return 0
+    chosen = {name: CHECKS[name] for name in CHECKS if name in (arguments.check or CHECKS)}
+    folder = None
+    try:
+        programs.require(name for _, needed in chosen.values() for name in needed)
+        for name, (check, _) in chosen.items():
+            folder = Path(tempfile.mkdtemp(prefix=f"casty-{name}-"))
+            check(folder)
+            shutil.rmtree(folder)
+            print(f"{name}: passed", flush=True)
+    except CheckError as error:
+        complain(f"{error}\nThe logs are in {folder}." if folder else str(error))
+        return 1
+    return 0

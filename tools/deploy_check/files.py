@@ -1,0 +1,80 @@
+"""Reads the deployment files, and writes the alert rules into their page. Needs no other program."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import textwrap
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import yaml
+
+DEPLOY: Final = Path(__file__).resolve().parents[2] / "casty" / "docs" / "deploy"
+PAGE: Final = DEPLOY.parent / "operations" / "alerts.md"
+MARK: Final = "<!-- The rest is generated from alerts.yml. -->\n"
+
+
+class Launch(NamedTuple):
+    """How a file starts `casty`."""
+
+    arguments: list[str]
+    environment: dict[str, str]
+
+
+def text_of(name: str) -> str:
+    return (DEPLOY / name).read_text(encoding="utf-8")
+
+
+def rules() -> list[dict[str, Any]]:
+    """The alert rules."""
+    return [rule for group in yaml.safe_load(text_of("alerts.yml"))["groups"] for rule in group["rules"]]
+
+
+def page() -> str:
+    """The page of the alerts as it should be: its introduction, and a section for each rule."""
+    parts = [PAGE.read_text(encoding="utf-8").partition(MARK)[0] + MARK]
+    for rule in rules():
+        notes = rule["annotations"]
+        condition = f"`{rule['expr']}` for {rule['for']}; {rule['labels']['severity']}."
+        texts = (textwrap.fill(f"**{key.title()}.** {notes[key]}", 120) for key in ("reason", "remedy"))
+        parts += (f"{part}\n" for part in (f"### {rule['alert']}", condition, *texts))
+    return "\n".join(parts)
+
+
+def unit() -> Launch:
+    """What the systemd unit starts on the machine n1.example.org."""
+    text = (
+        text_of("casty.service").replace("%l", "n1").replace("%H", "n1.example.org").replace("%S", "/var/lib")
+    )
+    return Launch(shlex.split(_after("ExecStart=", text))[1:], _variables(_after("Environment=", text)))
+
+
+def image() -> Launch:
+    """What the image starts."""
+    text = text_of("Containerfile")
+    return Launch(json.loads(_after("CMD ", text)), _variables(_after("ENV ", text)))
+
+
+def pod(number: int) -> Launch:
+    """What a pod in the namespace "shop" starts. `$(NAME)` is an earlier variable, as in Kubernetes."""
+    (found,) = (
+        each for each in yaml.safe_load_all(text_of("statefulset.yaml")) if each["kind"] == "StatefulSet"
+    )
+    (container,) = found["spec"]["template"]["spec"]["containers"]
+    fields = {"metadata.name": f"{found['metadata']['name']}-{number}", "metadata.namespace": "shop"}
+    variables: dict[str, str] = {}
+    for each in container["env"]:
+        value = each["value"] if "value" in each else fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
+        variables[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: variables[name[1]], value)
+    return Launch(container["args"], image().environment | variables)
+
+
+def _after(start: str, text: str) -> str:
+    """The rest of all lines with this start."""
+    return " ".join(line.removeprefix(start) for line in text.splitlines() if line.startswith(start))
+
+
+def _variables(text: str) -> dict[str, str]:
+    return dict(word.split("=", 1) for word in shlex.split(text))

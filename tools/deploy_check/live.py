@@ -1,0 +1,273 @@
+"""Prometheus scrapes three node processes. Six faults are caused, one after the other.
+
+Each fault must fire its alert and show in `casty status`. After its repair, no alert may be left. The rules are
+those of `alerts.yml` with shorter times; their thresholds are the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote
+from urllib.request import ProxyHandler, build_opener
+
+from casty import TLS, DistributedActorSystem
+from deploy_check.files import rules
+from deploy_check.programs import free_address, run, server
+from stress.nodes import CheckError, Nodes
+
+NAMES: Final = ("n1", "n2", "n3")
+
+WAIT_SECONDS: Final = 150.0
+"""For each expected state. The outbox needs a minute."""
+
+DISK_SIZE: Final = "64m"
+"""Of the tmpfs of each node."""
+
+
+class Cluster:
+    """Three nodes with TLS, each on a small disk, and a client."""
+
+    def __init__(self, nodes: Nodes) -> None:
+        self.nodes = nodes
+        self.http = {name: free_address() for name in NAMES}
+        self.prometheus = free_address()
+        self.client: DistributedActorSystem
+        """It exists once the nodes have started."""
+
+    def files(self, name: str) -> list[str]:
+        """The certificate, the key and the authority."""
+        return [str(self.nodes.folder / "tls" / file) for file in (f"{name}.pem", f"{name}.key", "ca.pem")]
+
+    def certify(self, name: str, role: str, days: int = 365) -> None:
+        """Makes a certificate, or replaces it."""
+        folder = self.nodes.folder / "tls"
+        run(sys.executable, "-m", "casty", "certificates", folder, f"--{role}={name}", f"--days={days}")
+
+    async def start(self, name: str) -> None:
+        directory = str(self.nodes.folder / f"disk-{name}" / "data")
+        await self.nodes.start(name, {"http": self.http[name]}, tls=self.files(name), persistence_dir=directory)
+
+    async def casty(self, *arguments: str) -> str:
+        """The output of a command of the administrator."""
+        cert, key, ca = self.files("admin")
+        options = [f"--seeds={','.join(self.nodes.addresses)}", f"--cluster={self.nodes.folder.name}"]
+        options += [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"]
+        return await asyncio.to_thread(run, sys.executable, "-m", "casty", *arguments, *options, may_fail=True)
+
+    async def ask(self, key: int, receiver: str = "") -> None:
+        await (await self.client.lookup(f"sender/{key}")).ask(receiver, timeout=WAIT_SECONDS)
+
+    async def count(self, expression: str) -> int:
+        """How many series Prometheus finds."""
+        answer = await get(f"{self.prometheus}/api/v1/query?query={quote(expression)}")
+        return len(json.loads(answer)["data"]["result"])
+
+    async def alerts(self) -> str:
+        """A line for each alert: its state, name and summary."""
+        alerts = json.loads(await get(f"{self.prometheus}/api/v1/alerts"))["data"]["alerts"]
+        return "\n".join(
+            f"{a['state']} {a['labels']['alertname']}: {a['annotations']['summary']}" for a in alerts
+        )
+
+    async def wait_until_healthy(self) -> None:
+        """Waits until all nodes are scraped and ready, no alert is left, n1 leads, and the status is clean."""
+
+        async def ready() -> str:
+            with suppress(OSError):  # Prometheus starts
+                return str(await self.count("casty_node_ready == 1"))
+            return ""
+
+        await expect(ready, f"^{len(NAMES)}$")
+        await expect(self.alerts, r"\A\Z")
+        await expect(lambda: self.casty("transfer", "n1"), "n1 leads")
+        await expect(lambda: self.casty("status"), r"(?s)n1 +leader.*: 1 may fail\.\n\Z")
+
+
+async def get(address: str) -> str:
+    def read() -> str:
+        with build_opener(ProxyHandler({})).open(f"http://{address}", timeout=30) as response:
+            return str(response.read().decode())
+
+    return await asyncio.to_thread(read)
+
+
+async def expect(look: Callable[[], Awaitable[str]], pattern: str) -> str:
+    """Looks until the text has the pattern, and returns the match. Raises CheckError with the last text."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while not (found := re.search(pattern, text := await look())):
+        if time.monotonic() > deadline:
+            raise CheckError(f"expected {pattern!r}, but found:\n{text}")
+        await asyncio.sleep(0.5)
+    return found[0]
+
+
+# ------------------------------------------------------------------------------------- the faults; n1 leads
+
+
+@asynccontextmanager
+async def slow_fsync(cluster: Cluster) -> AsyncIterator[None]:
+    """Each sync of the leader takes 900 ms, while a client writes."""
+
+    async def write() -> None:
+        while True:
+            await cluster.ask(0)
+            await asyncio.sleep(0.1)
+
+    await cluster.nodes.report("n1", sync_delay=0.9)
+    writing = asyncio.create_task(write())
+    yield
+    await cluster.nodes.report("n1")
+    writing.cancel()
+
+
+@asynccontextmanager
+async def lagging_follower(cluster: Cluster) -> AsyncIterator[None]:
+    """The disk of n3 hangs, and the others go on."""
+    await cluster.nodes.report("n3", sync_delay=40.0)
+    for _ in range(1500):
+        await cluster.ask(0)
+    yield
+    await cluster.nodes.report("n3")
+
+
+@asynccontextmanager
+async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
+    """Another file leaves a little more than the reserve."""
+    ballast = cluster.nodes.folder / "disk-n2" / "ballast"
+    reserve = json.loads(await get(f"{cluster.http['n2']}/status"))["space"]["reserve"]
+    with ballast.open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(ballast).free - reserve * 5 // 4)
+    yield
+    ballast.unlink()
+
+
+@asynccontextmanager
+async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
+    """The files of a running node are replaced."""
+    cluster.certify("n2", "member", days=5)
+    yield
+    cluster.certify("n2", "member")
+
+
+@asynccontextmanager
+async def stuck_outbox(cluster: Cluster) -> AsyncIterator[None]:
+    """A message is for an actor that does not exist. The remedy drops it."""
+    await cluster.ask(0, "missing")
+    yield
+    waiting = await expect(lambda: cluster.casty("actors", "outbox"), r"\S+(?=  from sender/0)")
+    await cluster.casty("actors", "outbox", "--drop", waiting)
+
+
+@asynccontextmanager
+async def no_leader(cluster: Cluster) -> AsyncIterator[None]:
+    """Two nodes are killed."""
+    await cluster.nodes.end(["n1", "n2"])
+    yield
+    await cluster.start("n1")
+    await cluster.start("n2")
+
+
+class Fault(NamedTuple):
+    """A fault, and the patterns of its alert and of its line in `casty status`."""
+
+    cause: Callable[[Cluster], AbstractAsyncContextManager[None]]
+    alert: str
+    status: str
+
+
+FAULTS: Final = (
+    Fault(slow_fsync, "CastySlowFsync: The disk of n1", "n1 has a slow disk"),
+    Fault(
+        lagging_follower, "CastyFollowerLags: n3 lacks", r"n3 +voter +waits for its disk( +\S+){3} +1,\d+"
+    ),  # LAG
+    Fault(nearly_full_disk, "CastyDiskLow: The disk of n2", "n2 is low on disk space"),
+    Fault(
+        expiring_certificate,
+        "CastyCertificateExpires: The node certificate of n2",
+        "n2 needs a new certificate",
+    ),
+    Fault(stuck_outbox, "CastyOutboxStuck: .* of n1", "1 waiting message.*It needs attention"),
+    Fault(no_leader, "CastyNoLeader: n3", "it accepts no commands"),
+)
+
+
+# ------------------------------------------------------------------------------------------------- the run
+
+
+def check_alerts(folder: Path) -> None:
+    """Runs all faults. It moves this process into new namespaces, in which any user can mount a tmpfs."""
+    user, group = os.getuid(), os.getgid()
+    try:
+        os.unshare(os.CLONE_NEWUSER | os.CLONE_NEWNS)
+        for name, text in (("setgroups", "deny"), ("uid_map", f"0 {user} 1"), ("gid_map", f"0 {group} 1")):
+            Path("/proc/self", name).write_text(text, encoding="ascii")
+    except (AttributeError, OSError) as error:
+        raise CheckError(f"the small disks need Linux, and user namespaces that are allowed: {error}") from None
+    disks = [folder / f"disk-{name}" for name in NAMES]
+    for disk in disks:
+        disk.mkdir()
+        run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE}", "tmpfs", disk)
+    asyncio.run(_run(folder))
+    run("umount", *disks)
+
+
+async def _run(folder: Path) -> None:
+    async with Nodes("watched", folder) as nodes:
+        cluster = Cluster(nodes)
+        cluster.certify("admin", "administrator")
+        cluster.certify("client", "client")
+        for name in NAMES:
+            cluster.certify(name, "member")
+            await cluster.start(name)
+        cert, key, ca = cluster.files("client")
+        cluster.client = DistributedActorSystem(
+            "127.0.0.1", 0, nodes.addresses, cluster=folder.name, member=False, tls=TLS(cert, key, ca)
+        )
+        _configure(cluster)
+        options = (
+            "--config.file=config",
+            "--storage.tsdb.path=data",
+            f"--web.listen-address={cluster.prometheus}",
+        )
+        with server(folder, "prometheus", *options):
+            async with cluster.client:
+                await cluster.wait_until_healthy()
+                await cluster.ask(0)
+                for fault in FAULTS:
+                    await _try(cluster, fault)
+
+
+async def _try(cluster: Cluster, fault: Fault) -> None:
+    async with fault.cause(cluster):
+        alert = await expect(cluster.alerts, f"firing {fault.alert}.*")
+        status = await expect(lambda: cluster.casty("status"), f".*{fault.status}.*")
+        for name in cluster.nodes.running:
+            run("promtool", "check", "metrics", given=await get(f"{cluster.http[name]}/metrics"))
+    await cluster.wait_until_healthy()
+    print(f"  {alert}\n    casty status: {status}", flush=True)
+
+
+def _configure(cluster: Cluster) -> None:
+    """Writes the files of Prometheus. JSON is YAML."""
+    quick = [rule | {"for": "3s", "expr": re.sub(r"\[\w+\]", "[8s]", rule["expr"])} for rule in rules()]
+    targets = [{"targets": [address], "labels": {"instance": name}} for name, address in cluster.http.items()]
+    contents: dict[str, Any] = {
+        "rules": {"groups": [{"name": "casty", "rules": quick}]},
+        "config": {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": ["rules"],
+            "scrape_configs": [{"job_name": "casty", "static_configs": targets}],
+        },
+    }
+    for name, content in contents.items():
+        (cluster.nodes.folder / name).write_text(json.dumps(content), encoding="utf-8")

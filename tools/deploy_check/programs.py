@@ -1,0 +1,62 @@
+"""Runs the other programs, and says how to install one that is missing."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import subprocess
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from stress.nodes import CheckError
+
+CONDA: Final = (
+    "micromamba create -p DIR -c conda-forge kubernetes-server kubernetes-client etcd; add DIR/bin to PATH"
+)
+INSTALL: Final = {
+    "prometheus": "apt-get install prometheus",
+    "promtool": "apt-get install prometheus (since Debian 13: promtool)",
+    "mount": "apt-get install mount",
+    "systemd-analyze": "apt-get install systemd",
+    "etcd": CONDA,
+    "kube-apiserver": CONDA,
+    "kubectl": CONDA,
+}
+
+
+def require(names: Iterable[str]) -> None:
+    """Raises CheckError, which names each missing program and how to install it."""
+    missing = [f"{name} is missing: {INSTALL[name]}" for name in dict.fromkeys(names) if not shutil.which(name)]
+    if missing:
+        raise CheckError("\n".join(missing))
+
+
+def run(*command: str | Path, given: str = "", may_fail: bool = False) -> str:
+    """Returns both outputs of a command. Raises CheckError with them if it fails."""
+    done = subprocess.run(
+        command, input=given, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, encoding="utf-8", timeout=120
+    )
+    if done.returncode != 0 and not may_fail:
+        raise CheckError(f"{' '.join(map(str, command))} exited with {done.returncode}:\n{done.stdout}")
+    return done.stdout
+
+
+@contextmanager
+def server(folder: Path, *command: str) -> Iterator[None]:
+    """Runs a program in the folder until the end of the block. Its log is there, too."""
+    with (
+        (folder / f"{command[0]}.log").open("wb") as log,
+        subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as process,
+    ):
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def free_address() -> str:
+    """A port on loopback that was free a moment ago."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"

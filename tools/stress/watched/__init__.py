@@ -1,0 +1,1 @@
+"""The nodes that `tools/dev deploy-check` lets Prometheus watch."""
