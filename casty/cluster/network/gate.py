@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final, cast
 
+from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.roles import (
@@ -27,7 +27,7 @@ from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFrame, Peers, Undecodable
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 LOGGED: Final = ("add", "learn", "remove", "to", "class", "name", "actor", "id")
 """The fields of a call that the log shows. Others may hold data of the application."""

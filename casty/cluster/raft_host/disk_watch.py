@@ -19,6 +19,7 @@ from math import inf
 from typing import Any, Final
 
 from casty.base import platform
+from casty.base.logs import logger_of
 from casty.base.text import in_units
 from casty.base.threads import run_in_thread
 from casty.cluster.network.connection import Connection
@@ -37,7 +38,7 @@ from casty.storage.files import FileStore
 from casty.storage.space import Space
 from casty.wire.messages import Peers
 
-logger = logging.getLogger(__name__)
+logger = logger_of(__name__)
 
 COST: Final = 2
 """A byte of the log takes two of the room, because the reserve grows with it."""
