@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from casty.base import platform
 from casty.base.logs import logger_of
 from casty.cluster.monitoring.metrics import class_label, measure, of_node
-from casty.cluster.monitoring.report import Report, conclusions, rows, several_clusters
+from casty.cluster.monitoring.report import conclusions, rows, several_clusters
 from casty.cluster.monitoring.survey import survey
 from casty.cluster.node.address import Address, parse_address
 from casty.cluster.parts import Parts
@@ -30,6 +30,9 @@ CONNECTIONS_MAX: Final = 64
 """One more ends the oldest, so that idle connections cannot keep a probe out."""
 REQUEST_SECONDS: Final = 15.0
 HEAD_BYTES_MAX: Final = 32 << 10
+PAUSE_FACTOR: Final = 4
+PAUSE_SECONDS_MAX: Final = 1.0
+"""After a costly answer, its path pauses PAUSE_FACTOR times as long as it took, but at most so long."""
 EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
 POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
@@ -72,7 +75,8 @@ class HttpPort:
         self._requests: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._events: deque[dict[str, object]] = deque(maxlen=EVENTS_MAX)
-        self._survey: asyncio.Task[Report] | None = None
+        self._shared: dict[str, asyncio.Task[Answer]] = {}
+        self._paused_until: dict[str, float] = {}
 
     async def open(self, address: Address) -> Address:
         """Listens, and returns the real address. Raises OSError."""
@@ -88,7 +92,7 @@ class HttpPort:
         """Ends the port and all its requests."""
         if self._server is not None:
             self._server.close()
-        tasks = [*self._tasks, *self._requests, *filter(None, [self._survey])]
+        tasks: list[asyncio.Task[Any]] = [*self._tasks, *self._requests, *self._shared.values()]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -133,12 +137,10 @@ class HttpPort:
         match path:
             case "/livez" | "/readyz" if health.is_live if path == "/livez" else health.is_ready:
                 return _text(HTTPStatus.OK, "ok")
-            case "/metrics":
-                return self._metrics()
-            case "/status":
-                return _json({"health": dataclasses.asdict(health), **self._status()})
-            case "/cluster" if self._parts.node.is_running:
-                return _json(await self._cluster())
+            case "/metrics" | "/status" | "/cluster" if path != "/cluster" or self._parts.node.is_running:
+                if path not in self._shared or self._shared[path].done():
+                    self._shared[path] = asyncio.create_task(self._costly(path))
+                return await asyncio.shield(self._shared[path])
             case "/livez" | "/readyz" | "/cluster":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
             case "/":
@@ -146,6 +148,18 @@ class HttpPort:
                 return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
             case _:
                 return _text(HTTPStatus.NOT_FOUND, "the paths are / /livez /readyz /metrics /status /cluster")
+
+    async def _costly(self, path: str) -> Answer:
+        """One answer for all requests that wait. It visits every actor, so a flood would delay heartbeats."""
+        now = asyncio.get_running_loop().time
+        await asyncio.sleep(self._paused_until.get(path, 0) - now())
+        began = now()
+        try:
+            if path == "/metrics":
+                return self._metrics()
+            return _json(self._status() if path == "/status" else await self._cluster())
+        finally:
+            self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
 
     def _metrics(self) -> Answer:
         try:
@@ -158,6 +172,7 @@ class HttpPort:
         parts, sample = self._parts, of_node(self._parts)
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         return {
+            "health": dataclasses.asdict(parts.probe.health()),
             **(status(parts.raft_host) if parts.node.is_running else {}),
             "time": platform.current().time(),
             "events": list(self._events),
@@ -169,10 +184,8 @@ class HttpPort:
         }
 
     async def _cluster(self) -> dict[str, object]:
-        """What `casty status` prints. Requests that overlap share one survey."""
-        if self._survey is None or self._survey.done():
-            self._survey = asyncio.create_task(survey(self._parts))
-        report = await asyncio.shield(self._survey)
+        """What `casty status` prints."""
+        report = await survey(self._parts)
         several = several_clusters(report)
         return {
             "exit_status": report.exit_status,

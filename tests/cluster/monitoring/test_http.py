@@ -8,6 +8,7 @@ import signal
 import socket
 import sys
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -18,7 +19,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from casty import Actor, Context, SystemStoppedError
 from casty.cluster.monitoring import http
+from casty.cluster.monitoring.metrics import Sample, of_node
 from casty.cluster.node.address import Address, parse_address
+from casty.cluster.parts import Parts
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
 from tests.processes import nodes as processes
 from tests.support.browser import page_at
@@ -98,6 +101,27 @@ async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: 
         monkeypatch.delitem(sys.modules, "casty.cluster.monitoring.exposition", raising=False)
         status, text = await get(port, "/metrics")
         assert status == 501 and "casty[prometheus]" in text
+
+
+@pytest.mark.parametrize("path", ["/status", "/metrics"])
+async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each answer takes 50 ms on the loop's clock, as with 200,000 actors."""
+    loop, began = asyncio.get_running_loop(), list[float]()
+    real = loop.time
+
+    def slowly(parts: Parts) -> Sample:
+        began.append(loop.time())
+        return of_node(parts)
+
+    async with node(size=1) as system:
+        port = await system.serve_http(0)
+        monkeypatch.setattr(http, "of_node", slowly)
+        monkeypatch.setattr(loop, "time", lambda: real() + 0.05 * len(began))
+        for _ in range(2):
+            answers = await asyncio.gather(*(get(port, path) for _ in range(30)))
+            assert {status for status, _ in answers} == {200}
+    assert 2 <= len(began) < 10
+    assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
 
 
 @pytest.mark.slow
