@@ -17,7 +17,8 @@ import pytest
 from playwright.async_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
-from casty import Actor, Context, SystemStoppedError
+from casty import Actor, Context, NodeHealth, SystemStoppedError
+from casty.cli.node import notify
 from casty.cluster.monitoring import http
 from casty.cluster.monitoring.metrics import Sample, of_node
 from casty.cluster.node.address import Address, parse_address
@@ -149,6 +150,16 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             release.set()
             await system.shutdown()
             await expect(page.locator("#health")).to_contain_text("does not answer")
+
+
+async def test_a_node_that_is_not_live_does_not_feed_the_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[str] = []
+    monkeypatch.setattr(notify, "notify", told.append)
+    reporting = asyncio.create_task(notify.report_to_systemd(lambda: NodeHealth(False, False, "no\ndisk")))
+    await asyncio.sleep(0)
+    reporting.cancel()
+    await asyncio.wait([reporting])
+    assert told == ["READY=1", "STATUS=not ready: no disk", "STOPPING=1"]
 
 
 @pytest.mark.processes
