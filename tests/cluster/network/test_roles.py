@@ -19,10 +19,11 @@ import casty
 from casty import TLS, Actor, Context, DistributedActorSystem, NotPermittedError
 from casty.cluster.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPERATIONS
 from casty.cluster.network.tls import Certificates
-from casty.cluster.network.x509 import read_pem
+from casty.cluster.network.x509 import Caller, read_pem
 from casty.cluster.services.admin import status
-from casty.raft.types import NodeId
+from casty.raft.types import ClusterId, NodeId
 from casty.wire import _protocol as p
+from casty.wire.messages import Peers
 from tests.client.actors import setup
 from tests.cluster.actors import Echo
 from tests.cluster.harness import CLUSTER, client, meshed, node, until, within
@@ -114,6 +115,25 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
             assert await peer.error() == ("FRAME_NOT_PERMITTED", "HELLO-15")
         assert reached == []
         assert n1._parts.node.refused == {"role": 2 * len(messages) + len(RAFT) + 1}
+
+
+async def test_a_client_reports_no_clock_disk_or_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, heard = authority(tmp_path), list[Peers]()
+    async with leader(ca) as n1, peer_of(n1, "web", tls=context(ca.issue("web", role="client"))) as peer:
+        monkeypatch.setitem(n1._parts.mesh.handlers, p.PEER_LIST, lambda _, message: heard.append(message))
+        claims = Peers(NodeId("web"), (), 1, ClusterId(bytes(16)), clock=1, impaired=True, room=0, leaving=True)
+        peer.send(n1._parts.node.wire.encode(claims))
+        await until(lambda: any(each.leaving for each in heard))
+    assert heard[-1] == Peers(NodeId("web"), (), leaving=True)
+
+
+def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> None:
+    folder = ROOT / "conformance" / "certificates"
+    own, signer = (read_pem((folder / f"{name}.pem").read_bytes())[0] for name in ("client", "expired"))
+    assert (Caller.of([signer]).role, Caller.of([own, signer]).role) == (MEMBER, CLIENT)
+    assert Caller.of([own, signer]).expires == signer.expires < own.expires
 
 
 async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
