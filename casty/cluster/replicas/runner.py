@@ -190,10 +190,11 @@ class Runner:
     def _run_request(self, ahead: Ahead, request: ClientRequest, call: Call) -> None:
         """Adds a run as the last one. Raises NotExecutedError if this leader does not run the message."""
         origin = request[3:]
+        if request.serial > (self._machines.sessions.last_serial(request.session) or 0):  # it has no response
+            self._host.disks.admit(len(request.command))
         if not self._is_next(request):
             ahead.add(Run(origin, read=None))  # the session table answers it
             return
-        self._host.disks.admit(len(request.command))
         try:
             ahead.run_request(origin, call)
         except UnreadableError as error:

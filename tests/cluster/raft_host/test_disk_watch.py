@@ -83,6 +83,21 @@ def leave_free(cluster: Cluster, name: str, free: int) -> None:
     cluster.resize_disk(name, free + sum(len(file.cached) for file in files.values()))
 
 
+def setup(system: DistributedActorSystem) -> None:
+    Machines()(system)
+    system.replicate("alarm", Alarm)
+
+
+async def fill(cluster: Cluster) -> None:
+    """Makes the leader refuse commands. No compaction can end that."""
+    await cluster.run_on("n1", lambda each: each.execute(["state" * 40_000]))
+    await asyncio.sleep(1)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+        leave_free(cluster, name, 60_000)
+    await asyncio.sleep(3)
+
+
 @pytest.mark.parametrize("seed", [0, 1, 14])
 async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) -> None:
     """REQUEST-9, PERSIST-8. `Cluster` fails the test if a node ends."""
@@ -148,20 +163,10 @@ async def test_a_refusing_cluster_does_everything_else(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     """REQUEST-9."""
-
-    def setup(system: DistributedActorSystem) -> None:
-        Machines()(system)
-        system.replicate("alarm", Alarm)
-
     system = await cluster.start(3, setup)
     alarm = await system.lookup("alarm/a", Alarm)
-    await system.execute(["state" * 40_000])
-    for name in NAMES:
-        await cluster.run_on(name, lambda each: each.create_snapshot())
     await alarm.ask("set")
-    for name in NAMES:
-        leave_free(cluster, name, 60_000)
-    await asyncio.sleep(3)
+    await fill(cluster)
     leader = await cluster.leader()
     follower = next(name for name in NAMES if name != leader)
 
@@ -194,6 +199,18 @@ async def test_a_refusing_cluster_does_everything_else(
     await asyncio.sleep(4)
     assert await alarm.ask(Rings()) == 1
     assert report(cluster).exit_status == 0
+
+
+async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None:
+    """REQUEST-9: a request behind a refused one must not reach the log either."""
+    system = await cluster.start(3, setup)
+    alarm = await system.lookup("alarm/a", Alarm)
+    await alarm.ask("ring")
+    await fill(cluster)
+    applied = cluster.systems["n1"].last_applied
+    errors = await asyncio.gather(*(alarm.ask("ring") for _ in range(300)), return_exceptions=True)
+    assert set(map(type, errors)) == {DiskFullError}
+    assert cluster.systems["n1"].last_applied == applied
 
 
 async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
