@@ -43,6 +43,8 @@ class Ahead:
         self.data = data
         self.now = Millis(0)
         """The time for the next runs."""
+        self.is_paused = False
+        """The disks are full. Timers and messages between replicated actors wait, because they add state."""
         self.on_full: Callable[[], None] = lambda: None
         """Must call `take_batch`."""
         self.on_unreadable: Callable[[Call, UnreadableError], object] = lambda call, error: None
@@ -134,15 +136,15 @@ class Ahead:
     @property
     def next_time(self) -> Millis | None:
         """When `run_stored` has something to do; None if there is nothing."""
-        if self._ready or self._unseen is not None:
+        if (self._ready and not self.is_paused) or self._unseen is not None:
             return Millis(0)
-        due = self.data.first(DUE)
+        due = None if self.is_paused else self.data.first(DUE)
         return None if due is None else layout.time_of(due[1:])
 
     def run_stored(self) -> bool:
         """Runs the next timer that is due, and the next message of the outbox. Returns False if there is
         none."""
-        due = self.data.first(DUE)
+        due = None if self.is_paused else self.data.first(DUE)
         if is_due := due is not None and layout.time_of(due[1:]) <= self.now:
             self._run_timer(due or b"")
         if self._unseen is not None:
@@ -150,9 +152,9 @@ class Ahead:
             self._unseen = None if key is None else end_of(key[:-VERSION_BYTES])
             if key is not None:
                 self.note(Channel.of(key))
-        if self._ready:
+        if self._ready and not self.is_paused:
             self._run_message(self._ready.popitem(last=False)[0])
-        return is_due or bool(self._ready) or self._unseen is not None
+        return is_due or bool(self._ready and not self.is_paused) or self._unseen is not None
 
     def _run_message(self, channel: Channel) -> None:
         prefix = channel.prefix()

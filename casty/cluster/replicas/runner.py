@@ -158,7 +158,7 @@ class Runner:
         self._plan(ahead)
 
     def _plan(self, ahead: Ahead) -> None:
-        when, loop = ahead.next_time if self._may_run_stored else None, self._node.loop
+        when, loop = ahead.next_time if self._open < OPEN_MAX else None, self._node.loop
         if self._queue or (when is not None and when <= self._now):
             self.wake()
         else:
@@ -214,15 +214,11 @@ class Runner:
         if request.machine != SESSIONS and self._is_next(request):
             self._serials[request.session] = request.serial
 
-    @property
-    def _may_run_stored(self) -> bool:
-        """Timers and stored messages may add to the state, so they wait while the disks are full."""
-        return self._open < OPEN_MAX and self._host.disks.refusal() is None
-
     def _run_stored(self, ahead: Ahead) -> None:
         time = self._node.loop.time
         end = time() + RUN_SECONDS
-        for _ in range(RUNS_MAX if self._may_run_stored else 0):
+        ahead.is_paused = self._host.disks.refusal() is not None
+        for _ in range(RUNS_MAX if self._open < OPEN_MAX else 0):
             if not ahead.run_stored() or time() > end:
                 return
 

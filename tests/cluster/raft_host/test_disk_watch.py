@@ -11,7 +11,9 @@ from typing import Any
 import pytest
 
 from casty import (
+    Actor,
     CommitUncertainError,
+    Context,
     DiskFullError,
     DistributedActorSystem,
     NotExecutedError,
@@ -61,6 +63,8 @@ class Alarm(ReplicatedActor[str | Rings]):
     async def receive(self, msg: str | Rings, ctx: ReplicatedContext[str | Rings]) -> None:
         if msg == "set":
             ctx.send_after(5, "ring")
+        elif msg == "call":
+            await ctx.ref("listener").send("hello")
         elif msg == "ring":
             self.rings += 1
         ctx.reply(self.rings)
@@ -211,6 +215,23 @@ async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None
     errors = await asyncio.gather(*(alarm.ask("ring") for _ in range(300)), return_exceptions=True)
     assert set(map(type, errors)) == {DiskFullError}
     assert cluster.systems["n1"].last_applied == applied
+
+
+async def test_a_new_leader_delivers_to_ordinary_actors_while_it_refuses(cluster: Cluster) -> None:
+    heard: list[str] = []
+
+    class Listener(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            heard.append(msg)
+
+    system = await cluster.start(3, setup)
+    await (await system.lookup("alarm/a", Alarm)).ask("call")
+    await fill(cluster)
+    leader = await cluster.leader()
+    await system.transfer_leadership(next(name for name in NAMES if name != leader))
+    await cluster.run_on("n1", lambda each: each.spawn(Listener, name="listener"))
+    await asyncio.sleep(100)
+    assert heard == ["hello"]
 
 
 async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
