@@ -97,7 +97,9 @@ class Proposals:
         """From appending an entry to its result; None while no collector wants them."""
         self._appending: set[object] = set()
         """The futures that the callers of `_append` wait for."""
+        self._is_refusing = False
         node.on_tick(self._end_deadlocks)
+        node.on_tick(self._allow_compaction)
         node.on_tick(self._compare_results)
 
     async def append(
@@ -225,6 +227,15 @@ class Proposals:
         with contextlib.suppress(CastyError):  # another one will follow
             self._refuse_load(None)
             await self._append(check.at(self._health.now()), None)
+
+    def _allow_compaction(self) -> None:
+        """Appends an entry without effect when this leader begins to refuse commands.
+
+        Only a new snapshot frees the entries that were kept behind the last one, and it needs a new entry.
+        """
+        was_refusing, self._is_refusing = self._is_refusing, self.leads and bool(self._disks.refusing)
+        if self._is_refusing and not was_refusing and not self._compatibility.old_members:
+            self._node.create_task(self._append_check(ClientRequest(pack(["renew", "", 0]), machine=LEASES)))
 
     def check(self, machine: str, data: bytes) -> None:
         """Checks a command that another node has encoded.

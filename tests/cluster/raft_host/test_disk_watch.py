@@ -234,6 +234,19 @@ async def test_a_new_leader_delivers_to_ordinary_actors_while_it_refuses(cluster
     assert heard == ["hello"]
 
 
+async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
+    """REQUEST-9: the snapshot was taken while there was space, and no command has come since."""
+    system = await cluster.start(3, Machines())
+    for number in range(20):
+        await system.execute([number, bytes(20_000)])
+    await asyncio.sleep(60)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+        leave_free(cluster, name, 300_000)
+    await asyncio.sleep(70)
+    await system.execute([20])
+
+
 async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
     """The first attempt may be in the log, so DiskFullError would be a false promise."""
     answers: list[Applied | CastyError] = [Applied(Index(1), NOTHING), CommitUncertainError(), DiskFullError()]
