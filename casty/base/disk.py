@@ -99,8 +99,11 @@ class Disk:
         return sorted(os.listdir(path))
 
     def space(self, path: Path) -> tuple[int, int]:
-        """The bytes of the file system that are free for ordinary users, and all its bytes."""
-        found = os.statvfs(path)
+        """The bytes of the file system that are free for ordinary users, and all its bytes; 0 if unknown."""
+        try:
+            found = os.statvfs(path)
+        except OSError:
+            return 0, 0
         return found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize
 
     def size(self, path: Path) -> int:

@@ -61,7 +61,7 @@ class DiskWatch(MeshObserver):
         self, node: Node, mesh: Mesh, log_store: LogStore, snapshotter: Snapshotter, health: Health
     ) -> None:
         self.space: Space | None = None
-        """The latest measurement; None without a directory."""
+        """The latest measurement; None without a directory, or if it has failed."""
         self._node = node
         self._mesh = mesh
         self._log_store = log_store
@@ -72,7 +72,7 @@ class DiskWatch(MeshObserver):
         """The room that all entries since the start have taken."""
         self._marks = deque([0, 0], maxlen=2)
         """`_spent` at the last two ticks. A measurement may lack the entries since the first of them."""
-        self._limits: dict[ServerId, int] = {}
+        self._limits: dict[ServerId, float] = {}
         """The value of `_spent` at which each disk is full."""
         self._least = inf
         """The lowest limit."""
@@ -101,21 +101,21 @@ class DiskWatch(MeshObserver):
     async def _measure(self, store: FileStore, mark: int) -> None:
         """A real disk may hang, so it is asked in a thread. If it fails, the next write reports that."""
         self._is_measuring, space = True, None
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError, RuntimeError):  # the second one: no thread can start
             space = store.space() if platform.current().disk else await run_in_thread(store.space)
         self._is_measuring = False
-        if space is not None and space.total:  # some file systems tell no size
-            self.space = space
-            self._set_limit(self._node.server, mark + space.room)
+        self.space = space = space if space is not None and space.total else None  # some tell no size
+        self._set_limit(self._node.server, inf if space is None else mark + space.room)
+        if space is not None:
             self._warn(space)
             self._compact()
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        if message.room is not None and connection.server in self._health.voters:
+        if message.clock is not None and connection.server in self._health.voters:
             assert connection.server is not None, "it is a voter"
-            self._set_limit(connection.server, self._marks[0] + message.room)
+            self._set_limit(connection.server, inf if message.room is None else self._marks[0] + message.room)
 
-    def _set_limit(self, server: ServerId, limit: int) -> None:
+    def _set_limit(self, server: ServerId, limit: float) -> None:
         kept = (*self._health.voters, self._node.server)
         self._limits = {each: old for each, old in self._limits.items() if each in kept} | {server: limit}
         self._least = min(self._limits.values())

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import closing
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -26,9 +29,10 @@ from casty.cluster.services.admin import status
 from casty.cluster.services.session import SessionClient
 from casty.cluster.system import parts_of
 from casty.errors import CastyError
-from casty.raft.types import ClusterId, Index
+from casty.raft.types import ClusterId, Index, NodeId
 from casty.replication.requests import ClientRequest
 from casty.replication.sessions import NOTHING, Applied, Done
+from casty.storage.files import FileStore
 from casty.testing import Cluster
 
 NAMES = ("n1", "n2", "n3")
@@ -247,6 +251,19 @@ async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) 
     await system.execute([20])
 
 
+async def test_a_disk_that_stops_telling_its_space_has_room(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
+    system = await cluster.start(3, setup)
+    await fill(cluster)
+    monkeypatch.setattr(FileStore, "space", Mock(side_effect=OSError))
+    for name in NAMES:
+        cluster.resize_disk(name, 100 * SIZE)
+    await asyncio.sleep(3)
+    await system.execute([1])
+
+
 async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
     """The first attempt may be in the log, so DiskFullError would be a false promise."""
     answers: list[Applied | CastyError] = [Applied(Index(1), NOTHING), CommitUncertainError(), DiskFullError()]
@@ -284,3 +301,10 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     assert "the disk of n2 is nearly full" in caplog.text
     await asyncio.sleep(20)
     assert "n1" not in report(cluster).troubles
+
+
+def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.statvfs", Mock(side_effect=OSError))
+    with closing(FileStore.open(tmp_path, NodeId("n1"))) as store:
+        store.load()  # it writes a record
+        assert store.space().total == 0
