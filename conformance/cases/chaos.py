@@ -155,8 +155,8 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
 
     given: one of three nodes has a disk of 4 MiB
     when: clients put values of 300,000 bytes until that node ends with status 74, or 9 MB in all. Then the
-        disk is enlarged
-    expect: the clients make progress, and no data is lost. A node that has not ended catches up (PERSIST-8)
+        disk is enlarged. If that node has not ended (PERSIST-8), another one is killed
+    expect: the clients make progress, and no data is lost
     why: a node that continues without its disk acknowledges entries that it does not have
     """
     cluster = await env.cluster(is_started=False)
@@ -177,6 +177,7 @@ async def full_disk_ends_only_its_node(env: CaseEnv) -> None:
         if not ending.done():
             ending.cancel()
             await disk.resize("64m")
+            await cluster.kill(next(name for name in cluster.names if name != small))
         elif (status := await ending) != 74:
             raise ExpectationFailed(f"exit status 74 of {small}, whose disk is full", f"{status}")
         else:

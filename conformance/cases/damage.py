@@ -161,10 +161,9 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
     """A node on a full disk acknowledges nothing that it cannot store, and has all acknowledged entries later.
 
     given: n1 has a disk of 4 MiB
-    when: n2 sends entries of 300,000 bytes until n1 accepts no more. Then the disk is enlarged and n1 starts
-        again
-    expect: exit status 74, or n1 waits and goes on when there is space (PERSIST-8); every acknowledged entry
-        is there after the restart
+    when: n2 sends entries of 300,000 bytes until n1 accepts no more. If n1 waits for space (PERSIST-8), it
+        is killed. Then the disk is enlarged and n1 starts again
+    expect: exit status 74 if n1 ends by itself; every acknowledged entry is there after the restart
     why: an acknowledged entry that is not on the disk can be a lost committed entry
     """
     launch = env.launch()
@@ -180,12 +179,9 @@ async def full_disk_loses_no_acknowledged_entry(env: CaseEnv) -> None:
             last = index
     except ExpectationFailed:
         try:
-            status = await scripted.node.exited(env.timeout)
+            status = await scripted.node.exited(env.timeout / 10)
         except ExpectationFailed:
-            await disk.resize("64m")
-            await scripted.replicate(n2, (last, 1), [entry])
-            await scripted.node.kill()
-            last += 1
+            await scripted.node.kill()  # with more space, it could still store what it has acknowledged
         else:
             expect_exit(status, 74, "on a full disk")
     else:
