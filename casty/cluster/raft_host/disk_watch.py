@@ -50,6 +50,9 @@ SLOW_SECONDS: Final = 0.5
 SLOW_TICKS: Final = 15
 """A write that takes so long is logged, and the status shows it for so many ticks."""
 
+COMPACTION_SECONDS: Final = 2.5
+"""So long after it began a compaction, a leader hands over only to a disk with more room than that can give."""
+
 SNAPSHOT_SECONDS: Final = 60.0
 """While space is low, a short log is compacted this often, too: its commands may have deleted much."""
 
@@ -199,18 +202,20 @@ class DiskWatch(MeshObserver):
     def refusal(self, size: int = 0) -> NotExecutedError | None:
         """Why this leader must not append a user's command of `size` bytes; None if it may.
 
-        If only its own disk is full, it hands over, and the error is no DiskFullError.
+        If only its own disk is full, it hands over or waits for its compaction. The error is no DiskFullError.
         """
         cost = COST * (size + ENTRY_BYTES)
         if self._spent + cost <= self._least:
             return None
         if reason := _reason(self._full_voters(cost)):
             return DiskFullError(reason)
-        if cost <= self._room(self._node.server):
+        if (space := self.space) is None or cost <= self._room(self._node.server):
             return None
+        if cost <= space.room or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
+            cost = max(cost, space.room + COST * space.log)  # an equal disk would soon hand back
         if (successor := self._health.successor(lambda server: self._room(server) >= cost)) is not None:
             self._health.transfer(successor)
-        return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full, so it hands over")
+        return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")
 
     def admit(self, size: int) -> None:
         """Raises the error of `refusal`, and counts it."""

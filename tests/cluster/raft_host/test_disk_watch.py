@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -262,6 +262,21 @@ async def test_a_disk_that_stops_telling_its_space_has_room(
         cluster.resize_disk(name, 100 * SIZE)
     await asyncio.sleep(3)
     await system.execute([1])
+
+
+async def test_equal_disks_do_not_pass_the_leadership_around(cluster: Cluster) -> None:
+    """REQUEST-9: each of them is full for a moment before its compaction."""
+    system, random = await cluster.start(3, Machines()), Random(1)
+    for name in NAMES:
+        cluster.resize_disk(name, SIZE)
+    await asyncio.sleep(2)
+    leaders = {await cluster.leader()}
+    for number in range(300):
+        with suppress(DiskFullError):
+            await system.execute([number, bytes(random.choice((10, 5000, 40_000)))])
+        await asyncio.sleep(0.08)
+        leaders.add(await cluster.leader())
+    assert len(leaders) == 1
 
 
 async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
