@@ -57,6 +57,7 @@ GROUPS: Final = {
     "K": "services",
     "Q": "requests",
     "Z": "model",
+    "V": "store",
 }
 """The group that the first letter of an id means."""
 
@@ -126,6 +127,11 @@ class Case:
     def group(self) -> str:
         """The group it belongs to, such as "election"."""
         return GROUPS[self.id[0]]
+
+    @property
+    def profile(self) -> str:
+        """What it tests: a node of the "protocol", or any "store" through an adapter."""
+        return "store" if self.group == "store" else "protocol"
 
     def limit(self, settings: Settings) -> float:
         """The time limit on this machine, in seconds."""

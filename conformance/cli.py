@@ -22,10 +22,16 @@ USAGE = 64
 HARNESS_ERROR = 3
 INTERRUPTED = 130
 
+WORKERS = min(16, 4 * (os.cpu_count() or 2))
+"""A case waits for three quarters of its time."""
+STORE_WORKERS = min(4, os.cpu_count() or 2)
+"""A case of a store keeps three nodes and six clients at work."""
+
 _EPILOG = """\
 examples:
   conformance run -- casty node
   conformance run election R-06 --workers 4 -- ./my-node --config {config}
+  conformance run --profile store -- conformance/adapters/etcd.py
   conformance list persistence
   conformance explain E-06
   conformance replay conformance-results/cases/E-06
@@ -33,7 +39,7 @@ examples:
 
 CMD starts one node and follows the launch contract (spec/launch.md). It may contain the placeholders {config}
 {node_id} {data_dir} {advertise} {seeds} {n} {heartbeat_ms} {election_ms} {seed}. The same values are always in
-the environment as CF_CONFIG, CF_NODE_ID …
+the environment as CF_CONFIG, CF_NODE_ID … With --profile store, CMD is an adapter (spec/store.md).
 
 exit status: 0 the node conforms; 1 it does not; 2 a check has no result; 3 an error of the suite or of this
 machine; 64 invalid command line; 130 interrupted
@@ -132,8 +138,9 @@ def _parser() -> argparse.ArgumentParser:
 
 def _add_run(run: argparse.ArgumentParser) -> None:
     _add_selection(run)
-    workers = min(16, 4 * (os.cpu_count() or 2))  # a case waits for three quarters of its time
-    run.add_argument("--workers", type=_count, default=workers, metavar="N", help=f"parallel cases ({workers})")
+    run.add_argument(
+        "--workers", type=_count, metavar="N", help=f"parallel cases ({WORKERS}; of a store {STORE_WORKERS})"
+    )
     run.add_argument("--seed", help="the random seed; each run prints its seed")
     run.add_argument("--repeat", type=_count, default=1, metavar="N", help="run each case N times")
     run.add_argument(
@@ -183,6 +190,12 @@ def _add_selection(parser: argparse.ArgumentParser) -> None:
         metavar="CASES",
         help="ids, patterns (E-*), rules (VOTE-3), tags or groups: " + ", ".join(GROUPS.values()),
     )
+    parser.add_argument(
+        "--profile",
+        default="protocol",
+        choices=["protocol", "store"],
+        help="protocol: a node that speaks Casty's protocol; store: any replicated store, through an adapter",
+    )
     parser.add_argument("--layer", action="append", default=[], choices=[layer.value for layer in Layer])
     parser.add_argument(
         "--level", default="strict", choices=["core", "strict"], help="core leaves out the SHOULD rules"
@@ -215,7 +228,12 @@ def _select(parsed: argparse.Namespace) -> list[Case]:
 
     try:
         return select(
-            load().values(), parsed.cases, layers=parsed.layer, level=parsed.level, nightly=parsed.nightly
+            load().values(),
+            parsed.cases,
+            layers=parsed.layer,
+            level=parsed.level,
+            nightly=parsed.nightly,
+            profile=parsed.profile,
         )
     except SelectionError as error:
         _die(str(error))
@@ -225,7 +243,8 @@ def _selection(parsed: argparse.Namespace) -> tuple[str, ...]:
     """The words of a command line that selects the same cases."""
     layers = [word for layer in parsed.layer for word in ("--layer", layer)]
     level = ["--level", parsed.level] if parsed.level != "strict" else []
-    return (*parsed.cases, *layers, *level, *(["--nightly"] if parsed.nightly else []))
+    profile = ["--profile", parsed.profile] if parsed.profile != "protocol" else []
+    return (*profile, *parsed.cases, *layers, *level, *(["--nightly"] if parsed.nightly else []))
 
 
 def _list(parsed: argparse.Namespace) -> int:
@@ -315,15 +334,16 @@ def _run(parsed: argparse.Namespace, command: list[str]) -> int:
         reference=tuple(shlex.split(parsed.reference or "")),
         selection=_selection(parsed),
     )
+    is_store = parsed.profile == "store"
     options = RunOptions(
-        workers=parsed.workers,
+        workers=parsed.workers or (min(STORE_WORKERS, len(cases) * parsed.repeat) if is_store else WORKERS),
         is_strict=parsed.strict,
         is_verbose=parsed.verbose,
         fails_fast=parsed.fail_fast,
         may_skip=frozenset(skips) if parsed.no_unexpected_skips else None,
     )
     try:
-        modules = preload(command, parsed.preload, settings.scale)
+        modules = () if is_store else preload(command, parsed.preload, settings.scale)
         return run_suite(replace(settings, preload=modules), cases, options)[0]
     except CommandError as error:
         _die(str(error))

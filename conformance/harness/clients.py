@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from conformance.history import Result, check, write_history
+from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
 from conformance.history.page import page
 from conformance.history.workload import Load, run_workload
@@ -110,14 +110,21 @@ async def run_clients(
         await asyncio.wait([clients])
 
 
+def check_history(history: list[Operation], trace: Trace, folder: Path, scale: float) -> Verdict:
+    """The verdict. Unless the history is linearizable, writes history.json and timeline.html to the folder."""
+    verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
+    if verdict.result is not Result.LINEARIZABLE:
+        write_history(history, folder / "history.json")
+        (folder / "timeline.html").write_text(page(history, trace, verdict), encoding="utf-8")
+    return verdict
+
+
 def expect_linearizable(history: list[Operation], trace: Trace, folder: Path, scale: float) -> None:
     """Raises `ExpectationFailed` if the history is not linearizable, and `Inconclusive` if the check reached
-    its limit. In both cases, it writes history.json and timeline.html to the folder."""
-    verdict = check(history, seconds=CHECK_SECONDS * scale, states=STATES_MAX)
+    its limit."""
+    verdict = check_history(history, trace, folder, scale)
     if verdict.result is Result.LINEARIZABLE:
         return
-    write_history(history, folder / "history.json")
-    (folder / "timeline.html").write_text(page(history, trace, verdict), encoding="utf-8")
     if verdict.result is Result.INCONCLUSIVE:
         raise Inconclusive(f"the history is {verdict.text}")
     few = "; ".join(map(str, verdict.operations[:8]))

@@ -15,6 +15,8 @@ MIXES: dict[str, tuple[tuple[str, int], ...]] = {
     "text": (("append", 3), ("get", 2)),
 }
 """The operations on each kind of key, with their weights. Kinds are not mixed: `incr` of a text is refused."""
+STORE_MIXES = {"plain": (("put", 7), ("get", 3)), "conditional": (("put", 4), ("get", 3), ("cas", 3))}
+"""The same for a store without and with `cas`."""
 
 
 class Keys:
@@ -52,7 +54,7 @@ class Plan:
     def next(self, client: int) -> tuple[str, str, Any]:
         """Op, key and argument."""
         kind, key = self._choose_key()
-        ops, weights = zip(*MIXES[kind], strict=True)
+        ops, weights = zip(*(MIXES | STORE_MIXES)[kind], strict=True)
         [op] = self._rng.choices(ops, weights)
         match op:
             case "put":

@@ -11,7 +11,7 @@ from conformance._rules import RULES
 from conformance.outcome import State
 from conformance.report.evidence import Evidence
 from conformance.report.html import SIGNS, TONES, document, pill, text, worst
-from conformance.report.text import shortened
+from conformance.report.text import STORE_PASS, shortened
 
 type Json = Mapping[str, Any]
 
@@ -40,6 +40,8 @@ def _head(results: Json) -> Iterator[str]:
     yield '<header><p class="kicker">Conformance report</p>'
     yield f"<h1>{text(results['impl'])}</h1>"
     yield f'<p class="sentence {_TONE_OF_STATUS[results["status"]]}">{text(_sentence(results))}</p>'
+    if any(case["group"] == "store" for case in results["cases"].values()):
+        yield f"<p>{STORE_PASS}</p>"
     facts = {
         "command": f"<code>{text(shlex.join(results['command']))}</code>",
         "cases": f"{played} of {results['selected']} selected{_chosen(results)}, in {results['seconds']:.1f} s",

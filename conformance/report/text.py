@@ -14,6 +14,10 @@ from conformance.outcome import Outcome
 
 WIDTH: Final = 112
 _INDENT: Final = 9
+STORE_PASS: Final = (
+    "A pass says that no client saw anything but one dictionary in these runs. It does not say that the store "
+    "follows each rule of Raft, or that it is safe under other faults."
+)
 _BEFORE: Final = "Fix the rule above first: other cases need it, too."
 
 

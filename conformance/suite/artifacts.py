@@ -62,6 +62,8 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
             place.mkdir(parents=True, exist_ok=True)  # it does not exist if the start failed early
             with (place / "argv.txt").open("a", encoding="utf-8") as file:
                 file.write(f"{record.text}\n")
+    if case.profile == "store":
+        return  # it has no frames
     write_capture(trace[: trace.written], trace.header, folder / "wire.pcap")
     picture = page(trace[-DRAWN_MAX:], title=f"{case.id}  {case.title}")
     (folder / "picture.html").write_text(picture, encoding="utf-8", errors="backslashreplace")

@@ -12,7 +12,9 @@ from conformance.case import Case, load
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.files import forget_reports, write_reports
-from conformance.report.text import nearby, program
+from conformance.report.text import STORE_PASS, nearby, printable, program
+from conformance.store.adapter import AdapterError
+from conformance.store.probe import greeting_of
 from conformance.suite import probe
 from conformance.suite.blame import cited
 from conformance.suite.executor import Exit, Run, failing, run_cases
@@ -42,22 +44,16 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
     if settings.reference:
         probe.check_program(settings.reference[0])
     forget_reports(settings.out)
-    try:
-        described = probe.describe(settings.command, settings.scale)
-        if len(cases) > 1:
-            asyncio.run(probe.start(settings.command, settings.scale))
-    except ExpectationFailed as failure:
-        say(f"{shlex.join(settings.command)}")
-        say(f"does not keep the launch contract: expected {failure.expected}, got {failure.got}")
-        rules = cited(failure.expected) or ["LAUNCH-2"]
-        say(f"no case ran; `{program()} explain {rules[0]}` describes the rule")
-        return Exit.FAILED, None
-    settings = replace(settings, impl=described.impl, caps=described.caps)
+    is_store = cases[0].profile == "store"
+    described = _describe_store(settings) if is_store else _describe_node(settings, starts=len(cases) > 1)
+    if isinstance(described, Exit):
+        return described, None
+    settings = described
     settings.out.mkdir(parents=True, exist_ok=True)
-    catalogue = load()
+    catalogue = {id: case for id, case in load().items() if case.profile == cases[0].profile}
     selected = len(cases) * settings.repeat
     console = Console(catalogue, selected, verbose=options.is_verbose)
-    console.begin(described.impl, settings.command, settings.seed, options.workers, settings.preload)
+    console.begin(settings.impl, settings.command, settings.seed, options.workers, settings.preload)
     run = run_cases(
         settings,
         cases,
@@ -67,8 +63,12 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
         stop_at=failing(strict=options.is_strict) if options.fails_fast else (),
     )
     status = run.status(selected, strict=options.is_strict, may_skip=options.may_skip)
+    if is_store and status is Exit.CONFORMS and len(run.unplayed(())) == selected:
+        status = Exit.INCONCLUSIVE
     reports = write_reports(settings, run, status, catalogue, selected)
-    console.end(run.outcomes, run.seconds, verdict(described.impl, run, status), reports)
+    console.end(run.outcomes, run.seconds, verdict(settings.impl, run, status), reports)
+    if is_store and status is Exit.CONFORMS:
+        say(STORE_PASS)
     for trouble in run.trouble:
         say(trouble)
     for outcome in run.unplayed(options.may_skip):
@@ -78,6 +78,33 @@ def run_suite(settings: Settings, cases: Sequence[Case], options: RunOptions) ->
         place = nearby(settings.out / "cases")
         say(f"interrupted after {ended} of {selected} cases; all nodes have ended; artifacts: {place}")
     return status, run
+
+
+def _describe_node(settings: Settings, *, starts: bool) -> Settings | Exit:
+    """The settings with what the node declares, or the exit status if it cannot be tested."""
+    try:
+        described = probe.describe(settings.command, settings.scale)
+        if starts:
+            asyncio.run(probe.start(settings.command, settings.scale))
+    except ExpectationFailed as failure:
+        say(f"{shlex.join(settings.command)}")
+        say(f"does not keep the launch contract: expected {failure.expected}, got {failure.got}")
+        rules = cited(failure.expected) or ["LAUNCH-2"]
+        say(f"no case ran; `{program()} explain {rules[0]}` describes the rule")
+        return Exit.FAILED
+    return replace(settings, impl=described.impl, caps=described.caps)
+
+
+def _describe_store(settings: Settings) -> Settings | Exit:
+    """The same for an adapter. Its mistakes are never those of the store."""
+    probe.check_program(settings.command[0])
+    try:
+        greeting = greeting_of(settings.command, settings.scale)
+    except AdapterError as error:
+        say(f"{shlex.join(settings.command)} client")
+        say(printable(str(error)))
+        return Exit.HARNESS_ERROR
+    return replace(settings, impl=greeting.name, caps=frozenset({"cas"} if greeting.has_cas else ()))
 
 
 def verdict(impl: str, run: Run, status: Exit) -> str:
@@ -94,6 +121,10 @@ def verdict(impl: str, run: Run, status: Exit) -> str:
             return f"no failure was found, but some cases have no result: {unknown}"
         case Exit.INTERRUPTED:
             return "interrupted: no result about the node"
+        case _ if any(outcome.reason.startswith("the adapter") for outcome in run.outcomes):
+            return (
+                f"the adapter is wrong, so there is no result about {impl}: {_named(run, State.HARNESS_ERROR)}"
+            )
         case _:
             return f"the suite failed: {_named(run, State.HARNESS_ERROR) or 'see below'}"
 

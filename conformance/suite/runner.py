@@ -12,12 +12,14 @@ from collections.abc import Generator
 from random import Random
 from typing import Final
 
+from conformance._rules import RULES
 from conformance.case import Case, Layer, Level
 from conformance.harness import process_reaper as reaper
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.fork_server import ForkServer
 from conformance.harness.node.prerequisites import missing
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State, Unsupported
+from conformance.store.sandbox import run_in_sandbox
 from conformance.suite import artifacts, interruption
 from conformance.suite.blame import blame
 from conformance.suite.lag import EXCUSE, LagMeter
@@ -47,9 +49,7 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
 
 
 def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None) -> Outcome:
-    seed = f"{settings.seed}/{case.id}/{repeat}"
-    began = time.monotonic()
-    outcome = Outcome(case.id, State.PASS, 0.0, seed, repeat)
+    outcome = _passed(case, settings, repeat)
     lacking = case.capabilities - settings.caps
     if lacking:
         outcome.state, outcome.reason = State.UNSUPPORTED, f"not declared: {', '.join(sorted(lacking))}"
@@ -57,13 +57,25 @@ def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServ
     if reason := missing(case.tools):
         outcome.state, outcome.reason = State.SKIP, reason
         return outcome
+    if case.profile == "store":
+        return run_in_sandbox(settings, outcome)
+    return run_here(case, settings, repeat, fork_server)
+
+
+def _passed(case: Case, settings: Settings, repeat: int) -> Outcome:
+    return Outcome(case.id, State.PASS, 0.0, f"{settings.seed}/{case.id}/{repeat}", repeat)
+
+
+def run_here(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None = None) -> Outcome:
+    """Runs a case once, in this process. The node and this machine have what it needs."""
+    began, outcome = time.monotonic(), _passed(case, settings, repeat)
     folder = settings.out / "cases" / artifacts.name_of(case.id, repeat, settings)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     artifacts.begin(folder, case, settings, repeat)
     trace = Trace(folder / "wire.jsonl", file_bytes_max=artifacts.TRACE_BYTES_MAX)
     with contextlib.closing(trace), _marked(outcome) as mark:
-        env = CaseEnv(settings, trace, folder, seed, fork_server if may_fork(case) else None)
+        env = CaseEnv(settings, trace, folder, outcome.seed, fork_server if may_fork(case) else None)
         interruption.run(_play(case, env, outcome, mark))
         outcome.seconds = time.monotonic() - began
         _apply_level_and_baseline(case, settings, outcome)
@@ -177,7 +189,8 @@ def _look_back(case: Case, env: CaseEnv, outcome: Outcome, watchdog: Watchdog, s
 
 def _apply_level_and_baseline(case: Case, settings: Settings, outcome: Outcome) -> None:
     """Applies the level of the case and the baseline to the outcome. Invariants hold at every level."""
-    if outcome.state is State.FAIL and case.level is Level.STRICT and not outcome.invariant:
+    is_should = case.profile == "store" and all(RULES[id].level == "SHOULD" for id in outcome.rules)
+    if outcome.state is State.FAIL and (case.level is Level.STRICT or is_should) and not outcome.invariant:
         outcome.state = State.NONSTRICT
     if case.id in settings.expected_failures:
         reason = settings.expected_failures[case.id]
@@ -196,7 +209,7 @@ def _fail(case: Case, outcome: Outcome, env: CaseEnv, failure: ExpectationFailed
     outcome.state, outcome.expected, outcome.got = State.FAIL, failure.expected, failure.got
     outcome.rules, outcome.suspects = blame(case, failure, trace)
     outcome.record = _index(trace, failure.frame) if failure.frame is not None else -1
-    if len(nodes) == 1:  # the last messages of a live cluster explain little
+    if len(nodes) <= 1:  # the last messages of a live cluster explain little
         end = outcome.record + 1 if outcome.record >= 0 and not failure.seconds else None
         outcome.steps = failure.steps or last_messages(trace[:end], nodes, failure.frame if end else None)
     if failure.frame is None:

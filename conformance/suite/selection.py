@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 
-from conformance.case import GROUPS, Case, Level
+from conformance.case import Case, Level
 
 
 class SelectionError(ValueError):
@@ -19,6 +19,7 @@ def select(
     layers: Sequence[str] = (),
     level: str = "strict",
     nightly: bool = False,
+    profile: str = "protocol",
 ) -> list[Case]:
     """The cases that match one of the patterns, or all cases. A pattern is an id, a pattern of ids, a group,
     a rule or a tag.
@@ -26,10 +27,16 @@ def select(
     Cases with the tag `nightly` need the option `nightly` or their id. Raises `SelectionError` if a pattern
     matches no case, or if no case is left.
     """
-    cases = list(cases)
+    every = list(cases)
+    cases = [case for case in every if case.profile == profile]
     for pattern in patterns:
         if not any(_fits(case, pattern) for case in cases):
-            known = ", ".join(GROUPS.values())
+            if other := next((case.profile for case in every if _fits(case, pattern)), None):
+                raise SelectionError(f"{pattern!r} needs --profile {other}")
+            if profile == "store":
+                names = ", ".join(tag for case in cases for tag in case.tags)
+                raise SelectionError(f"{pattern!r} matches no case; give an id (V-01) or a name: {names}")
+            known = ", ".join(dict.fromkeys(case.group for case in cases))
             raise SelectionError(
                 f"{pattern!r} matches no case; give an id (E-06), a pattern (E-*), a rule (VOTE-3) or a group: "
                 f"{known}"
@@ -43,7 +50,7 @@ def select(
         and ("nightly" not in case.tags or nightly or case.id in patterns)
     ]
     if not chosen:
-        fits = select(cases, patterns, nightly=True)
+        fits = select(cases, patterns, nightly=True, profile=profile)
         asleep = [case.id for case in fits if "nightly" in case.tags]
         if not nightly and len(asleep) == len(fits):
             raise SelectionError(f"no case is left: {' '.join(asleep)} only run with --nightly or by their ids")
@@ -52,6 +59,5 @@ def select(
 
 
 def _fits(case: Case, pattern: str) -> bool:
-    return (
-        fnmatchcase(case.id, pattern) or pattern == case.group or pattern in case.rules or pattern in case.tags
-    )
+    names = {case.group, *case.rules, *case.tags}
+    return fnmatchcase(case.id, pattern) or pattern.replace(" ", "-") in names

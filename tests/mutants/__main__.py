@@ -166,7 +166,9 @@ def run(mutant: Mutant, scale: float, reference: tuple[str, ...] = REFERENCE) ->
         )
         layers = mutant.layers or (Layer.SCRIPTED,)
         ids = mutant.killed_by or [
-            id for id, case in cases.items() if case.layer in layers and "nightly" not in case.tags
+            id
+            for id, case in cases.items()
+            if case.layer in layers and "nightly" not in case.tags and case.profile == "protocol"
         ]
         try:
             fork_server = ForkServer(settings.command, settings.preload, READY_SECONDS * scale)

@@ -17,16 +17,17 @@ BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
 def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
     cases = load()
-    musts = {rule.id for rule in RULES.values() if rule.level == "MUST"} - traceability.excuses().keys()
+    musts = {rule.id for rule in RULES.values() if rule.level == "MUST" and not rule.id.startswith("STORE-")}
+    musts -= traceability.excuses().keys()
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken(mutant, cases)}
 
 
 def test_every_case_is_seen_to_fail() -> None:
-    """A case that no mutant names may be one that cannot fail. There is no exception, and none is foreseen."""
+    """A case that no mutant names may be one that cannot fail. Toy stores fail the cases of a store."""
     named = {id for mutant in HARMFUL for id in mutant.killed_by}
-    cases = load()
+    cases = {id for id, case in load().items() if case.profile == "protocol"}
     assert cases
-    assert sorted(cases.keys() - named) == []
+    assert sorted(cases - named) == []
 
 
 def test_a_mutant_breaks_only_rules_of_the_cases_that_find_it() -> None:

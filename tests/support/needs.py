@@ -14,6 +14,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from ctypes.util import find_library
 from functools import cache, partial
 from importlib.util import find_spec
 from typing import Final, NamedTuple
@@ -116,6 +117,16 @@ NEEDS: Final[dict[str, Need]] = {
         partial(_tool, "strace"),
         f"{_apt('strace')}; in a container also the right to trace (--cap-add SYS_PTRACE)",
         ("strace",),
+    ),
+    "namespaces": Need(
+        lambda: _tool("namespaces") or _tool("seccomp"),
+        f"{_apt('iproute2', 'util-linux')}; user namespaces must be allowed",
+        ("iproute2", "util-linux"),
+    ),
+    "libseccomp": Need(
+        lambda: "" if find_library("seccomp") else "libseccomp is not installed",
+        _apt("libseccomp2"),
+        ("libseccomp2",),
     ),
     "faketime": Need(partial(_tool, "faketime"), _apt("libfaketime"), ("libfaketime",)),
     "tmpfs": Need(

@@ -69,7 +69,50 @@ def _faketime() -> str:
     return "" if faketime() else "libfaketime is not installed"
 
 
+UNSHARE: Final = ("unshare", "-Urnmpf", "--mount-proc", "--kill-child")
+"""Runs a command as process 1 of new user, network, mount and process namespaces."""
+
+
+@cache
+def ip_program() -> str:
+    """The path of `ip`; empty if it is not installed. The PATH of most users lacks its folder."""
+    return shutil.which("ip") or shutil.which("ip", path="/usr/sbin:/sbin") or ""
+
+
+@cache
+def _namespaces() -> str:
+    """A sandbox for a case of the profile `store`, with virtual links and routing rules."""
+    if not sys.platform.startswith("linux"):
+        return "it needs the namespaces of Linux: run it in a virtual machine"
+    if shutil.which("unshare") is None or not ip_program():
+        return "unshare or ip is not installed: install the packages util-linux and iproute2"
+    allow = (
+        "allow them with `sysctl kernel.apparmor_restrict_unprivileged_userns=0` on Ubuntu, with `sysctl "
+        "user.max_user_namespaces=1000` elsewhere, or with `--privileged` for a container"
+    )
+    if why := _tried([*UNSHARE, "true"], "no user namespace may be created here"):
+        return f"{why}; {allow}"
+    steps = '"$0" link add one type veth peer name two && "$0" rule add to 10.77.0.1 blackhole'
+    steps += " && echo 1 > /proc/sys/net/ipv4/ip_forward"
+    why = _tried([*UNSHARE, "sh", "-c", steps, ip_program()], "a network namespace cannot be set up here")
+    return why and f"{why}; load the kernel module with `modprobe veth`"
+
+
+@cache
+def _seccomp() -> str:
+    """Notifications of a seccomp filter, for power cuts."""
+    program = Path(__file__).parents[2] / "store" / "seccomp.py"
+    return _tried(
+        [sys.executable, "-IS", "-c", _INSTALL_FILTER, str(program)],
+        "a power cut needs Linux 5.19 on x86-64 or aarch64, outside of other seccomp listeners",
+    )
+
+
+_INSTALL_FILTER: Final = "import runpy, sys; sys.tracebacklimit = 0; runpy.run_path(sys.argv[1])['install']()"
+
 _CHECKS: Final[dict[str, Callable[[], str]]] = {
+    "namespaces": _namespaces,
+    "seccomp": _seccomp,
     "faketime": _faketime,
     "strace": _strace,
     "tmpfs": _tmpfs,

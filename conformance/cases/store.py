@@ -1,0 +1,179 @@
+"""The profile `store`: any replicated store, seen only by its clients (spec/store.md).
+
+There is no way to ask for the leader. So each fault visits each node in turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from conformance.case import CaseFunction, Harm, Layer, Level, case
+from conformance.harness.env import CaseEnv
+from conformance.store.store import WRITES_MIN, Store, together
+
+ROUNDS = 60
+"""Of `contention`."""
+
+
+def store_case(
+    id: str, name: str, *rules: str, harm: Harm, level: Level = Level.CORE, has_cas: bool = False
+) -> Callable[[CaseFunction], CaseFunction]:
+    """A case that its name selects, too."""
+    tools = ("namespaces", "seccomp") if "power" in name else ("namespaces",)
+    return case(
+        id,
+        *(rules or ("STORE-4", "STORE-5")),
+        level=level,
+        layer=Layer.LIVE,
+        harm=harm,
+        capabilities=("cas",) * has_cas,
+        tools=tools,
+        tags=(name,),
+        seconds=400,
+    )
+
+
+@store_case("V-01", "calm", "STORE-4", "STORE-1", "STORE-2", "STORE-3", harm=Harm.SAFETY)
+async def calm(env: CaseEnv) -> None:
+    """Calm: without faults, all clients see one dictionary.
+
+    given: three nodes, each with a client that reads and writes, and one that only reads
+    when: nothing happens
+    expect: the adapter keeps its contract, and the history is linearizable
+    why: a store that fails here fails the other cases for the same reason
+    hint: a store may need a setting, or a flag on each read, to make its reads linearizable
+    """
+    async with Store.started(env) as store, store.load():
+        await store.progress(5 * WRITES_MIN)
+
+
+@store_case("V-02", "contention", "STORE-4", harm=Harm.SAFETY, has_cas=True)
+async def contention(env: CaseEnv) -> None:
+    """Contention: of many conditional writes on one value, one succeeds.
+
+    given: three nodes with six clients
+    when: all clients send a cas for one key at the same moment, 60 times
+    expect: at most one of them succeeds each time
+    why: two holders of one lock, or a lost update
+    hint: compare when the entry is applied, not before it is replicated
+    """
+    async with Store.started(env) as store:
+        for number in range(ROUNDS):
+            key, old = f"k{number}", f"old.{number}" if number % 2 else None
+            await together(client.ready() for client in store.clients)
+            if old is not None:
+                await store.run(env.rng.choice(store.clients), "put", key, old)
+            clients = env.rng.sample(store.clients, len(store.clients))
+            await together(store.run(each, "cas", key, (old, f"{each.number}.{number}")) for each in clients)
+
+
+@store_case("V-03", "isolate", harm=Harm.SAFETY)
+async def isolate(env: CaseEnv) -> None:
+    """Isolate: a node that is cut off gives no stale answer.
+
+    given: three nodes under load
+    when: each node in turn is cut off from the others: both ways, then one way. Its clients still reach it
+    expect: a linearizable history, and all nodes serve again
+    why: the others elect a leader and go on, while the old one may still believe that it leads
+    hint: a read must confirm the leadership with a majority, or go through the log
+    """
+    async with Store.started(env) as store, store.load():
+        for is_one_way in (False, True):
+            for node in store.nodes:
+                sends = is_one_way and env.rng.random() < 0.5
+                with store.isolated(node, sends=sends, receives=is_one_way and not sends):
+                    await store.progress()
+                await store.recovery()
+
+
+async def pause_each(store: Store) -> None:
+    for node in store.nodes:
+        with node.paused():
+            await store.progress()
+        await store.recovery()
+
+
+@store_case("V-04", "pause", harm=Harm.SAFETY)
+async def pause(env: CaseEnv) -> None:
+    """Pause: a node that was stopped gives no stale answer.
+
+    given: three nodes under load
+    when: each node in turn gets SIGSTOP, and SIGCONT when the others have gone on
+    expect: a linearizable history, and all nodes serve again
+    why: a long garbage collection or a suspended machine stops a leader, and it does not notice
+    hint: a lease may end between its check and the read
+    """
+    async with Store.started(env) as store, store.load():
+        await pause_each(store)
+
+
+async def crash_each_then_all(store: Store, *, cuts_power: bool) -> None:
+    for nodes in [*([node] for node in store.nodes), store.nodes]:
+        await store.kill(*nodes, cuts_power=cuts_power)
+        if len(nodes) == 1:
+            await store.progress()
+        store.start(*nodes)
+        await store.recovery()
+
+
+@store_case("V-05", "kill", harm=Harm.DURABILITY)
+async def kill(env: CaseEnv) -> None:
+    """Kill: no acknowledged write is lost when processes die.
+
+    given: three nodes under load
+    when: each node in turn, then all at once, get SIGKILL and start again
+    expect: a linearizable history, and all nodes serve again
+    why: what is only in the memory of a process is lost with it
+    hint: write an entry to its file, past all buffers of the process, before it is acknowledged
+    """
+    async with Store.started(env) as store, store.load():
+        await crash_each_then_all(store, cuts_power=False)
+
+
+@store_case("V-06", "rotate", harm=Harm.DURABILITY)
+async def rotate(env: CaseEnv) -> None:
+    """Rotate: no acknowledged write is lost when only a majority returns.
+
+    given: three nodes under load, after some elections
+    when: all are killed and two start again; three times, each time without another node
+    expect: a linearizable history, and all nodes serve again
+    why: each majority must find what the one before it has acknowledged
+    hint: the term and the vote must survive a restart, like the log (Figure 2 of the Raft paper)
+    """
+    async with Store.started(env) as store, store.load():
+        await pause_each(store)
+        for absent in store.nodes:
+            await store.kill(*store.nodes)
+            store.start(*(node for node in store.nodes if node is not absent))
+            await store.recovery()
+        store.start(store.nodes[-1])
+
+
+@store_case("V-07", "power-cut", harm=Harm.DURABILITY)
+async def power_cut(env: CaseEnv) -> None:
+    """Power cut: no acknowledged write is lost with the data that was not synced.
+
+    given: three nodes under load; what they have written before it counts as synced
+    when: each node in turn, then all at once, are killed and lose what they have not synced; they start again
+    expect: a linearizable history, and all nodes serve again
+    why: the operating system keeps written data in memory for some seconds
+    hint: call fsync or fdatasync before an entry or a vote is acknowledged; msync for a mapped file
+    """
+    async with Store.started(env, has_power_cuts=True) as store, store.load():
+        await crash_each_then_all(store, cuts_power=True)
+
+
+@store_case("V-08", "early-power-cut", "STORE-4", "STORE-6", harm=Harm.DURABILITY)
+async def early_power_cut(env: CaseEnv) -> None:
+    """Early power cut: a cluster that has just formed survives it, too.
+
+    given: three nodes under load, just after their first start
+    when: all are killed and lose what they have not synced, also the files of their first start
+    expect: a linearizable history. A node that does not serve again is a warning (NONSTRICT)
+    why: a file with the id of a node is often written once, and never synced
+    hint: sync a new file before it is renamed or used
+    """
+    async with Store.started(env, has_power_cuts=True, is_synced=False) as store, store.load():
+        await store.kill(*store.nodes, cuts_power=True)
+        store.start(*store.nodes)
+        await store.recovery()

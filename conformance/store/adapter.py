@@ -1,0 +1,143 @@
+"""`AdapterClient`: one process `ADAPTER client`, and the check of each line that it prints (spec/store.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, Final, NamedTuple, cast
+
+from conformance.harness.node.process import last_words
+from conformance.history.operation import OUTCOMES, Operation, request_of
+from conformance.outcome import HarnessError
+from conformance.store.network import NUMBERS, address_of
+
+ANSWER_SECONDS: Final = 3.0
+GREETING_SECONDS: Final = 30.0
+"""Both on a machine of ordinary speed."""
+
+_GREETING: Final = '{"name": "mystore 1.2", "cas": true}'
+_VALUES: Final[dict[str, tuple[Any, str]]] = {
+    "get": (str | None, "a string or null"),
+    "cas": (bool, "true or false"),
+}
+
+
+class AdapterError(HarnessError):
+    """The adapter breaks its contract. That says nothing about the store."""
+
+    def __init__(self, rule: str, expected: str, got: str) -> None:
+        super().__init__(f"the adapter breaks {rule} (spec/store.md): expected {expected}, got {got}")
+
+
+class Greeting(NamedTuple):
+    name: str
+    has_cas: bool
+
+
+def environment_of(number: int, data: Path) -> dict[str, str]:
+    """The environment of a node, and of its clients. No proxy could reach the sandbox."""
+    return {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")} | {
+        "STORE_NODE": str(number),
+        "STORE_ADDRESS": address_of(number),
+        "STORE_ADDRESSES": ",".join(map(address_of, NUMBERS)),
+        "STORE_DATA": str(data),
+    }
+
+
+def said(log: Path) -> str:
+    """The end of a log, as a clause; empty if there is nothing."""
+    lines = [line.strip()[:300] for line in last_words(log, 3) if line.strip()]
+    return f"; its last output: {' | '.join(lines)}" if lines else ""
+
+
+class AdapterClient:
+    """Talks to one node. Its process starts when it is needed, and again after a late answer."""
+
+    def __init__(
+        self, command: Sequence[str], number: int, node: int, data: Path, log: Path, scale: float
+    ) -> None:
+        self.number = number
+        self.node = node
+        self.error = ""
+        """Why the last request was not acknowledged."""
+        self._command = [*command, "client"]
+        self._environment = environment_of(node, data)
+        self._log = log
+        self._scale = scale
+        self._process: asyncio.subprocess.Process | None = None
+
+    async def start(self) -> Greeting:
+        """Starts the process. Raises AdapterError."""
+        pipe, seconds = asyncio.subprocess.PIPE, GREETING_SECONDS * self._scale
+        with self._log.open("ab") as log:
+            self._process = await asyncio.create_subprocess_exec(
+                *self._command, env=self._environment, stdin=pipe, stdout=pipe, stderr=log, process_group=0
+            )
+        expected = f"a greeting like {_GREETING}"
+        try:
+            line, fields = await self._read(expected, seconds)
+        except TimeoutError:
+            got = f"no line within {seconds:.0f} s (is the output flushed?){said(self._log)}"
+            raise AdapterError("STORE-2", expected, got) from None
+        match fields:
+            case {"name": str(name), "cas": bool(has_cas)} if name:
+                return Greeting(name, has_cas)
+            case _:
+                raise AdapterError("STORE-2", expected, line)
+
+    async def ready(self) -> None:
+        """Starts the process, unless it runs."""
+        if self._process is None:
+            await self.start()
+
+    async def run(self, op: str, key: str, argument: Any, now: Callable[[], float]) -> Operation:
+        """Sends one request. Raises AdapterError."""
+        await self.ready()
+        assert self._process is not None and self._process.stdin is not None
+        request, called = json.dumps(request_of(op, key, argument)), now()
+        self._process.stdin.write(f"{request}\n".encode())
+        try:
+            line, answer = await self._read(f"an answer to {request}", ANSWER_SECONDS * self._scale)
+        except TimeoutError:
+            line, answer = "", {"outcome": "unknown", "error": "no answer in time (is the output flushed?)"}
+            await self.close()
+        returned, outcome, value = now(), answer.get("outcome"), None
+        if outcome not in OUTCOMES:
+            raise AdapterError("STORE-2", f'"outcome": "ok", "failed" or "unknown" for {request}', line)
+        if outcome == "ok" and op in _VALUES:
+            kind, what = _VALUES[op]
+            if not isinstance(value := answer.get("value", ...), kind):
+                raise AdapterError("STORE-2", f'"value": {what} for {request}', line)
+        self.error = "" if outcome == "ok" else str(answer.get("error") or outcome)[:300]
+        if op == "get" and outcome == "unknown":
+            outcome = "failed"  # a read has no effect
+        return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
+
+    async def _read(self, expected: str, seconds: float) -> tuple[str, dict[str, object]]:
+        """The next line for messages, and its fields. Raises TimeoutError and AdapterError."""
+        assert self._process is not None and self._process.stdout is not None
+        try:
+            async with asyncio.timeout(seconds):
+                data = await self._process.stdout.readline()
+        except ValueError:
+            raise AdapterError("STORE-2", expected, "a line of more than 64 KiB") from None
+        if not data:
+            raise AdapterError("STORE-2", expected, f"the end of its output{said(self._log)}")
+        line = f"the line {data.decode(errors='replace').strip()!r:.300}"
+        with contextlib.suppress(ValueError, RecursionError):
+            if isinstance(fields := json.loads(data), dict):
+                return line, cast("dict[str, object]", fields)
+        raise AdapterError("STORE-2", f"{expected}, as one JSON object", line)
+
+    async def close(self) -> None:
+        """Kills the process and its children."""
+        process, self._process = self._process, None
+        if process is not None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+            await process.wait()

@@ -1,0 +1,201 @@
+"""`Disk`: the data directory of one node, on a tmpfs of its own, and what a power cut leaves of it.
+
+How it works. When the node syncs a file, the disk copies it before the call continues. At a power cut each file
+gets its last copy back; a file without one becomes empty. Names stay. A file that was ever opened with O_DSYNC
+or O_SYNC, or written with RWF_DSYNC or RWF_SYNC, keeps everything.
+
+What must never happen: a cut takes away data that a real disk would have kept. If a node syncs in a way that
+this module cannot follow, `unfollowed` says so, and the case has no verdict.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import os
+import socket
+import stat
+import struct
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from conformance.outcome import HarnessError
+from conformance.store import seccomp
+
+_MS_SYNC, _AT_FDCWD, _O_TMPFILE = 4, -100, 0o20000000
+_IOCB: Final = struct.Struct("QIIHhI")
+"""The beginning of a request of io_submit: data, key, flags, command, priority, descriptor."""
+_IOCB_SYNCS: Final = (2, 3)
+_PATH_BYTES_MAX: Final = 4096
+
+
+class Copy(NamedTuple):
+    """The content of a file, without its holes."""
+
+    size: int = 0
+    parts: tuple[tuple[int, bytes], ...] = ()
+
+
+class Disk:
+    """Mounts a tmpfs at `folder`. The mount ends with the sandbox."""
+
+    def __init__(self, folder: Path) -> None:
+        folder.mkdir(parents=True)
+        libc = ctypes.CDLL(None, use_errno=True)
+        if libc.mount(b"none", os.fsencode(folder), b"tmpfs", ctypes.c_ulong(0), b"mode=700,size=2g"):
+            raise HarnessError(f"no tmpfs can be mounted at {folder}: {os.strerror(ctypes.get_errno())}")
+        self.folder = folder
+        self.unfollowed = ""
+        """How the node has synced in a way that the suite cannot follow; empty if it has not."""
+        self.syncs = 0
+        """How many calls have made a file of this disk durable."""
+        self._device = folder.stat().st_dev
+        self._copies: dict[int, Copy] = {}
+        """By inode. A tmpfs never uses the number of an inode again."""
+        self._synchronous: set[int] = set()
+        self._opening: set[str] = set()
+        """Paths that were opened with O_DSYNC, and whose inode is not known yet."""
+        self._lock = threading.Lock()
+
+    def follow(self, channel: socket.socket) -> None:
+        """Follows, in a thread, the processes whose filter comes through this socket."""
+        threading.Thread(target=self._follow, args=(channel,), daemon=True).start()
+
+    def sync_all(self) -> None:
+        """Counts all that is written so far as synced."""
+        with self._lock:
+            self._copy_all()
+
+    def cut_power(self) -> None:
+        """Takes away what was not synced. The node must be dead."""
+        with self._lock:
+            self._find_opened()
+            for inode, path in self._files().items():
+                if inode not in self._synchronous:
+                    size, parts = self._copies.get(inode, Copy())
+                    with open(path, "wb") as file:
+                        file.truncate(size)
+                        for offset, data in parts:
+                            file.seek(offset)
+                            file.write(data)
+
+    def _follow(self, channel: socket.socket) -> None:
+        with channel:
+            listeners = socket.recv_fds(channel, 1, 1)[1]
+        for listener in listeners:  # there is none if the node was killed before it sent one
+            for call in seccomp.calls(listener):
+                try:
+                    with self._lock:
+                        self._note(call)
+                except (FileNotFoundError, ProcessLookupError, EOFError):
+                    pass  # the node was killed meanwhile, or its call fails, too
+                except Exception as error:
+                    self.unfollowed = f"{call.name} could not be followed: {error!r}"
+            os.close(listener)
+
+    def _note(self, call: seccomp.Call) -> None:
+        process, (first, second, third, *_) = f"/proc/{call.thread}", call.arguments
+        self._find_opened()  # before any rename or unlink, which come here only for this
+        match call.name:
+            case "fsync" | "fdatasync":
+                self._copy(f"{process}/fd/{ctypes.c_int(first).value}")
+            case "sync" | "syncfs":
+                self._copy_all()
+            case "msync" if third & _MS_SYNC:
+                mapped, files = _inodes_mapped(process, first, first + second), self._files()
+                for inode in files.keys() & mapped:
+                    self._copy(files[inode])
+            case "pwritev2":
+                self._make_synchronous(f"{process}/fd/{ctypes.c_int(first).value}")
+            case "open":
+                self._note_open(process, _AT_FDCWD, first, second)
+            case "openat":
+                self._note_open(process, ctypes.c_int(first).value, second, third)
+            case "io_submit":
+                self._note_submit(process, second, third)
+            case "":
+                self.unfollowed = "it runs a program for another architecture"
+            case _:
+                pass
+
+    def _note_open(self, process: str, folder: int, address: int, flags: int) -> None:
+        name = os.fsdecode(_memory(process, address, _PATH_BYTES_MAX).partition(b"\0")[0])
+        base = os.readlink(
+            f"{process}/cwd" if folder == _AT_FDCWD or name[:1] == "/" else f"{process}/fd/{folder}"
+        )
+        if flags & _O_TMPFILE or name.startswith(("/proc/", "/dev/fd/")):
+            self.unfollowed = f"it opens a file without a name with O_DSYNC or O_SYNC: {name}"
+        self._opening.add(os.path.join(base, name))
+
+    def _note_submit(self, process: str, count: int, address: int) -> None:
+        for (pointer,) in struct.iter_unpack("Q", _memory(process, address, 8 * count) if count else b""):
+            _, _, flags, command, _, descriptor = _IOCB.unpack(_memory(process, pointer, _IOCB.size))
+            if command in _IOCB_SYNCS:
+                self._copy(f"{process}/fd/{descriptor}")
+            elif flags & seccomp.RWF_SYNCS:
+                self._make_synchronous(f"{process}/fd/{descriptor}")
+
+    def _find_opened(self) -> None:
+        for path in [path for path in self._opening if os.path.exists(path)]:
+            self._opening.remove(path)
+            self._make_synchronous(path)
+
+    def _make_synchronous(self, path: str) -> None:
+        if (inode := self._inode(path)) is not None:
+            self._synchronous.add(inode)
+            self.syncs += 1
+
+    def _inode(self, path: str) -> int | None:
+        """None for all but the regular files of this disk."""
+        try:
+            found = os.stat(path)
+        except FileNotFoundError:
+            return None
+        return found.st_ino if found.st_dev == self._device and stat.S_ISREG(found.st_mode) else None
+
+    def _files(self) -> dict[int, str]:
+        paths = (os.path.join(folder, name) for folder, _, names in os.walk(self.folder) for name in names)
+        return {inode: path for path in paths if (inode := self._inode(path)) is not None}
+
+    def _copy_all(self) -> None:
+        for path in self._files().values():
+            with contextlib.suppress(FileNotFoundError):
+                self._copy(path)
+
+    def _copy(self, path: str) -> None:
+        if self._inode(path) is not None:
+            with open(path, "rb", buffering=0) as file:
+                found = os.fstat(file.fileno())
+                self._copies[found.st_ino] = Copy(found.st_size, tuple(_parts(file.fileno())))
+            self.syncs += 1
+
+
+def _parts(descriptor: int) -> Iterator[tuple[int, bytes]]:
+    end = 0
+    try:
+        while True:
+            begin = os.lseek(descriptor, end, os.SEEK_DATA)
+            end = os.lseek(descriptor, begin, os.SEEK_HOLE)
+            yield begin, os.pread(descriptor, end - begin, begin)
+    except OSError as error:
+        if error.errno != errno.ENXIO:  # no more data
+            raise
+
+
+def _memory(process: str, address: int, size: int) -> bytes:
+    """Up to `size` bytes of a process. Raises EOFError if it has ended."""
+    with open(f"{process}/mem", "rb", buffering=0) as memory:
+        if data := os.pread(memory.fileno(), size, address):
+            return data
+    raise EOFError
+
+
+def _inodes_mapped(process: str, begin: int, end: int) -> Iterator[int]:
+    for line in Path(process, "maps").read_bytes().splitlines():
+        place, _, _, _, inode, *_ = line.split()
+        low, high = (int(number, 16) for number in place.split(b"-"))
+        if low < end and begin < high:
+            yield int(inode)

@@ -1,0 +1,78 @@
+"""Says in words what is wrong with the history of a store: which write is lost, or which read is stale."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from conformance.history.checker import Verdict
+from conformance.history.operation import Operation
+from conformance.history.timeline import bands
+from conformance.trace.record import Record
+
+STEPS_MAX: Final = 8
+"""So many operations, and so many faults before them, are shown."""
+
+
+def written(operation: Operation) -> str | None:
+    """The value that the operation may have written. All are different."""
+    if operation.op == "cas":
+        return None if operation.value is False else str(operation.argument[1])
+    return str(operation.argument) if operation.op == "put" else None
+
+
+def seen(operation: Operation) -> str | None:
+    """The value that the key certainly had, as the operation shows."""
+    if operation.outcome != "ok" or operation.op == "put" or operation.value is False:
+        return None
+    value: str | None = operation.value if operation.op == "get" else operation.argument[0]
+    return value
+
+
+def failed_with_effect(history: Sequence[Operation]) -> tuple[Operation, Operation] | None:
+    """A write that has failed, and an operation that has seen its value."""
+    failed = {written(each): each for each in history if each.outcome == "failed" and each.op != "get"}
+    return next(((failed[seen(each)], each) for each in history if seen(each) in failed), None)
+
+
+def described(operation: Operation) -> str:
+    return f"`{operation.request} {operation.answer}` through {operation.node} at {operation.called:.3f} s"
+
+
+def finding(history: Sequence[Operation], verdict: Verdict) -> str:
+    """One sentence about a history that is not linearizable."""
+    if (wrong := verdict.impossible) is None:
+        return verdict.text
+    own = [each for each in history if each.key == wrong.key and each.outcome != "failed" and each != wrong]
+    writes = [each for each in own if each.outcome == "ok" and written(each) is not None]
+    if wrong.op == "cas" and wrong.value is True:
+        for other in writes:
+            if other.op == "cas" and seen(other) == seen(wrong) and (other.returned or 0) > wrong.called:
+                both = f"{described(other)} and {described(wrong)}"
+                return f"two conditional writes on one value both succeeded: {both}"
+    source = next((each for each in own if written(each) == seen(wrong) and each.op != "get"), None)
+    if wrong.op == "get" and wrong.value is not None and source is None:
+        return f"{described(wrong)} shows a value that no client has written to this key"
+    after = -1.0 if seen(wrong) is None or source is None else source.returned or 0.0
+    missed = [each for each in writes if after < each.called and (each.returned or 0) < wrong.called]
+    if wrong.op == "cas" and wrong.value is False:
+        missed = [each for each in missed if written(each) == wrong.argument[0]]
+    if not missed:
+        return verdict.text
+    last = max(missed, key=lambda each: each.called)
+    older = {None, *(written(each) for each in own if each.called < last.called)}
+    if any(each.called > wrong.called and seen(each) not in older for each in own):
+        return f"a stale answer: {described(wrong)} misses the acknowledged write {described(last)}"
+    return f"an acknowledged write is lost: {described(last)} is missing in {described(wrong)}"
+
+
+def steps(history: Sequence[Operation], verdict: Verdict, records: Iterable[Record]) -> list[str]:
+    """The operations that contradict each other, if any, and the last faults before them."""
+    named = {(each.client, each.called) for each in verdict.operations}  # the verdict has made some unknown
+    operations = [each for each in history if (each.client, each.called) in named]
+    end = max(each.returned or each.called for each in operations or history)
+    faults = [band for band in bands(records, end) if band.begin <= end and band.end > band.begin]
+    rows = [(band.begin, band.end, f"-- {band.text}") for band in faults[-STEPS_MAX:]]
+    last = sorted(operations, key=lambda each: each.called)[-STEPS_MAX:]
+    rows += [(op.called, op.returned or op.called, f"{op.node}: {op.request} {op.answer}") for op in last]
+    return [f"{begin:7.3f} to {until:7.3f} s  {text}" for begin, until, text in sorted(rows)]

@@ -1,0 +1,24 @@
+"""Process 1 of a sandbox: runs one case and prints its outcome. It ends with its standard input."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import threading
+
+from conformance.case import load
+from conformance.suite.runner import run_here
+from conformance.suite.settings import Settings
+
+
+def _end_with_input() -> None:
+    os.read(0, 1)
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    threading.Thread(target=_end_with_input, daemon=True).start()
+    given = json.loads(sys.argv[1])
+    found = run_here(load()[given["case"]], Settings.from_dict(given["settings"]), given["repeat"])
+    sys.stdout.write(json.dumps(found.as_dict()))

@@ -1,0 +1,103 @@
+"""`StoreNode`: one process `ADAPTER node` with all its children, its network and its disk."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Generator
+
+from conformance.harness.env import CaseEnv
+from conformance.store import seccomp
+from conformance.store.adapter import environment_of
+from conformance.store.disk import Disk
+from conformance.store.network import Network
+from conformance.trace.record import Marked
+
+
+class StoreNode:
+    """Starts, pauses and kills a node, and marks that in the trace. `is_followed`: its disk sees its syncs."""
+
+    def __init__(self, env: CaseEnv, network: Network, number: int, *, is_followed: bool) -> None:
+        self.number = number
+        self.name = f"n{number}"
+        self.disk = Disk(env.folder / "nodes" / self.name / "disk")
+        self.data = self.disk.folder / "data"
+        """Some stores refuse a mount point."""
+        self.data.mkdir(mode=0o700)
+        self.log = self.disk.folder.with_name("stderr.txt")
+        self._env = env
+        self._network = network
+        self._is_followed = is_followed
+        self._process: subprocess.Popen[bytes] | None = None
+
+    @property
+    def exit_status(self) -> int | None:
+        """None unless the node has ended by itself."""
+        return None if self._process is None else self._process.poll()
+
+    @property
+    def runs(self) -> bool:
+        return self._process is not None and self.exit_status is None
+
+    def start(self) -> None:
+        command = [*self._env.settings.command, "node"]
+        self._mark("start", shlex.join(command))
+        ours, theirs = socket.socketpair()
+        with theirs, self.log.open("ab") as log:
+            if self._is_followed:
+                command = [sys.executable, "-IS", seccomp.__file__, str(theirs.fileno()), *command]
+                self.disk.follow(ours)
+            else:
+                ours.close()
+            with self._network.inside(self.number):
+                self._process = subprocess.Popen(
+                    command,
+                    env=environment_of(self.number, self.data),
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    pass_fds=[theirs.fileno()] * self._is_followed,
+                    start_new_session=True,
+                )
+
+    def signal(self, number: signal.Signals) -> bool:
+        """Signals all its processes. Returns whether there is one."""
+        processes = self._network.processes_of(self.number)
+        for process in processes:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(process, number)
+        return bool(processes)
+
+    @contextlib.contextmanager
+    def paused(self) -> Generator[None]:
+        self.signal(signal.SIGSTOP)
+        self._mark("pause")
+        try:
+            yield
+        finally:
+            self.signal(signal.SIGCONT)
+            self._mark("resume")
+
+    async def kill(self, *, cuts_power: bool = False) -> None:
+        """Kills the node, and waits until none of its threads can write any more."""
+        if (status := self.exit_status) is not None:
+            self._mark("note", f"had ended by itself with status {status}")
+            self._env.notes.append(f"{self.name} has ended by itself with status {status}")
+        if self._process is not None:
+            self._mark("power cut" if cuts_power else "killed")
+        while self.signal(signal.SIGKILL):
+            await asyncio.sleep(0.01)
+        if self._process is not None:
+            self._process.wait()
+            self._process = None
+        if cuts_power:
+            self.disk.cut_power()
+
+    def _mark(self, event: str, text: str = "") -> None:
+        self._env.trace.append(Marked(self._env.trace.now(), self.name, event, text))

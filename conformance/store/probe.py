@@ -1,0 +1,28 @@
+"""Asks an adapter for its greeting before the first case."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from conformance.harness.node.prerequisites import UNSHARE, missing
+from conformance.store.adapter import AdapterClient, Greeting
+
+
+def greeting_of(command: Sequence[str], scale: float) -> Greeting:
+    """Starts a client without a network. Raises AdapterError. Without a sandbox, all cases will be skipped."""
+    if missing(frozenset({"namespaces"})):
+        return Greeting(shlex.join(command), has_cas=True)
+
+    async def ask(folder: Path) -> Greeting:
+        client = AdapterClient([*UNSHARE, *command], 1, 1, folder, folder / "log.txt", scale)
+        try:
+            return await client.start()
+        finally:
+            await client.close()
+
+    with tempfile.TemporaryDirectory(prefix="conformance-") as folder:
+        return asyncio.run(ask(Path(folder)))

@@ -1,0 +1,265 @@
+"""`Store`: three nodes and their clients, the faults that a case may cause, and the verdict at its end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+from conformance.harness.clients import check_history
+from conformance.harness.env import CaseEnv
+from conformance.harness.node.process import last_words
+from conformance.history import Operation, Result, Verdict
+from conformance.history.plan import Plan
+from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
+from conformance.store import findings
+from conformance.store.adapter import AdapterClient, AdapterError, said
+from conformance.store.network import NUMBERS, Network
+from conformance.store.node import StoreNode
+from conformance.trace.record import Marked
+
+SERVE_SECONDS: Final = 45.0
+"""How long a node has to serve, when there is no fault (STORE-5)."""
+PROGRESS_SECONDS: Final = 8.0
+"""How long a step of a case waits for writes. A fault may stop all of them."""
+HOLD_SECONDS: Final = 1.0
+"""A step lasts at least so long. All three times are for a machine of ordinary speed."""
+PROGRESS_WRITES: Final = 10
+WRITES_MIN: Final = 30
+"""With fewer acknowledged writes, a case proves too little."""
+OPERATIONS_PER_KEYS: Final = 40
+"""After so many operations of the writers, two new keys replace the old ones. Their last values stay."""
+RESTARTS_MAX: Final = 2
+"""At the end, a node that ends by itself is started again so often."""
+
+
+async def together(works: Iterable[Coroutine[Any, Any, object]]) -> None:
+    """Runs all at once. The first error cancels the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for work in works:
+                group.create_task(work)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+class Store:
+    """The cluster under test. Create it in the sandbox, with `started`."""
+
+    def __init__(self, env: CaseEnv, *, has_power_cuts: bool) -> None:
+        self.env = env
+        self._network = Network()
+        self.nodes = [StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in NUMBERS]
+        self.clients = [
+            AdapterClient(
+                env.settings.command, number, node.number, node.data, self._log(number), env.settings.scale
+            )
+            for number, node in enumerate(2 * self.nodes, 1)
+        ]
+        """Two for each node. Under load, the last three only read, so that reads go on while writes hang."""
+        self.history: list[Operation] = []
+        self._generation = self._used = 0
+        self._plan = Plan(env.rng, self._choose_key)
+
+    def _log(self, number: int) -> Path:
+        (folder := self.env.folder / "clients").mkdir(exist_ok=True)
+        return folder / f"{number}.txt"
+
+    @classmethod
+    @contextlib.asynccontextmanager
+    async def started(
+        cls, env: CaseEnv, *, has_power_cuts: bool = False, is_synced: bool = True
+    ) -> AsyncGenerator[Store]:
+        """A cluster that serves. After the block all faults end, and the store gets its verdict.
+
+        `is_synced`: what the nodes write before the block counts as synced. Raises ExpectationFailed,
+        Inconclusive, Unsupported and AdapterError.
+        """
+        store = cls(env, has_power_cuts=has_power_cuts)
+        env.closing.push_async_callback(store._close)
+        await store._form()
+        for node in store.nodes if is_synced and has_power_cuts else ():
+            node.disk.sync_all()
+        yield store
+        await store._conclude("STORE-5" if is_synced else "STORE-6")
+
+    async def _close(self) -> None:
+        for node in self.nodes:
+            node.signal(signal.SIGKILL)
+        await together(client.close() for client in self.clients)
+
+    # ---------------------------------------------------------------------------------------------- clients
+
+    async def run(self, client: AdapterClient, op: str, key: str, argument: object = None) -> Operation:
+        """One operation, which becomes part of the history."""
+        self.history.append(operation := await client.run(op, key, argument, self.env.trace.now))
+        return operation
+
+    def _choose_key(self) -> tuple[str, str]:
+        kind = "conditional" if "cas" in self.env.settings.caps else "plain"
+        return kind, f"k{self._generation}-{self.env.rng.randrange(2)}"
+
+    def _renew_keys(self) -> None:
+        self._generation, self._used = self._generation + 1, 0
+
+    @contextlib.asynccontextmanager
+    async def load(self) -> AsyncGenerator[None]:
+        """Clients work during the block. An AdapterError of theirs ends it."""
+        is_over = False
+
+        async def work(client: AdapterClient) -> None:
+            while not is_over:
+                await client.ready()
+                if client.number > len(self.nodes):
+                    operation = await self.run(client, "get", self._choose_key()[1])
+                else:
+                    self._used += 1
+                    if self._used > OPERATIONS_PER_KEYS:
+                        self._renew_keys()
+                    self._plan.learn(operation := await self.run(client, *self._plan.next(client.number)))
+                await asyncio.sleep(self.env.rng.uniform(0.01, 0.04) if operation.outcome == "ok" else 0.2)
+
+        try:
+            async with asyncio.TaskGroup() as group:
+                for client in self.clients:
+                    group.create_task(work(client))
+                await self.progress(WRITES_MIN)
+                yield
+                is_over = True
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+    def _acknowledged(self, since: float = 0.0) -> list[Operation]:
+        return [each for each in self.history if each.called >= since and _has_written(each)]
+
+    async def progress(self, writes: int = PROGRESS_WRITES, *, through: Iterable[StoreNode] = ()) -> None:
+        """Waits for so many new writes, and for one through each of these nodes. It gives up in silence."""
+        since, needed = self.env.trace.now(), list(through)
+        await asyncio.sleep(self.env.scaled(HOLD_SECONDS))
+        while self.env.trace.now() < since + self.env.scaled(PROGRESS_SECONDS):
+            done = self._acknowledged(since)
+            if len(done) >= writes and {node.name for node in needed if node.runs} <= {op.node for op in done}:
+                return
+            await asyncio.sleep(0.05)
+
+    async def recovery(self) -> None:
+        """Like `progress`, through all nodes that run."""
+        await self.progress(through=self.nodes)
+
+    # ----------------------------------------------------------------------------------------------- faults
+
+    @contextlib.contextmanager
+    def isolated(self, node: StoreNode, *, sends: bool = False, receives: bool = False) -> Generator[None]:
+        """Cuts a node off from the other nodes, in one or both directions. Its clients still reach it."""
+        others = [number for number in NUMBERS if number != node.number]
+        pairs = [(node.number, other) for other in others if not sends]
+        pairs += [(other, node.number) for other in others if not receives]
+        text = f"{node.name} {'hears no node' if sends else 'reaches no node' if receives else 'is cut off'}"
+        with self._network.dropping(pairs):
+            self.env.trace.append(Marked(self.env.trace.now(), None, "fault", text))
+            yield
+        self.env.trace.append(Marked(self.env.trace.now(), None, "heal", text))
+
+    async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
+        """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""
+        await together(node.kill(cuts_power=cuts_power) for node in nodes)
+        self._renew_keys()
+
+    def start(self, *nodes: StoreNode) -> None:
+        for node in nodes:
+            node.start()
+
+    # ------------------------------------------------------------------------------- the start and the end
+
+    async def _form(self) -> None:
+        """Starts the nodes, and checks the meaning of the adapter's answers, one request at a time."""
+        self.start(*self.nodes)
+        await together(client.ready() for client in self.clients)
+        troubles = await self._serve("first", restarts=0)
+        if troubles:
+            raise AdapterError("STORE-1", "three nodes through which a put succeeds", "; ".join(troubles))
+        checks: list[tuple[str, str, object, object]] = [("get", "never-written", None, None)]
+        checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
+        if "cas" in self.env.settings.caps:
+            checks += [("cas", "check", (old, "b.2"), old == "a.1") for old in (None, "c.3", "a.1")]
+            checks += [("cas", "check-new", (None, "d.4"), True), ("get", "check", None, "b.2")]
+        for op, key, argument, wanted in checks:
+            done = await self.run(self.clients[0], op, key, argument)
+            is_stale = op == "get" and wanted is not None and done.value in (None, "a.1")  # the store's fault
+            if done.outcome != "ok" or (done.value != wanted and is_stale):
+                return
+            if done.value != wanted:
+                before = "; ".join(
+                    f"{each.request} {each.answer}" for each in self.history if "check" in each.key
+                )
+                expected = f"the value {wanted!r} for `{done.request}`, without any fault or other client"
+                raise AdapterError("STORE-2", expected, f"{done.value!r} in: {before or done.answer}")
+
+    async def _serve(self, name: str, *, restarts: int, keys: Iterable[str] = ()) -> list[str]:
+        """Puts through each node, and reads the keys there. Returns what keeps nodes from it."""
+        troubles: list[str] = []
+
+        async def serve(node: StoreNode, client: AdapterClient) -> None:
+            left = restarts
+            for op, key in [("put", ""), *(("get", key) for key in keys)]:
+                end = self.env.trace.now() + self.env.scaled(SERVE_SECONDS)
+                while True:
+                    fresh = f"{name}-{node.name}-{len(self.history)}"
+                    if (await self.run(client, op, key or fresh, None if key else fresh)).outcome == "ok":
+                        break
+                    if not node.runs and (left := left - 1) < 0:
+                        troubles.append(f"{node.name} has ended with status {node.exit_status}{said(node.log)}")
+                        return
+                    if self.env.trace.now() > end or (restarts == 0 and troubles):
+                        troubles.append(f"a {op} through {node.name} gives: {client.error}{said(node.log)}")
+                        return
+                    if not node.runs:
+                        await node.kill()
+                        node.start()
+                    await asyncio.sleep(0.2)
+
+        await together(serve(node, client) for node, client in zip(self.nodes, self.clients, strict=False))
+        return troubles
+
+    async def _conclude(self, serving_rule: str) -> None:
+        env, writes = self.env, [each for each in self._acknowledged() if each.key[0] == "k"]
+        keys = sorted({each.key for each in self.history if each.op != "get" and each.outcome != "failed"})
+        troubles = await self._serve("last", restarts=RESTARTS_MAX, keys=keys)
+        env.notes.append(f"{len(self.history):,} operations, {len(writes):,} acknowledged writes under load")
+        for node in self.nodes:
+            if node.disk.unfollowed:
+                raise Unsupported(f"the suite cannot cut the power of {node.name}: {node.disk.unfollowed}")
+        if pair := findings.failed_with_effect(self.history):
+            got = f"{findings.described(pair[0])}, but then {findings.described(pair[1])}"
+            raise AdapterError("STORE-3", '"unknown" for a write that may take effect', got)
+        verdict = check_history(self.history, env.trace, env.folder, env.settings.scale)
+        if verdict.result is Result.NOT_LINEARIZABLE:
+            raise self._failure(
+                "STORE-4", "a linearizable history", findings.finding(self.history, verdict), verdict
+            )
+        if troubles:
+            raise self._failure(serving_rule, "each node to serve again", "; ".join(troubles), verdict)
+        if verdict.result is Result.INCONCLUSIVE:
+            raise Inconclusive(f"the history is {verdict.text}")
+        if len(writes) < WRITES_MIN:
+            why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
+            raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
+
+    def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
+        failure = ExpectationFailed(expected, got, rules=(rule,))
+        failure.steps = findings.steps(self.history, verdict, self.env.trace)
+        for node in self.nodes:
+            self.env.notes += [f"{node.name} said: {line[:300]}" for line in last_words(node.log, 2) if line]
+        if rule == "STORE-4" and any(
+            isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace
+        ):
+            syncs = ", ".join(f"{node.name} {node.disk.syncs:,}" for node in self.nodes)
+            self.env.notes.append(f"syncs of files in the data directories: {syncs}")
+        return failure
+
+
+def _has_written(operation: Operation) -> bool:
+    return operation.outcome == "ok" and findings.written(operation) is not None

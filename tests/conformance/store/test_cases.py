@@ -1,0 +1,102 @@
+"""Each case of the profile `store` fails a toy store with its fault. A wrong adapter never fails the store."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from conformance.case import load
+from conformance.harness.node import prerequisites
+from conformance.outcome import State
+from conformance.report.text import failure
+from conformance.suite.run import RunOptions, run_suite
+from conformance.suite.runner import run_case
+from conformance.suite.settings import Settings
+from tests.conformance.nodes import conformance_run, marked, strays_of, suite, until
+from tests.support import ROOT
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("namespaces")]
+
+TOY: Final = (sys.executable, "-IS", str(Path(__file__).with_name("toy.py")))
+ERROR: Final = State.HARNESS_ERROR
+OUTCOMES: Final = [
+    ("V-01", "cache", State.FAIL, "STORE-4"),
+    ("V-02", "early-cas", State.FAIL, "two conditional writes on one value both succeeded"),
+    ("V-03", "cache-if-cut-off", State.FAIL, "STORE-4"),
+    ("V-04", "cache-if-cut-off", State.FAIL, "STORE-4"),
+    ("V-05", "no-log", State.FAIL, "-- n1 killed"),
+    ("V-06", "no-log", State.FAIL, "-- n1 killed"),
+    ("V-07", "no-fsync", State.FAIL, "-- n1 power cut"),
+    ("V-08", "no-fsync", State.FAIL, "syncs of files in the data directories: n1 0"),
+    ("V-08", "unsynced-id", State.NONSTRICT, "n1 has ended with status 1"),
+    ("V-08", "no-cas", State.PASS, "acknowledged writes"),
+    ("V-02", "no-cas", State.UNSUPPORTED, "not declared: cas"),
+    ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
+    ("V-01", "no-node", ERROR, "the port is missing"),
+    ("V-01", "number", ERROR, """got the line '{"outcome": "ok", "value": 1}'"""),
+    ("V-01", "empty", ERROR, "expected the value None for `get never-written`"),
+    ("V-01", "crash", ERROR, "RuntimeError: an uncaught error"),
+    ("V-01", "says-failed", ERROR, "the adapter breaks STORE-3"),
+]
+
+
+def settings_for(fault: str, out: Path) -> Settings:
+    caps = frozenset({"cas"} if fault != "no-cas" else ())
+    return Settings(command=(*TOY, fault), caps=caps, out=out, scale=0.5, expected_failures={})
+
+
+@pytest.mark.parametrize(("id", "fault", "state", "words"), OUTCOMES, ids=lambda value: str(value)[:16])
+def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: str, tmp_path: Path) -> None:
+    outcome = run_case(load()[id], settings_for(fault, tmp_path))
+    text = failure(load()[id], outcome, width=10_000)
+    assert outcome.state is state and words in text, text
+    if state is State.FAIL:
+        assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
+
+
+def test_every_case_is_seen_to_fail() -> None:
+    failing = {id for id, _, state, _ in OUTCOMES if state is State.FAIL}
+    assert failing == {id for id, case in load().items() if case.profile == "store"}
+
+
+def test_the_command_line_selects_by_name_and_knows_baselines(tmp_path: Path) -> None:
+    (baseline := tmp_path / "known.toml").write_text('[xfail]\nV-02 = "it checks too early"\n')
+    options = "--profile", "store", "--expect", str(baseline)
+    ended = conformance_run(tmp_path, ["contention"], [*TOY, "early-cas"], *options)
+    assert ended.status == 0 and "It does not say" in ended.err, ended
+    assert json.loads((tmp_path / "results.json").read_text())["summary"] == {"XFAIL": 1}
+    assert "What has happened" in (tmp_path / "report.html").read_text()
+    ended = conformance_run(tmp_path, ["calm"], [*TOY, "chatty"], "--profile", "store")
+    assert ended.status == 3 and "got the line 'connecting'" in ended.err, ended
+    assert "'calm' needs --profile store" in conformance_run(tmp_path, ["calm"], TOY).err
+
+
+def test_without_namespaces_the_run_has_no_result_and_says_what_to_do(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prerequisites, "UNSHARE", ("false",))
+    monkeypatch.setitem(prerequisites._CHECKS, "namespaces", prerequisites._namespaces.__wrapped__)
+    status, run = run_suite(settings_for("", tmp_path), [load()["V-01"]], RunOptions())
+    assert run is not None and status == 2
+    assert run.outcomes[0].state is State.SKIP and "sysctl" in run.outcomes[0].reason
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_nothing_outlives_the_suite(number: signal.Signals, tmp_path: Path) -> None:
+    command = suite("run", "--profile=store", "pause", "isolate", f"--out={tmp_path}", "--", *TOY, "daemon")
+    with marked() as mark, subprocess.Popen(command, env=mark.environment, stdout=subprocess.DEVNULL) as run:
+        until(lambda: sum("sleep" in line for line in strays_of(mark)) >= 3, "nodes run")
+        run.send_signal(number)
+        run.wait()
+        until(lambda: not strays_of(mark), "all processes have ended")
+
+
+def test_the_adapters_are_short() -> None:
+    lengths = [len(path.read_text().splitlines()) for path in (ROOT / "conformance" / "adapters").glob("*.py")]
+    assert len(lengths) >= 3 and max(lengths) < 60

@@ -1,0 +1,52 @@
+"""The sentence about a history says whether a write is lost or an answer is stale."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from conformance.history import Operation, check
+from conformance.store.findings import finding, steps
+from conformance.trace.record import Marked
+
+PUT_A, PUT_B = ("put", "a", None), ("put", "b", None)
+HISTORIES = {
+    "lost: `put k 'b' ok` through n1 at 1.000 s is missing in `get k = 'a'`": [
+        PUT_A,
+        PUT_B,
+        ("get", None, "a"),
+    ],
+    "lost: `put k 'a' ok` through n1 at 0.000 s is missing in `cas": [PUT_A, ("cas", ("a", "c"), False)],
+    "stale answer: `get k = nil` through n1 at 1.000 s misses": [
+        PUT_A,
+        ("get", None, None),
+        ("get", None, "a"),
+    ],
+    "shows a value that no client has written": [PUT_A, ("get", None, "x")],
+    "is impossible": [("get", None, "a"), PUT_A],
+}
+
+
+def history_of(rows: list[Any]) -> list[Operation]:
+    return [
+        Operation(1, op, "k", argument, at, at + 0.5, "ok", value, "n1")
+        for at, (op, argument, value) in enumerate(rows)
+    ]
+
+
+@pytest.mark.parametrize("words", HISTORIES)
+def test_the_finding_names_the_write_and_the_answer(words: str) -> None:
+    history = history_of(HISTORIES[words])
+    assert words in finding(history, check(history, seconds=60))
+
+
+def test_the_steps_have_the_faults_up_to_the_wrong_answer() -> None:
+    history = history_of([PUT_A, ("get", None, None), PUT_B])
+    marks = [(1.2, "pause"), (1.4, "resume"), (1.6, "killed"), (1.8, "start")]
+    lines = steps(history, check(history, seconds=60), [Marked(at, "n2", event, "") for at, event in marks])
+    assert [line.partition(" s  ")[2] for line in lines] == [
+        "n1: put k 'a' ok",
+        "n1: get k = nil",
+        "-- n2 paused",
+    ]

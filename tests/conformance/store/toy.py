@@ -1,0 +1,110 @@
+"""The adapter of a toy store: node 1 keeps a log, and the others forward to it. Each setting is a fault."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from socketserver import StreamRequestHandler, ThreadingTCPServer
+from typing import Any
+
+*FAULTS, ROLE = sys.argv[1:]
+HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("ADDRESS", "ADDRESSES", "DATA"))
+PRIMARY = HOSTS.split(",")[0]
+values: dict[str, str] = {}
+lock = threading.Lock()
+
+
+def ask(host: str, request: dict[str, Any], seconds: float) -> Any:
+    with socket.create_connection((host, 8000), seconds) as connection:
+        connection.sendall(json.dumps(request).encode() + b"\n")
+        return json.load(connection.makefile())
+
+
+def execute(op: str, key: str, value: str = "", expect: str | None = None) -> object:
+    if op == "cas" and "early-cas" in FAULTS:
+        if values.get(key) != expect:
+            return False
+        time.sleep(0.005)  # it replicates
+        op = "put"
+    with lock:
+        if op == "get":
+            return values.get(key)
+        if op == "cas" and values.get(key) != expect:
+            return False
+        if "no-log" not in FAULTS:
+            with Path(DATA, "log").open("a") as log:
+                print(json.dumps([key, value]), file=log, flush=True)
+                if "no-fsync" not in FAULTS:
+                    os.fsync(log)
+        values[key] = value
+        return True
+
+
+def forward(request: dict[str, Any]) -> object:
+    is_read, key = request["op"] == "get", request["key"]
+    if is_read and "cache" in FAULTS and key in values:
+        return values[key]
+    try:
+        result = ask(PRIMARY, request, 0.3 if is_read else 1)
+    except TimeoutError:
+        if is_read and "cache-if-cut-off" in FAULTS:
+            return values.get(key)
+        raise
+    if is_read and result is not None:
+        values[key] = result
+    return result
+
+
+class Handler(StreamRequestHandler):
+    def handle(self) -> None:
+        with contextlib.suppress(OSError, ValueError):
+            request = json.loads(self.rfile.readline())
+            self.wfile.write(json.dumps(execute(**request) if HOST == PRIMARY else forward(request)).encode())
+
+
+def node() -> None:
+    if "unsynced-id" in FAULTS:
+        if not (name := Path(DATA, "id")).exists():
+            name.write_text("1")
+        int(name.read_text())
+    if "daemon" in FAULTS:
+        subprocess.Popen(["sleep", "600"], start_new_session=True)
+    if "no-node" in FAULTS:
+        sys.exit("the port is missing")
+    with contextlib.suppress(FileNotFoundError):
+        values.update(map(json.loads, Path(DATA, "log").read_text().splitlines()))
+    ThreadingTCPServer.allow_reuse_address, ThreadingTCPServer.request_queue_size = True, 100
+    ThreadingTCPServer((HOST, 8000), Handler).serve_forever()
+
+
+def client() -> None:
+    print("connecting" if "chatty" in FAULTS else json.dumps({"name": "toy", "cas": "no-cas" not in FAULTS}))
+    sys.stdout.flush()
+    for request in map(json.loads, sys.stdin):
+        is_load, op = request["key"].startswith("k"), request["op"]
+        try:
+            if is_load and op != "get" and "read-only" in FAULTS:
+                raise ConnectionRefusedError
+            answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
+        except (OSError, ValueError) as error:
+            answer = {"outcome": "failed" if isinstance(error, ConnectionRefusedError) else "unknown"}
+        if is_load and "crash" in FAULTS:
+            raise RuntimeError("an uncaught error")
+        if is_load and op == "cas" and "says-failed" in FAULTS:
+            answer = {"outcome": "failed"}
+        if op == "cas" and "number" in FAULTS:
+            answer["value"] = 1
+        if op == "get" and "empty" in FAULTS:
+            answer["value"] = answer.get("value") or ""
+        print(json.dumps(answer), flush=True)
+
+
+if __name__ == "__main__":
+    node() if ROLE == "node" else client()
