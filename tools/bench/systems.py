@@ -64,7 +64,6 @@ POSTGRES: Final = System(
     client_note="an UPDATE waits for a majority; a query is a SELECT on the primary, which asks no standby",
 )
 PEERS: Final = (
-    System("Casty, metrics", "metrics", ("local",), note="has a collector"),
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
     System(
         "Thespian",
@@ -93,6 +92,7 @@ PEERS: Final = (
         lacks=("execute", "read"),
         note="keeps its log in memory and does not sync",
     ),
+    System("Casty, metrics", "metrics", ("local",), lacks=("spawn",), note="has a collector"),
 )
 
 

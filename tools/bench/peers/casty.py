@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -114,17 +114,9 @@ async def roles_of(hosts: list[Child]) -> Roles:
 
 
 @asynccontextmanager
-async def local(
-    options: Options, prepare: Callable[[ActorSystem], object] = lambda system: None
-) -> AsyncIterator[Worker]:
+async def local(options: Options) -> AsyncIterator[Worker]:
     async with ActorSystem() as system:
-        prepare(system)
         counter = await system.spawn(Counter)
-
-        async def send(count: int) -> None:
-            for number in range(count):
-                await counter.send(number)
-            await counter.ask(-1)
 
         async def spawn(count: int) -> None:
             for _ in range(count):
@@ -132,7 +124,16 @@ async def local(
                 await fresh.ask(-1)
                 await system.stop(fresh)
 
-        yield Worker({"send": send, "ask": asking(counter), "spawn": spawn})
+        yield Worker({"send": sending(counter), "ask": asking(counter), "spawn": spawn})
+
+
+def sending(counter: ActorRef[int]) -> Any:
+    async def work(count: int) -> None:
+        for number in range(count):
+            await counter.send(number)
+        await counter.ask(-1)
+
+    return work
 
 
 def asking(counter: ActorRef[int]) -> Any:
