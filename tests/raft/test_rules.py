@@ -24,6 +24,7 @@ ELSEWHERE = {
     "PERSIST-5": "what is found at the start: tests/storage; the exit status: tests/processes",
     "PERSIST-6": "the store's syncs: tests/storage",
     "PERSIST-7": "the store's syncs: tests/storage; power cuts: the case P-10",
+    "PERSIST-8": "the shell's writer: tests/processes/test_full_disks.py",
     "TRANSFER-3": "the shell's shutdown: tests/cluster",
 }
 """Rules that the core has no part in, and where they are proved."""
