@@ -11,7 +11,7 @@ from conformance.store.findings import finding, steps
 from conformance.trace.record import Marked
 
 PUT_A, PUT_B = ("put", "a", None), ("put", "b", None)
-HISTORIES = {
+HISTORIES: dict[str, list[Any]] = {
     "lost: `put k 'b' ok` through n1 at 1.000 s is missing in `get k = 'a'`": [
         PUT_A,
         PUT_B,
