@@ -66,13 +66,13 @@ class StoreNode:
                     start_new_session=True,
                 )
 
-    def signal(self, number: signal.Signals) -> bool:
-        """Signals all its processes. Returns whether there is one."""
+    def signal(self, number: signal.Signals) -> set[int]:
+        """Signals all its processes, parents first, and returns them."""
         processes = self._network.processes_of(self.number)
-        for process in processes:
+        for process in sorted(processes):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(process, number)
-        return bool(processes)
+        return processes
 
     @contextlib.contextmanager
     def paused(self) -> Generator[None]:
@@ -91,13 +91,23 @@ class StoreNode:
             self._env.notes.append(f"{self.name} has ended by itself with status {status}")
         if self._process is not None:
             self._mark("power cut" if cuts_power else "killed")
-        while self.signal(signal.SIGKILL):
+        killed: set[int] = set()
+        while processes := self.signal(signal.SIGKILL):
+            killed |= processes
             await asyncio.sleep(0.01)
         if self._process is not None:
             self._process.wait()
             self._process = None
+        _reap(killed)
         if cuts_power:
             self.disk.cut_power()
 
     def _mark(self, event: str, text: str = "") -> None:
         self._env.trace.append(Marked(self._env.trace.now(), self.name, event, text))
+
+
+def _reap(processes: set[int]) -> None:
+    """Process 1 inherits the children of a killed process. As zombies, they would keep a pid file valid."""
+    for process in sorted(processes):
+        with contextlib.suppress(ChildProcessError):
+            os.waitpid(process, 0)

@@ -76,6 +76,12 @@ def node() -> None:
         int(name.read_text())
     if "daemon" in FAULTS:
         subprocess.Popen(["sleep", "600"], start_new_session=True)
+    if "pid-file" in FAULTS:
+        if os.fork():  # like a script without exec
+            sys.exit(os.wait()[1] != 0)
+        if (name := Path(DATA, "pid")).exists() and Path("/proc", name.read_text()).exists():
+            sys.exit("it runs already")
+        name.write_text(str(os.getpid()))
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
