@@ -93,14 +93,16 @@ def node() -> None:
 def client() -> None:
     print("connecting" if "chatty" in FAULTS else json.dumps({"name": "toy", "cas": "no-cas" not in FAULTS}))
     sys.stdout.flush()
+    is_broken = False
     for request in map(json.loads, sys.stdin):
         is_load, op = request["key"].startswith("k"), request["op"]
         try:
-            if is_load and op != "get" and "read-only" in FAULTS:
+            if is_broken or (is_load and op != "get" and "read-only" in FAULTS):
                 raise ConnectionRefusedError
             answer = {"outcome": "ok", "value": ask(HOST, request, 60)}
         except (OSError, ValueError) as error:
             answer = {"outcome": "failed" if isinstance(error, ConnectionRefusedError) else "unknown"}
+            is_broken = is_load and "one-connection" in FAULTS
         if is_load and "crash" in FAULTS:
             raise RuntimeError("an uncaught error")
         if is_load and op == "cas" and "says-failed" in FAULTS:
