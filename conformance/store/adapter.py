@@ -102,6 +102,9 @@ class AdapterClient:
         """Sends one request. Raises AdapterError."""
         await self.ready()
         assert self._process is not None and self._process.stdin is not None
+        with contextlib.suppress(TimeoutError):  # a second answer would be taken for that of this request
+            line, _ = await self._read("no output between requests", 0)
+            raise AdapterError("STORE-2", "one answer for each request", f"one more: {line}")
         request, called = json.dumps(request_of(op, key, argument)), now()
         self._process.stdin.write(f"{request}\n".encode())
         try:

@@ -111,7 +111,8 @@ def client() -> None:
             answer["value"] = 1
         if op == "get" and "empty" in FAULTS:
             answer["value"] = answer.get("value") or ""
-        print(json.dumps(answer), flush=True)
+        copies = 2 if is_load and op == "get" and "twice" in FAULTS else 1
+        print(f"{json.dumps(answer)}\n" * copies, end="", flush=True)
 
 
 if __name__ == "__main__":
