@@ -14,7 +14,7 @@ from collections.abc import Generator
 
 from conformance.harness.env import CaseEnv
 from conformance.store import seccomp
-from conformance.store.adapter import environment_of
+from conformance.store.adapter import AdapterError, environment_of
 from conformance.store.disk import Disk
 from conformance.store.network import Network
 from conformance.trace.record import Marked
@@ -44,6 +44,12 @@ class StoreNode:
     @property
     def runs(self) -> bool:
         return self._process is not None and self.exit_status is None
+
+    def check_foreground(self) -> None:
+        """Raises AdapterError if the adapter has ended without an error, and has left its node running."""
+        if self.exit_status == 0 and self._network.processes_of(self.number):
+            got = f"status 0 while processes of {self.name} still run; keep the node in the foreground"
+            raise AdapterError("STORE-1", "an adapter that does not end before its node", got)
 
     def start(self) -> None:
         command = [*self._env.settings.command, "node"]
@@ -86,6 +92,7 @@ class StoreNode:
 
     async def kill(self, *, cuts_power: bool = False) -> None:
         """Kills the node, and waits until none of its threads can write any more."""
+        self.check_foreground()
         if (status := self.exit_status) is not None:
             self._mark("note", f"had ended by itself with status {status}")
             self._env.notes.append(f"{self.name} has ended by itself with status {status}")

@@ -208,7 +208,9 @@ class Store:
                 end = self.env.trace.now() + self.env.scaled(SERVE_SECONDS)
                 while True:
                     fresh = f"{name}-{node.name}-{len(self.history)}"
-                    if (await self.run(client, op, key or fresh, None if key else fresh)).outcome == "ok":
+                    done = await self.run(client, op, key or fresh, None if key else fresh)
+                    node.check_foreground()
+                    if done.outcome == "ok":
                         break
                     if not node.runs and (left := left - 1) < 0:
                         troubles.append(f"{node.name} has ended with status {node.exit_status}{said(node.log)}")

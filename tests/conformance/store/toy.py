@@ -82,6 +82,8 @@ def node() -> None:
         if (name := Path(DATA, "pid")).exists() and Path("/proc", name.read_text()).exists():
             sys.exit("it runs already")
         name.write_text(str(os.getpid()))
+    if "background" in FAULTS and os.fork():
+        return
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
