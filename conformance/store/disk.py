@@ -69,6 +69,9 @@ class Disk:
         with self._lock:
             self._copy_all()
 
+    def has_files(self) -> bool:
+        return bool(self._files())
+
     def cut_power(self) -> None:
         """Takes away what was not synced. The node must be dead."""
         with self._lock:

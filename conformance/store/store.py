@@ -51,6 +51,7 @@ class Store:
 
     def __init__(self, env: CaseEnv, *, has_power_cuts: bool) -> None:
         self.env = env
+        self._has_power_cuts = has_power_cuts
         self._network = Network()
         self.nodes = [StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in NUMBERS]
         self.clients = [
@@ -181,7 +182,7 @@ class Store:
         troubles = await self._serve("first", restarts=0)
         if troubles:
             raise AdapterError("STORE-1", "three nodes through which a put succeeds", "; ".join(troubles))
-        checks: list[tuple[str, str, object, object]] = [("get", "never-written", None, None)]
+        checks: list[tuple[str, str, object, object]] = [("get", "check", None, None)]
         checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
         if "cas" in self.env.settings.caps:
             checks += [("cas", "check", (old, "b.2"), old == "a.1") for old in (None, "c.3", "a.1")]
@@ -191,6 +192,9 @@ class Store:
             is_stale = op == "get" and wanted is not None and done.value in (None, "a.1")  # the store's fault
             if done.outcome != "ok" or (done.value != wanted and is_stale):
                 return
+            if op == "get" and wanted is None and done.value in ("a.1", "b.2"):
+                got = "a value of another case; keep all files in STORE_DATA"
+                raise AdapterError("STORE-1", "an empty store at the first start", got)
             if done.value != wanted:
                 before = "; ".join(
                     f"{each.request} {each.answer}" for each in self.history if "check" in each.key
@@ -244,6 +248,9 @@ class Store:
             )
         if troubles:
             raise self._failure(serving_rule, "each node to serve again", "; ".join(troubles), verdict)
+        if self._has_power_cuts and not any(node.disk.has_files() for node in self.nodes):
+            got = "none, so the power cut has tested nothing"
+            raise AdapterError("STORE-1", "the files of the nodes in STORE_DATA", got)
         if verdict.result is Result.INCONCLUSIVE:
             raise Inconclusive(f"the history is {verdict.text}")
         if len(writes) < WRITES_MIN:

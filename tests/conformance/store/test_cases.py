@@ -40,7 +40,7 @@ OUTCOMES: Final = [
     ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
     ("V-01", "no-node", ERROR, "the port is missing"),
     ("V-01", "number", ERROR, """got the line '{"outcome": "ok", "value": 1}'"""),
-    ("V-01", "empty", ERROR, "expected the value None for `get never-written`"),
+    ("V-01", "empty", ERROR, "expected the value None for `get check`"),
     ("V-01", "crash", ERROR, "RuntimeError: an uncaught error"),
     ("V-01", "says-failed", ERROR, "the adapter breaks STORE-3"),
     ("V-01", "background", ERROR, "keep the node in the foreground"),
@@ -62,6 +62,15 @@ def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: s
     assert outcome.state is state and words in text, text
     if state is State.FAIL:
         assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
+
+
+def test_files_outside_of_the_data_directory_give_no_verdict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TOY_FOLDER", str(tmp_path))
+    for words in ("the power cut has tested nothing", "a value of another case"):
+        outcome = run_case(load()["V-08"], settings_for("no-fsync", tmp_path))
+        assert outcome.state is ERROR and words in outcome.reason, outcome
 
 
 def test_every_case_is_seen_to_fail() -> None:

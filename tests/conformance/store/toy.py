@@ -16,6 +16,7 @@ from typing import Any
 
 *FAULTS, ROLE = sys.argv[1:]
 HOST, HOSTS, DATA = (os.environ[f"STORE_{name}"] for name in ("ADDRESS", "ADDRESSES", "DATA"))
+LOG = Path(os.environ.get("TOY_FOLDER", DATA), "log")
 PRIMARY = HOSTS.split(",")[0]
 values: dict[str, str] = {}
 lock = threading.Lock()
@@ -39,7 +40,7 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
         if op == "cas" and values.get(key) != expect:
             return False
         if "no-log" not in FAULTS:
-            with Path(DATA, "log").open("a") as log:
+            with LOG.open("a") as log:
                 print(json.dumps([key, value]), file=log, flush=True)
                 if "no-fsync" not in FAULTS:
                     os.fsync(log)
@@ -87,7 +88,7 @@ def node() -> None:
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
-        values.update(map(json.loads, Path(DATA, "log").read_text().splitlines()))
+        values.update(map(json.loads, LOG.read_text().splitlines()))
     ThreadingTCPServer.allow_reuse_address, ThreadingTCPServer.request_queue_size = True, 100
     ThreadingTCPServer((HOST, 8000), Handler).serve_forever()
 
