@@ -10,7 +10,9 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
+from pathlib import Path
+from typing import Final
 
 from conformance.harness.env import CaseEnv
 from conformance.store import seccomp
@@ -18,6 +20,20 @@ from conformance.store.adapter import AdapterError, environment_of
 from conformance.store.disk import Disk
 from conformance.store.network import Network
 from conformance.trace.record import Marked
+
+LOG_BYTES_MAX: Final = 8 << 20
+
+
+async def limit_logs(logs: Sequence[Path]) -> None:
+    """Until it is cancelled, keeps only the end of each log that has become too long. Its writers append."""
+    while True:
+        for log in logs:
+            with contextlib.suppress(FileNotFoundError), log.open("r+b") as file:
+                if (size := file.seek(0, os.SEEK_END)) > LOG_BYTES_MAX:
+                    end = os.pread(file.fileno(), LOG_BYTES_MAX // 2, size - LOG_BYTES_MAX // 2)
+                    file.truncate(0)
+                    os.pwrite(file.fileno(), b"[the suite has removed earlier output]\n" + end, 0)
+        await asyncio.sleep(0.1)
 
 
 class StoreNode:

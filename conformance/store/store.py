@@ -18,7 +18,7 @@ from conformance.outcome import ExpectationFailed, Inconclusive, Unsupported
 from conformance.store import findings
 from conformance.store.adapter import AdapterClient, AdapterError, said
 from conformance.store.network import NUMBERS, Network
-from conformance.store.node import StoreNode
+from conformance.store.node import StoreNode, limit_logs
 from conformance.trace.record import Marked
 
 SERVE_SECONDS: Final = 45.0
@@ -64,6 +64,8 @@ class Store:
         self.history: list[Operation] = []
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
+        logs = [node.log for node in self.nodes] + [self._log(client.number) for client in self.clients]
+        self._limiting = asyncio.create_task(limit_logs(logs))
 
     def _log(self, number: int) -> Path:
         (folder := self.env.folder / "clients").mkdir(exist_ok=True)
@@ -91,6 +93,7 @@ class Store:
         for node in self.nodes:
             node.signal(signal.SIGKILL)
         await together(client.close() for client in self.clients)
+        self._limiting.cancel()
 
     # ---------------------------------------------------------------------------------------------- clients
 
@@ -241,6 +244,7 @@ class Store:
         if pair := findings.failed_with_effect(self.history):
             got = f"{findings.described(pair[0])}, but then {findings.described(pair[1])}"
             raise AdapterError("STORE-3", '"unknown" for a write that may take effect', got)
+        await self._close()  # the checker blocks the loop, and `limit_logs` with it
         verdict = check_history(self.history, env.trace, env.folder, env.settings.scale)
         if verdict.result is Result.NOT_LINEARIZABLE:
             raise self._failure(

@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -15,6 +16,7 @@ from conformance.case import load
 from conformance.harness.node import prerequisites
 from conformance.outcome import State
 from conformance.report.text import failure
+from conformance.store.node import LOG_BYTES_MAX
 from conformance.suite.run import RunOptions, run_suite
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
@@ -71,6 +73,12 @@ def test_files_outside_of_the_data_directory_give_no_verdict(
     for words in ("the power cut has tested nothing", "a value of another case"):
         outcome = run_case(load()["V-08"], settings_for("no-fsync", tmp_path))
         assert outcome.state is ERROR and words in outcome.reason, outcome
+
+
+def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
+    outcome = run_case(load()["V-01"], replace(settings_for("talkative", tmp_path), keep=True))
+    log = Path(outcome.artifacts, "nodes", "n1", "stderr.txt").read_text()
+    assert len(log) <= LOG_BYTES_MAX and log.startswith("[the suite") and log.endswith("of the log\n")
 
 
 def test_every_case_is_seen_to_fail() -> None:

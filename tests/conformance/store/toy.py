@@ -85,6 +85,8 @@ def node() -> None:
         name.write_text(str(os.getpid()))
     if "background" in FAULTS and os.fork():
         return
+    if "talkative" in FAULTS:
+        sys.stderr.write("a line of the log\n" * 1_000_000)
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
