@@ -73,14 +73,21 @@ class AdapterClient:
         self._scale = scale
         self._errors = 0
         self._process: asyncio.subprocess.Process | None = None
+        self._pipes: list[asyncio.BaseTransport] = []
 
     async def start(self) -> Greeting:
         """Starts the process. Raises AdapterError."""
-        pipe, seconds = asyncio.subprocess.PIPE, GREETING_SECONDS * self._scale
+        loop, seconds = asyncio.get_running_loop(), GREETING_SECONDS * self._scale
         with self._log.open("ab") as log:
-            self._process = await asyncio.create_subprocess_exec(
-                *self._command, env=self._environment, stdin=pipe, stdout=pipe, stderr=log, process_group=0
+            transport, protocol = await loop.subprocess_exec(
+                lambda: asyncio.subprocess.SubprocessStreamProtocol(1 << 16, loop),
+                *self._command,
+                env=self._environment,
+                stderr=log,
+                process_group=0,
             )
+        self._process = asyncio.subprocess.Process(transport, protocol, loop)
+        self._pipes = [pipe for pipe in map(transport.get_pipe_transport, (0, 1)) if pipe is not None]
         expected = f"a greeting like {_GREETING}"
         try:
             line, fields = await self._read(expected, seconds)
@@ -149,4 +156,6 @@ class AdapterClient:
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
+            for pipe in self._pipes:  # `wait` would also wait for each child that has them
+                pipe.close()
             await process.wait()

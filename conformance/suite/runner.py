@@ -137,7 +137,9 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         except Exception as error:
             _blame_harness(outcome, error)
         finally:
-            strays = await _end_strays(env, mark)
+            strays = (
+                [] if case.profile == "store" else await _end_strays(env, mark)
+            )  # they end with the sandbox
     _look_back(case, env, outcome, watchdog, strays)
 
 

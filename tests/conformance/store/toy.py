@@ -96,6 +96,8 @@ def node() -> None:
 
 
 def client() -> None:
+    if "helper" in FAULTS:
+        subprocess.Popen(["sleep", "600"], start_new_session=True)
     print("connecting" if "chatty" in FAULTS else json.dumps({"name": "toy", "cas": "no-cas" not in FAULTS}))
     sys.stdout.flush()
     is_broken = False
