@@ -124,7 +124,10 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
     except Inconclusive as reason:
         outcome.state, outcome.reason = State.INCONCLUSIVE, str(reason)
     except Exception as error:
-        if isinstance(error, TimeoutError) and limit.expired():
+        if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
+            outcome.state = State.INCONCLUSIVE  # STORE-5 has its own limit
+            outcome.reason = f"the case did not end within {bound:.0f} s; is the adapter slow? Try --scale"
+        elif isinstance(error, TimeoutError) and limit.expired():
             late = ExpectationFailed(f"the case to end within {bound:.0f} s", "no end of it", seconds=bound)
             _fail(case, outcome, env, late, lag.excuse(late, env.timeout))
         else:

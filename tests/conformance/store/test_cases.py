@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import signal
 import subprocess
@@ -18,7 +19,7 @@ from conformance.outcome import State
 from conformance.report.text import failure
 from conformance.store.node import LOG_BYTES_MAX
 from conformance.suite.run import RunOptions, run_suite
-from conformance.suite.runner import run_case
+from conformance.suite.runner import run_case, run_here
 from conformance.suite.settings import Settings
 from tests.conformance.nodes import conformance_run, marked, strays_of, suite, until
 from tests.support import ROOT
@@ -80,6 +81,14 @@ def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
     outcome = run_case(load()["V-01"], replace(settings_for("talkative", tmp_path), keep=True))
     log = Path(outcome.artifacts, "nodes", "n1", "stderr.txt").read_text()
     assert len(log) <= LOG_BYTES_MAX and log.startswith("[the suite") and log.endswith("of the log\n")
+
+
+def test_a_case_that_runs_out_of_time_has_no_verdict(tmp_path: Path) -> None:
+    async def endless(_: object) -> None:
+        await asyncio.Event().wait()
+
+    outcome = run_here(replace(load()["V-01"], run=endless, seconds=0.01), settings_for("", tmp_path), 0)
+    assert outcome.state is State.INCONCLUSIVE and "did not end" in outcome.reason
 
 
 def test_every_case_is_seen_to_fail() -> None:
