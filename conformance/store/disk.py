@@ -18,7 +18,7 @@ import socket
 import stat
 import struct
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -30,6 +30,8 @@ _IOCB: Final = struct.Struct("QIIHhI")
 """The beginning of a request of io_submit: data, key, flags, command, priority, descriptor."""
 _IOCB_SYNCS: Final = (2, 3)
 _PATH_BYTES_MAX: Final = 4096
+_SEARCHES: Final = 2
+"""Further renames wait for the lock, so a second search finds the file that one rename has hidden."""
 
 
 class Copy(NamedTuple):
@@ -108,9 +110,8 @@ class Disk:
             case "sync" | "syncfs":
                 self._copy_all()
             case "msync" if third & _MS_SYNC:
-                mapped, files = _inodes_mapped(process, first, first + second), self._files()
-                for inode in files.keys() & mapped:
-                    self._copy(files[inode])
+                mapped = set(_inodes_mapped(process, first, first + second))
+                self._copy_those(lambda inode: inode in mapped)
             case "pwritev2":
                 self._make_synchronous(f"{process}/fd/{ctypes.c_int(first).value}")
             case "open":
@@ -164,16 +165,26 @@ class Disk:
         return {inode: path for path in paths if (inode := self._inode(path)) is not None}
 
     def _copy_all(self) -> None:
-        for path in self._files().values():
-            with contextlib.suppress(FileNotFoundError):
-                self._copy(path)
+        self._copy_those(lambda _: True)
 
-    def _copy(self, path: str) -> None:
-        if self._inode(path) is not None:
-            with open(path, "rb", buffering=0) as file:
-                found = os.fstat(file.fileno())
-                self._copies[found.st_ino] = Copy(found.st_size, tuple(_parts(file.fileno())))
-            self.syncs += 1
+    def _copy_those(self, is_wanted: Callable[[int], bool]) -> None:
+        """Copies files by their inodes. A rename that was let through before may hide one from a search."""
+        copied: set[int | None] = set()
+        for _ in range(_SEARCHES):
+            for inode, path in self._files().items():
+                if inode not in copied and is_wanted(inode):
+                    with contextlib.suppress(FileNotFoundError):
+                        copied.add(self._copy(path))
+
+    def _copy(self, path: str) -> int | None:
+        """Returns the inode that it has copied."""
+        if self._inode(path) is None:
+            return None
+        with open(path, "rb", buffering=0) as file:
+            found = os.fstat(file.fileno())
+            self._copies[found.st_ino] = Copy(found.st_size, tuple(_parts(file.fileno())))
+        self.syncs += 1
+        return found.st_ino
 
 
 def _parts(descriptor: int) -> Iterator[tuple[int, bytes]]:

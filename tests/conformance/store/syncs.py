@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import json
 import mmap
@@ -11,6 +12,7 @@ import struct
 import subprocess
 import sys
 from pathlib import Path
+from typing import override
 
 from conformance.store import seccomp
 from conformance.store.disk import Disk
@@ -54,8 +56,19 @@ def write_all() -> None:
     os.open(".", os.O_TMPFILE | os.O_RDWR | os.O_DSYNC)
 
 
+class RacingDisk(Disk):
+    """A rename takes place between the search for files and their copies."""
+
+    @override
+    def _files(self) -> dict[int, str]:
+        files = super()._files()
+        with contextlib.suppress(FileNotFoundError):
+            (self.folder / "before-syncfs").rename(self.folder / "during-syncfs")
+        return files
+
+
 def main(folder: Path) -> None:
-    disk, (ours, theirs) = Disk(folder), socket.socketpair()
+    disk, (ours, theirs) = RacingDisk(folder), socket.socketpair()
     disk.follow(ours)
     command = [sys.executable, seccomp.__file__, str(theirs.fileno()), sys.executable, __file__]
     subprocess.run(command, pass_fds=[theirs.fileno()], cwd=folder, check=True)

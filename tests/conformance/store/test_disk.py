@@ -21,7 +21,7 @@ from tests.support import ROOT
 def test_a_power_cut_keeps_what_was_synced_in_any_way(tmp_path: Path) -> None:
     command = [*UNSHARE, sys.executable, "-m", "tests.conformance.store.syncs", str(tmp_path / "disk")]
     left, unfollowed = json.loads(subprocess.check_output(command, cwd=ROOT))
-    old = ("before-syncfs", "fsync", "fdatasync", "cut", "renamed", "o-sync", "aio-fsync")
+    old = ("during-syncfs", "fsync", "fdatasync", "cut", "renamed", "o-sync", "aio-fsync")
     others = {"never": "", "sparse": "old…end", "o-dsync": "older", "rwf-dsync": "new", "mapped": "new"}
     assert left == dict.fromkeys(old, "old") | others
     assert "a file without a name" in unfollowed
