@@ -171,7 +171,7 @@ async def early_power_cut(env: CaseEnv) -> None:
     when: all are killed and lose what they have not synced, also the files of their first start
     expect: a linearizable history. A node that does not serve again is a warning (NONSTRICT)
     why: a file with the id of a node is often written once, and never synced
-    hint: sync a new file before it is renamed or used
+    hint: sync a new file before it is renamed or used; if V-07 fails, too, mend that first
     """
     async with Store.started(env, has_power_cuts=True, is_synced=False) as store, store.load():
         await store.kill(*store.nodes, cuts_power=True)
