@@ -88,8 +88,7 @@ async def isolate(env: CaseEnv) -> None:
 
 async def pause_each(store: Store) -> None:
     for node in store.nodes:
-        with node.paused():
-            await store.progress()
+        await store.pause(node)
         await store.recovery()
 
 
@@ -98,7 +97,7 @@ async def pause(env: CaseEnv) -> None:
     """Pause: a node that was stopped gives no stale answer.
 
     given: three nodes under load
-    when: each node in turn gets SIGSTOP, and SIGCONT when the others have gone on
+    when: each node in turn gets SIGSTOP, and SIGCONT when the others have gone on and a new read waits for it
     expect: a linearizable history, and all nodes serve again
     why: a long garbage collection or a suspended machine stops a leader, and it does not notice
     hint: a lease may end between its check and the read

@@ -27,6 +27,8 @@ PROGRESS_SECONDS: Final = 8.0
 """How long a step of a case waits for writes. A fault may stop all of them."""
 HOLD_SECONDS: Final = 1.0
 """A step lasts at least so long. All three times are for a machine of ordinary speed."""
+READ_SECONDS: Final = 0.2
+"""How long a read has to reach a paused node."""
 PROGRESS_WRITES: Final = 10
 WRITES_MIN: Final = 30
 """With fewer acknowledged writes, a case proves too little."""
@@ -54,18 +56,21 @@ class Store:
         self._has_power_cuts = has_power_cuts
         self._network = Network()
         self.nodes = [StoreNode(env, self._network, number, is_followed=has_power_cuts) for number in NUMBERS]
-        self.clients = [
-            AdapterClient(
-                env.settings.command, number, node.number, node.data, self._log(number), env.settings.scale
-            )
-            for number, node in enumerate(2 * self.nodes, 1)
-        ]
+        self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
         """Two for each node. Under load, the last three only read, so that reads go on while writes hang."""
         self.history: list[Operation] = []
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
-        logs = [node.log for node in self.nodes] + [self._log(client.number) for client in self.clients]
+        logs = [node.log for node in self.nodes] + [
+            self._log(number) for number in range(1, len(self.clients) + 2)
+        ]
         self._limiting = asyncio.create_task(limit_logs(logs))
+
+    def _client(self, number: int, node: StoreNode) -> AdapterClient:
+        settings = self.env.settings
+        return AdapterClient(
+            settings.command, number, node.number, node.data, self._log(number), settings.scale
+        )
 
     def _log(self, number: int) -> Path:
         (folder := self.env.folder / "clients").mkdir(exist_ok=True)
@@ -166,6 +171,23 @@ class Store:
             self.env.trace.append(Marked(self.env.trace.now(), None, "fault", text))
             yield
         self.env.trace.append(Marked(self.env.trace.now(), None, "heal", text))
+
+    async def pause(self, node: StoreNode) -> None:
+        """Stops a node while the others go on. When it continues, a read of the newest write waits for it.
+
+        That read needs one more client. The others hang in older requests, which may give an old value.
+        """
+        client = self._client(len(self.clients) + 1, node)
+        try:
+            await self.run(client, "get", "check")  # it connects
+            with node.paused():
+                await self.progress()
+                key = self._acknowledged()[-1].key
+                reading = asyncio.create_task(self.run(client, "get", key))
+                await asyncio.wait([reading], timeout=self.env.scaled(READ_SECONDS))
+            await reading
+        finally:
+            await client.close()
 
     async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
         """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""

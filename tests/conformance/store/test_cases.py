@@ -33,6 +33,7 @@ OUTCOMES: Final = [
     ("V-02", "early-cas", State.FAIL, "two conditional writes on one value both succeeded"),
     ("V-03", "cache-if-cut-off", State.FAIL, "STORE-4"),
     ("V-04", "cache-if-cut-off", State.FAIL, "STORE-4"),
+    ("V-04", "cache-if-late", State.FAIL, "STORE-4"),
     ("V-05", "no-log", State.FAIL, "-- n1 killed"),
     ("V-06", "no-log", State.FAIL, "-- n1 killed"),
     ("V-07", "no-fsync", State.FAIL, "-- n1 power cut"),

@@ -24,7 +24,7 @@ lock = threading.Lock()
 
 def ask(host: str, request: dict[str, Any], seconds: float) -> Any:
     with socket.create_connection((host, 8000), seconds) as connection:
-        connection.sendall(json.dumps(request).encode() + b"\n")
+        connection.sendall(json.dumps([request, time.monotonic()]).encode() + b"\n")
         return json.load(connection.makefile())
 
 
@@ -48,10 +48,12 @@ def execute(op: str, key: str, value: str = "", expect: str | None = None) -> ob
         return True
 
 
-def forward(request: dict[str, Any]) -> object:
+def forward(request: dict[str, Any], sent: float) -> object:
     is_read, key = request["op"] == "get", request["key"]
     if is_read and "cache" in FAULTS and key in values:
         return values[key]
+    if is_read and "cache-if-late" in FAULTS and time.monotonic() - sent > 0.05:
+        return values.get(key)  # the request has waited during a pause
     try:
         result = ask(PRIMARY, request, 0.3 if is_read else 1)
     except TimeoutError:
@@ -66,8 +68,10 @@ def forward(request: dict[str, Any]) -> object:
 class Handler(StreamRequestHandler):
     def handle(self) -> None:
         with contextlib.suppress(OSError, ValueError):
-            request = json.loads(self.rfile.readline())
-            self.wfile.write(json.dumps(execute(**request) if HOST == PRIMARY else forward(request)).encode())
+            request, sent = json.loads(self.rfile.readline())
+            self.wfile.write(
+                json.dumps(execute(**request) if HOST == PRIMARY else forward(request, sent)).encode()
+            )
 
 
 def node() -> None:
