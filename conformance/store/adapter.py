@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import math
 import os
 import signal
 from collections.abc import Callable, Sequence
@@ -19,8 +20,6 @@ from conformance.store.network import NUMBERS, address_of
 ANSWER_SECONDS: Final = 3.0
 GREETING_SECONDS: Final = 30.0
 """Both on a machine of ordinary speed."""
-ERRORS_MAX: Final = 15
-"""After so many errors in a row a new process takes over, because the old one may never connect again."""
 
 _GREETING: Final = '{"name": "mystore 1.2", "cas": true}'
 _VALUES: Final[dict[str, tuple[Any, str]]] = {
@@ -58,7 +57,7 @@ def said(log: Path) -> str:
 
 
 class AdapterClient:
-    """Talks to one node. Its process starts when it is needed, and again after a late answer or many errors."""
+    """Talks to one node. Its process starts when needed, and again after a late answer or lasting errors."""
 
     def __init__(
         self, command: Sequence[str], number: int, node: int, data: Path, log: Path, scale: float
@@ -71,7 +70,7 @@ class AdapterClient:
         self._environment = environment_of(node, data)
         self._log = log
         self._scale = scale
-        self._errors = 0
+        self._failing_since = math.inf
         self._process: asyncio.subprocess.Process | None = None
         self._pipes: list[asyncio.BaseTransport] = []
 
@@ -127,9 +126,9 @@ class AdapterClient:
             if not isinstance(value := answer.get("value", ...), kind):
                 raise AdapterError("STORE-2", f'"value": {what} for {request}', line)
         self.error = "" if outcome == "ok" else str(answer.get("error") or outcome)[:300]
-        self._errors = self._errors + 1 if self.error else 0
-        if self._errors >= ERRORS_MAX:
-            await self.close()
+        self._failing_since = min(self._failing_since, called) if self.error and line else math.inf
+        if returned - self._failing_since > ANSWER_SECONDS * self._scale:
+            await self.close()  # it may never connect again, or stay with a leader that is cut off
         if op == "get" and outcome == "unknown":
             outcome = "failed"  # a read has no effect
         return Operation(self.number, op, key, argument, called, returned, outcome, value, f"n{self.node}")
@@ -152,7 +151,7 @@ class AdapterClient:
 
     async def close(self) -> None:
         """Kills the process and its children."""
-        process, self._process, self._errors = self._process, None, 0
+        process, self._process, self._failing_since = self._process, None, math.inf
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)

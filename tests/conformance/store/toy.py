@@ -107,6 +107,7 @@ def client() -> None:
     is_broken = False
     for request in map(json.loads, sys.stdin):
         is_load, op = request["key"].startswith("k"), request["op"]
+        answer: dict[str, object]
         try:
             if is_broken or (is_load and op != "get" and "read-only" in FAULTS):
                 raise ConnectionRefusedError
