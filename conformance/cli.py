@@ -264,6 +264,7 @@ def _explain(what: str) -> int:
     from conformance.trace.invariants import INVARIANTS
 
     cases = load()
+    what = next((case.id for case in cases.values() if case.profile == "store" and what in case.tags), what)
     if what not in cases:
         what = what.upper()
     if what in INVARIANTS:

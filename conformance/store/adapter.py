@@ -83,7 +83,7 @@ class AdapterClient:
                 *self._command,
                 env=self._environment,
                 stderr=log,
-                process_group=0,
+                start_new_session=True,
             )
         self._process = asyncio.subprocess.Process(transport, protocol, loop)
         self._pipes = [pipe for pipe in map(transport.get_pipe_transport, (0, 1)) if pipe is not None]
