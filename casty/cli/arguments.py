@@ -28,7 +28,8 @@ def _parser() -> argparse.ArgumentParser:
     parser = _Parser(prog="casty", description="Actors and a replicated log across machines")
     parser.add_argument("--version", action="version", version=f"casty {__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
-    _add_node(commands.add_parser("node", help="run one node, with a replicated key-value store"))
+    _add_node(commands.add_parser("node", help="run one node of your application, or of a key-value store"))
+    _add_dev(commands.add_parser("dev", help="run three local nodes of your application, and kill them"))
     _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
     _add_operations(commands.add_parser)
     _add_actors(commands.add_parser("actors", help="look at replicated actors and their outbox"))
@@ -37,7 +38,31 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
+_LEVELS = ("debug", "info", "warning", "error")
+_APP = "module:function; the function gets the system before its start"
+
+
+def _add_dev(dev: argparse.ArgumentParser) -> None:
+    dev.epilog = (
+        "While it runs, type: kill [NODE] or stop [NODE] (default: the leader), start [NODE] (default: all "
+        "that are down), restart [NODE] (default: one after the other, with your new code), status, quit."
+    )
+    dev.add_argument("app", metavar="APP", help=_APP)
+    dev.add_argument("--port", type=int, default=8001, help="the first of three ports (8001; 0: free ones)")
+    dev.add_argument("--http", type=int, default=9401, help="the same for the nodes' pages (9401)")
+    dev.add_argument("--data-dir", help="keep the data here (default: delete it at the end)")
+    dev.add_argument(
+        "--run",
+        action="append",
+        default=[],
+        metavar="CMD",
+        help="also run this command, with the addresses in CF_SEEDS; the end of the last one ends everything",
+    )
+    dev.add_argument("--log-level", default="warning", choices=_LEVELS, help="for Casty's own lines (warning)")
+
+
 def _add_node(node: argparse.ArgumentParser) -> None:
+    node.add_argument("app", nargs="?", metavar="APP", help=f"{_APP} (default: a key-value store)")
     node.add_argument(
         "--node-id", help="permanent name of the node (default: the name stored in its directory)"
     )
@@ -92,7 +117,7 @@ def _add_node(node: argparse.ArgumentParser) -> None:
     node.add_argument(
         "--describe", action="store_true", help="print the capabilities of this node as JSON, and exit"
     )
-    node.add_argument("--log-level", default="info", choices=["debug", "info", "warning", "error"])
+    node.add_argument("--log-level", default="info", choices=_LEVELS, help="for Casty's own lines (info)")
 
 
 def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:

@@ -27,6 +27,10 @@ def _run(parsed: argparse.Namespace) -> int:
         from casty.cli.node.run import run_node
 
         return run_node(parsed)
+    if parsed.command == "dev":
+        from casty.cli.dev.run import run_dev
+
+        return run_dev(parsed)
     if parsed.command == "demo":
         from casty.cli.demo.steps import run_demo
 

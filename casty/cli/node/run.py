@@ -1,4 +1,4 @@
-"""`casty node`: runs one node with a replicated key-value store, as `spec/launch.md` defines."""
+"""`casty node`: runs one node of an application, or else the key-value store that `spec/launch.md` defines."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ import json
 import logging
 import os
 import sys
-from collections.abc import Awaitable, Callable
+import traceback
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
 from typing import Any
 
 from casty import __version__
 from casty.base.logs import logger_of
-from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
+from casty.cli.exit_status import EXIT_APPLICATION, EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
+from casty.cli.node.application import OPTIONS, Application, ApplicationError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
@@ -44,12 +47,15 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     if arguments.describe:
         print(json.dumps(description()), flush=True)
         return 0
-    logging.basicConfig(
-        stream=sys.stderr, level=arguments.log_level.upper(), format="%(asctime)s %(levelname)s %(message)s"
-    )
+    if not logging.root.handlers:
+        logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
+        logging.getLogger("casty").setLevel(arguments.log_level.upper())
     try:
         settings = settings_from(arguments, dict(os.environ))
-        system = _system(settings)
+        app = load(settings.app) if settings.app is not None else None
+        system = _system(settings, app.options if app is not None else {})
+    except ApplicationError as error:
+        return _report(error)
     except (ValueError, OSError) as error:
         complain(f"casty node: {error}")
         return EXIT_USAGE
@@ -58,7 +64,9 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        event_loop.run(_serve(system, settings, prepare), settings.event_loop)
+        event_loop.run(_serve(_live(system, settings, app, prepare), system, settings), settings.event_loop)
+    except ApplicationError as error:
+        return _report(error)
     except UnusableStoreError as error:
         complain(f"casty node: {error}")
         return EXIT_CONFIG
@@ -71,12 +79,19 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     return 0
 
 
-def _system(settings: Settings) -> DistributedActorSystem:
-    return DistributedActorSystem(
-        settings.host,
-        settings.port,
-        settings.seeds,
-        settings.n,
+def _report(error: ApplicationError) -> int:
+    complain(f"{''.join(traceback.format_exception(error.__cause__))}casty node: {error}")
+    return EXIT_APPLICATION
+
+
+def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
+    """Raises ValueError, also for wrong `options` of the application."""
+    create = partial(
+        DistributedActorSystem,
+        host=settings.host,
+        port=settings.port,
+        seeds=settings.seeds,
+        expected_cluster_size=settings.n,
         node_id=settings.node_id,
         persistence_dir=settings.data_dir,
         advertise=settings.advertise,
@@ -91,9 +106,15 @@ def _system(settings: Settings) -> DistributedActorSystem:
         skip_entries=settings.skip_entry,
         tls=settings.tls,
     )
+    if taken := sorted(create.keywords.keys() & options.keys()):
+        raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting of the node: see casty node --help")
+    try:
+        return create(**options)
+    except TypeError as error:
+        raise ValueError(f"{OPTIONS}: {error}") from None
 
 
-async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Prepare | None) -> None:
+async def _serve(life: Coroutine[Any, Any, None], system: DistributedActorSystem, settings: Settings) -> None:
     """Runs the node until it is told to end. That may also happen while it starts."""
     told = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -103,7 +124,7 @@ async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Pr
     ):  # asyncio's own handler would end the loop before the node
         if settings.exit_on_eof:
             _watch_standard_input(loop, told)
-        living = asyncio.create_task(_live(system, settings, prepare))
+        living = asyncio.create_task(life)
         hearing = asyncio.create_task(told.wait())
         await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
         hearing.cancel()
@@ -114,13 +135,26 @@ async def _serve(system: DistributedActorSystem, settings: Settings, prepare: Pr
             logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
-async def _live(system: DistributedActorSystem, settings: Settings, prepare: Prepare | None) -> None:
+async def _live(
+    system: DistributedActorSystem, settings: Settings, app: Application | None, prepare: Prepare | None
+) -> None:
     http = {"http": str(await system.serve_http(settings.http))} if settings.http else {}
+    if app is not None:
+        try:
+            await app.prepare(system)
+        except BaseException:
+            await system.shutdown()  # its actors stop in order
+            raise
     async with system:
-        await offer(system)
+        if app is None:
+            await offer(system)
         if prepare is not None:
             await prepare(system)
-        ready = {"listen": str(system.listen), "node_id": system.node_id} | http | _named(description())
+        ready: dict[str, Any] = (
+            {"listen": str(system.listen), "node_id": system.node_id} | http | _named(description())
+        )
+        if app is not None:
+            ready["caps"] = []  # they need the actors of `offer`
         print(f"READY {json.dumps(ready)}", flush=True)
         await report_to_systemd(system.health)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from casty.base.platform import absolute
+from casty.cli.node import application
 from casty.cli.node.event_loop import checked_choice
 from casty.cluster.monitoring.http import http_address
 from casty.cluster.network.tls import TLS
@@ -29,6 +30,7 @@ MILLIS_MAX = 3_600_000
 class Settings:
     """All settings of a node, with their defaults."""
 
+    app: str | None = None
     node_id: str | None = None
     data_dir: str | None = None
     host: str = "127.0.0.1"
@@ -71,6 +73,7 @@ def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str])
     every = given.number("snapshot_every", 0, 1 << 62)
     kept = given.number("kept_entries", 0, 1 << 62)
     settings = Settings(
+        app=given.text("app", application.checked_name),
         node_id=given.text("node_id", checked_node_id),
         data_dir=given.text("data_dir", absolute),
         host=given.text("host") or defaults.host,
@@ -129,7 +132,7 @@ def _gathered(arguments: argparse.Namespace, environment: Mapping[str, str]) -> 
             found[name] = _Value(environment[variable], variable)
     for name, value in vars(arguments).items():
         if name in names and value not in (None, ""):
-            found[name] = _Value(value, "--size" if name == "n" else f"--{name.replace('_', '-')}")
+            found[name] = _Value(value, {"n": "--size", "app": "APP"}.get(name, f"--{name.replace('_', '-')}"))
     return found
 
 

@@ -1,0 +1,1 @@
+"""`casty dev`: three local nodes of an application."""

@@ -1,0 +1,165 @@
+"""`LocalCluster`: three processes `casty node APP` on this machine, and the commands that a user types."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import http.client
+import json
+import signal
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from casty.base.threads import run_in_thread
+from casty.cli.child import Child
+
+HELP: Final = "type: kill [NODE], stop [NODE], start [NODE], restart [NODE], status or quit"
+READY_SECONDS: Final = 30.0
+"""How long a command waits until a node has caught up, or until one leads."""
+POLL_SECONDS: Final = 0.1
+
+
+class CommandError(Exception):
+    """A command cannot be carried out. The text says why."""
+
+
+@dataclass(slots=True)
+class LocalNode:
+    """A port 0 becomes the real one at the first start."""
+
+    name: str
+    port: int
+    http: int
+    child: Child | None = None
+
+    @property
+    def runs(self) -> bool:
+        return self.child is not None and not self.child.ended.done()
+
+    async def status(self) -> dict[str, Any]:
+        """What its HTTP port says; empty if it does not answer."""
+        return await run_in_thread(self._status) if self.runs else {}
+
+    def _status(self) -> dict[str, Any]:
+        try:
+            with contextlib.closing(
+                http.client.HTTPConnection("127.0.0.1", self.http, timeout=2)
+            ) as connection:
+                connection.request("GET", "/status")
+                answer: dict[str, Any] = json.load(connection.getresponse())
+                return answer
+        except (OSError, ValueError, http.client.HTTPException):
+            return {}
+
+
+class LocalCluster:
+    """`show` gets the name of a process, or "dev", and a line."""
+
+    def __init__(self, arguments: argparse.Namespace, folder: Path, show: Callable[[str, str], None]) -> None:
+        port, http = arguments.port, arguments.http
+        self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(3)]
+        self._arguments = arguments
+        self._folder = folder
+        self._show = show
+
+    @property
+    def seeds(self) -> str:
+        return ",".join(f"127.0.0.1:{node.port}" for node in self.nodes if node.port)
+
+    async def obey(self, words: list[str]) -> None:
+        """Carries out one command. Raises CommandError."""
+        match words:
+            case ["kill" | "stop" as verb, *names]:
+                for node in self._named(names) or [await self.leader()]:
+                    await self._end(node, signal.SIGKILL if verb == "kill" else signal.SIGTERM)
+            case ["start", *names]:
+                await self.start(self._named(names) or [node for node in self.nodes if not node.runs])
+            case ["restart", *names]:
+                for node in self._named(names) or sorted(self.nodes, key=lambda node: node.runs):
+                    if node.runs:
+                        await self._end(node, signal.SIGTERM)
+                    await self.start([node])
+            case ["status"]:
+                command = [sys.executable, "-m", "casty", "status", "--seeds", self.seeds]
+                child = await Child.start(command, {}, partial(self._show, "dev"))
+                try:
+                    await asyncio.wait([child.ended])
+                finally:
+                    await child.end()
+            case _:
+                raise CommandError(f"{' '.join(words)!r} is no command; {HELP}")
+
+    def _named(self, names: list[str]) -> list[LocalNode]:
+        known = {node.name: node for node in self.nodes}
+        if unknown := [name for name in names if name not in known]:
+            raise CommandError(f"there is no node {unknown[0]!r}; the nodes are {', '.join(known)}")
+        return [known[name] for name in names]
+
+    async def start(self, nodes: list[LocalNode]) -> None:
+        """Starts the nodes one after the other, and waits until they are ready, if a majority runs."""
+        if not nodes or any(node.runs for node in nodes):
+            raise CommandError("that runs already; `restart` loads new code")
+        for node in nodes:
+            await self._launch(node)
+        if sum(node.runs for node in self.nodes) < 2:
+            self._show("dev", f"{nodes[0].name} runs, and waits for a second node")
+            return
+        end = asyncio.get_running_loop().time() + READY_SECONDS
+        for node in nodes:
+            while not (health := (await node.status()).get("health", {})).get("is_ready"):
+                if not node.runs or asyncio.get_running_loop().time() > end:
+                    raise CommandError(
+                        f"{node.name} is not ready: {health.get('reason', 'it does not answer')}"
+                    )
+                await asyncio.sleep(POLL_SECONDS)
+            self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
+
+    async def _launch(self, node: LocalNode) -> None:
+        command = [sys.executable, "-m", "casty", "node", self._arguments.app, f"--node-id={node.name}"]
+        command += [f"--data-dir={self._folder / node.name}", "--host=127.0.0.1", f"--port={node.port}"]
+        command += [f"--http={node.http}", f"--seeds={self.seeds}", f"--log-level={self._arguments.log_level}"]
+        node.child = child = await Child.start([*command, "--size=3"], {}, partial(self._show, node.name))
+        if (ready := await asyncio.shield(child.ready)) is None:
+            raise CommandError(f"{node.name} has not started, for the reason above")
+        node.port, node.http = (int(ready[name].rpartition(":")[2]) for name in ("listen", "http"))
+        child.ended.add_done_callback(lambda ended: self._show("dev", f"{node.name} {_how(ended.result())}"))
+
+    async def leader(self) -> LocalNode:
+        """Waits for an election, if a majority runs."""
+        end = asyncio.get_running_loop().time() + READY_SECONDS
+        while sum(node.runs for node in self.nodes) >= 2 and asyncio.get_running_loop().time() < end:
+            if (node := await self._leading()) is not None:
+                return node
+            await asyncio.sleep(POLL_SECONDS)
+        raise CommandError("no node leads; name one, or `start` those that are down")
+
+    async def _leading(self) -> LocalNode | None:
+        for node in self.nodes:
+            if (await node.status()).get("role") == "leader":
+                return node
+        return None
+
+    async def announce_leaders(self, known: LocalNode | None) -> None:
+        """Shows each change of the leader, until it is cancelled."""
+        while True:
+            await asyncio.sleep(5 * POLL_SECONDS)
+            if (node := await self._leading()) is not known:
+                self._show("dev", f"{node.name} leads" if node is not None else "no node leads")
+                known = node
+
+    async def _end(self, node: LocalNode, number: signal.Signals) -> None:
+        if node.child is None or not node.runs:
+            raise CommandError(f"{node.name} does not run")
+        await node.child.end(number)
+
+    async def stop(self) -> None:
+        await asyncio.gather(*(node.child.end() for node in self.nodes if node.child is not None))
+
+
+def _how(status: int) -> str:
+    return "was killed" if status < 0 else f"has ended with status {status}" if status else "has stopped"

@@ -1,0 +1,138 @@
+"""`casty dev`: runs the local cluster and the user's commands beside it, and shows all their output."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import os
+import re
+import shlex
+import signal
+import sys
+import tempfile
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from casty.base.platform import absolute
+from casty.base.threads import run_in_thread
+from casty.cli.child import Child
+from casty.cli.dev.cluster import HELP, CommandError, LocalCluster
+from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
+from casty.cli.node.application import checked_name
+from casty_console import complain, is_coloured
+
+COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
+_DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
+
+
+def run_dev(arguments: argparse.Namespace) -> int:
+    """Returns the exit status of the last `--run` command if that has ended the run; else 0, or 1 if the
+    cluster has not started."""
+    try:
+        checked_name(arguments.app)
+        commands = [_words(text) for text in arguments.run]
+        given = None if arguments.data_dir is None else absolute(arguments.data_dir, "--data-dir")
+        for flag, port in (("--port", arguments.port), ("--http", arguments.http)):
+            if not 0 <= port <= 65533:
+                raise ValueError(f"{flag} must be from 0 to 65533, not {port}")
+    except ValueError as error:
+        complain(f"casty dev: {error}")
+        return EXIT_USAGE
+    with tempfile.TemporaryDirectory(prefix="casty-dev-") as folder:
+        return asyncio.run(_Run(arguments, given or Path(folder)).main(commands))
+
+
+def _words(text: str) -> list[str]:
+    """A command without a shell. `python`, and the programs beside it, are those of this environment."""
+    words = shlex.split(text)
+    if not words:
+        raise ValueError("--run needs a command")
+    beside = Path(sys.executable).parent / words[0]
+    first = sys.executable if words[0] == "python" else str(beside) if beside.is_file() else words[0]
+    return [first, *words[1:]]
+
+
+class _Run:
+    def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
+        self._cluster = LocalCluster(arguments, folder, self._show)
+        self._children: list[Child] = []
+        self._status: asyncio.Future[int] | None = None
+        self._is_ending = False
+
+    def _show(self, name: str, line: str) -> None:
+        if self._is_ending and name == "dev":
+            return
+        label = f"\x1b[{COLOURS.get(name, 32)}m{name} |\x1b[0m" if is_coloured() else f"{name} |"
+        try:
+            print(label, _DATE.sub("", line), flush=True)
+        except OSError:  # the reader has gone
+            self._finish(0)
+
+    def _finish(self, status: int) -> None:
+        if self._status is not None and not self._status.done():
+            self._status.set_result(status)
+
+    async def main(self, commands: list[list[str]]) -> int:
+        loop = asyncio.get_running_loop()
+        status: asyncio.Future[int] = loop.create_future()
+        self._status = status
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            loop.add_signal_handler(number, self._finish, 0)
+        work = asyncio.create_task(self._work(commands))
+        work.add_done_callback(lambda _: self._finish(EXIT_REFUSED))
+        try:
+            return await status
+        finally:
+            work.cancel()
+            await asyncio.wait([work])
+            self._is_ending = True
+            await asyncio.gather(*(child.end() for child in self._children))
+            await self._cluster.stop()
+            if not work.cancelled():
+                work.result()
+
+    async def _work(self, commands: list[list[str]]) -> None:
+        cluster = self._cluster
+        try:
+            await cluster.start(cluster.nodes)
+            leader = await cluster.leader()
+            self._show("dev", f"the cluster is ready, and {leader.name} leads. CF_SEEDS={cluster.seeds}")
+            self._show("dev", HELP)
+            for number, words in enumerate(commands, 1):
+                child = await Child.start(
+                    words, {"CF_SEEDS": cluster.seeds}, partial(self._show, f"run{number}")
+                )
+                self._children.append(child)
+                child.ended.add_done_callback(partial(self._note_end, number, number == len(commands)))
+        except (CommandError, OSError) as error:
+            self._show("dev", str(error))
+            return
+        async with asyncio.TaskGroup() as group:
+            group.create_task(cluster.announce_leaders(leader))
+            async for words in _typed():
+                if words in (["quit"], ["exit"]):
+                    self._finish(0)
+                    break
+                try:
+                    await cluster.obey(words)
+                except CommandError as error:
+                    self._show("dev", str(error))
+
+    def _note_end(self, number: int, is_last: bool, ended: asyncio.Future[int]) -> None:
+        status = ended.result() if ended.result() >= 0 else 128 - ended.result()  # as a shell reports a signal
+        self._show("dev", f"run{number} has ended with status {status}")
+        if is_last:
+            self._finish(status)
+
+
+async def _typed() -> AsyncIterator[list[str]]:
+    """The words of each line of the standard input that is not empty."""
+    rest = b""
+    with contextlib.suppress(OSError):
+        while data := await run_in_thread(os.read, 0, 4096):
+            *lines, rest = (rest + data).split(b"\n")
+            for line in filter(bytes.strip, lines):
+                yield line.decode(errors="replace").split()
