@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Builds the wheel, installs it alone in a new environment, and runs a node and the tools from it."""
+"""Builds the wheel, installs it alone in a new environment, and runs a node, the tutorial and the tools."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ import tempfile
 import venv
 import zipfile
 from pathlib import Path
+
+from check_tutorial import follow
 
 from casty_console import program
 
@@ -128,8 +130,10 @@ def main() -> int:
         if str(ROOT) in where:
             sys.exit(f"the checkout was imported instead of the wheel: {where}")
         check_node(python, folder)
+        (folder / "tutorial").mkdir()
+        follow(python.parent, folder / "tutorial")
         check_tools(python, wheel, folder)
-        print(f"{wheel.name}: {wheel.stat().st_size:,} bytes, installed alone with msgpack; a node passed")
+        print(f"{wheel.name}: {wheel.stat().st_size:,} bytes, installed alone with msgpack; the tutorial runs")
     return 0
 
 

@@ -1,0 +1,115 @@
+#!/usr/bin/env python3
+"""Follows the tutorial as its reader does, with the `python` and `casty` of one environment.
+
+Only the ports differ from the page, and the counting is faster. The leader may be any node.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+
+from casty_console import program
+
+PAGE = Path(__file__).resolve().parent.parent / "casty" / "docs" / "tutorial.md"
+FILE = re.compile(r"<!-- file: (\S+) -->\n```python\n(.*?)```", re.DOTALL)
+STEP = re.compile(r"^([$>]) (.*)\n((?:(?![$>] |```).*\n)*)", re.MULTILINE)
+SECONDS = 200.0
+"""Many times what all steps take. Then all processes are killed."""
+
+
+def free_ports() -> Iterator[int]:
+    """The first of three free ports, below those that the system gives to connections."""
+    for first in Random().sample(range(10_000, 30_000, 3), 100):
+        with ExitStack() as stack:
+            try:
+                for port in range(first, first + 3):
+                    stack.enter_context(socket.create_server(("127.0.0.1", port)))
+            except OSError:
+                continue
+        yield first
+
+
+def expect(process: subprocess.Popen[str], wanted: list[str], *, is_exact: bool) -> None:
+    """Reads until all these lines have come. Unless `is_exact`, others may come between them."""
+    assert process.stdout is not None
+    for line in wanted:
+        pattern, seen = re.sub(r"\bn\d\b|(?<=:)\d+(?=/)", r"\\w+", re.escape(line)), list[str]()
+        while not re.fullmatch(pattern, (got := process.stdout.readline()).rstrip("\n")):
+            seen.append(got)
+            if is_exact or not got:
+                raise AssertionError(f"{process.args!r}: expected {line!r}, got {''.join(seen)!r}")
+
+
+def kill_all(processes: list[subprocess.Popen[str]]) -> None:
+    for process in processes:
+        process.kill()
+
+
+def follow(programs: Path, folder: Path) -> None:
+    """Raises AssertionError where the output is not that of the page."""
+    ports = free_ports()
+    port, http, page = next(ports), next(ports), PAGE.read_text(encoding="utf-8")
+    page = re.sub(r":800(\d)", lambda found: f":{port + int(found[1]) - 1}", page)
+    page = page.replace("sleep(0.2)", "sleep(0.02)").replace(
+        "--data-dir", f"--port {port} --http {http} --data-dir"
+    )
+    for name, code in FILE.findall(page):
+        (folder / name).write_text(code, encoding="utf-8")
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    processes: list[subprocess.Popen[str]] = []
+    with ExitStack() as stack:
+        timer = threading.Timer(SECONDS, kill_all, [processes])
+        timer.start()
+        stack.callback(timer.cancel)
+        cluster, counting, rest = None, None, list[str]()
+        for prompt, line, output in STEP.findall(page):
+            wanted = output.splitlines()
+            if prompt == ">":
+                assert cluster is not None and cluster.stdin is not None and counting is not None
+                if line == "quit":
+                    expect(counting, rest, is_exact=True)
+                print(line, file=cluster.stdin, flush=True)
+                expect(cluster, wanted, is_exact=False)
+                assert line != "quit" or cluster.wait() == 0
+                continue
+            name, *words = shlex.split(line)
+            pipe = subprocess.PIPE
+            process = subprocess.Popen(
+                [programs / name, *words],
+                cwd=folder,
+                env=environment,
+                stdin=pipe,
+                stdout=pipe,
+                encoding="utf-8",
+            )
+            processes.append(stack.enter_context(process))
+            stack.callback(process.terminate)
+            if "…" in wanted:  # it runs during the next steps
+                counting, at = process, wanted.index("…")
+                wanted, rest = wanted[:at], [str(number) for number in range(at + 1, int(wanted[-1]) + 1)]
+            expect(process, wanted, is_exact=name != "casty")
+            cluster = process if name == "casty" else cluster
+        assert cluster is not None, "the page has steps"
+
+
+@program
+def main() -> int:
+    """The only argument is the folder with the programs; by default that of this Python."""
+    with tempfile.TemporaryDirectory() as folder:
+        follow(Path(sys.argv[1]) if sys.argv[1:] else Path(sys.executable).parent, Path(folder))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
