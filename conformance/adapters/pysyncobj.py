@@ -21,7 +21,7 @@ if ROLE == "node":
 
     class Register(library.SyncObjConsumer):  # type: ignore[misc]
         def __init__(self) -> None:
-            super().__init__()
+            super().__init__()  # pyright: ignore[reportUnknownMemberType]
             self.values: dict[str, str] = {}
 
         @library.replicated  # type: ignore[untyped-decorator]

@@ -22,7 +22,7 @@ def store_case(
     tools = ("namespaces", "seccomp") if "power" in name else ("namespaces",)
     return case(
         id,
-        *(rules or ("STORE-4", "STORE-5")),
+        *(rules or ("DICT-1", "DICT-2")),
         level=level,
         layer=Layer.LIVE,
         harm=harm,
@@ -33,7 +33,7 @@ def store_case(
     )
 
 
-@store_case("V-01", "calm", "STORE-4", "STORE-1", "STORE-2", "STORE-3", harm=Harm.SAFETY)
+@store_case("V-01", "calm", "DICT-1", "ADAPTER-1", "ADAPTER-2", "ADAPTER-3", harm=Harm.SAFETY)
 async def calm(env: CaseEnv) -> None:
     """Calm: without faults, all clients see one dictionary.
 
@@ -47,7 +47,7 @@ async def calm(env: CaseEnv) -> None:
         await store.progress(5 * WRITES_MIN)
 
 
-@store_case("V-02", "contention", "STORE-4", harm=Harm.SAFETY, has_cas=True)
+@store_case("V-02", "contention", "DICT-1", harm=Harm.SAFETY, has_cas=True)
 async def contention(env: CaseEnv) -> None:
     """Contention: of many conditional writes on one value, one succeeds.
 
@@ -162,7 +162,7 @@ async def power_cut(env: CaseEnv) -> None:
         await crash_each_then_all(store, cuts_power=True)
 
 
-@store_case("V-08", "early-power-cut", "STORE-4", "STORE-6", harm=Harm.DURABILITY)
+@store_case("V-08", "early-power-cut", "DICT-1", "DICT-3", harm=Harm.DURABILITY)
 async def early_power_cut(env: CaseEnv) -> None:
     """Early power cut: a cluster that has just formed survives it, too.
 

@@ -92,12 +92,12 @@ class AdapterClient:
             line, fields = await self._read(expected, seconds)
         except TimeoutError:
             got = f"no line within {seconds:.0f} s (is the output flushed?){said(self._log)}"
-            raise AdapterError("STORE-2", expected, got) from None
+            raise AdapterError("ADAPTER-2", expected, got) from None
         match fields:
             case {"name": str(name), "cas": bool(has_cas)} if name:
                 return Greeting(name, has_cas)
             case _:
-                raise AdapterError("STORE-2", expected, line)
+                raise AdapterError("ADAPTER-2", expected, line)
 
     async def ready(self) -> None:
         """Starts the process, unless it runs."""
@@ -110,7 +110,7 @@ class AdapterClient:
         assert self._process is not None and self._process.stdin is not None
         with contextlib.suppress(TimeoutError):  # a second answer would be taken for that of this request
             line, _ = await self._read("no output between requests", 0)
-            raise AdapterError("STORE-2", "one answer for each request", f"one more: {line}")
+            raise AdapterError("ADAPTER-2", "one answer for each request", f"one more: {line}")
         request, called = json.dumps(request_of(op, key, argument)), now()
         self._process.stdin.write(f"{request}\n".encode())
         try:
@@ -120,11 +120,11 @@ class AdapterClient:
             await self.close()
         returned, outcome, value = now(), answer.get("outcome"), None
         if outcome not in OUTCOMES:
-            raise AdapterError("STORE-2", f'"outcome": "ok", "failed" or "unknown" for {request}', line)
+            raise AdapterError("ADAPTER-2", f'"outcome": "ok", "failed" or "unknown" for {request}', line)
         if outcome == "ok" and op in _VALUES:
             kind, what = _VALUES[op]
             if not isinstance(value := answer.get("value", ...), kind):
-                raise AdapterError("STORE-2", f'"value": {what} for {request}', line)
+                raise AdapterError("ADAPTER-2", f'"value": {what} for {request}', line)
         self.error = "" if outcome == "ok" else str(answer.get("error") or outcome)[:300]
         self._failing_since = min(self._failing_since, called) if self.error and line else math.inf
         if returned - self._failing_since > ANSWER_SECONDS * self._scale:
@@ -140,14 +140,14 @@ class AdapterClient:
             async with asyncio.timeout(seconds):
                 data = await self._process.stdout.readline()
         except ValueError:
-            raise AdapterError("STORE-2", expected, "a line of more than 64 KiB") from None
+            raise AdapterError("ADAPTER-2", expected, "a line of more than 64 KiB") from None
         if not data:
-            raise AdapterError("STORE-2", expected, f"the end of its output{said(self._log)}")
+            raise AdapterError("ADAPTER-2", expected, f"the end of its output{said(self._log)}")
         line = f"the line {data.decode(errors='replace').strip()!r:.300}"
         with contextlib.suppress(ValueError, RecursionError):
             if isinstance(fields := json.loads(data), dict):
                 return line, cast("dict[str, object]", fields)
-        raise AdapterError("STORE-2", f"{expected}, as one JSON object", line)
+        raise AdapterError("ADAPTER-2", f"{expected}, as one JSON object", line)
 
     async def close(self) -> None:
         """Kills the process and its children."""

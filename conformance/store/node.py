@@ -65,7 +65,7 @@ class StoreNode:
         """Raises AdapterError if the adapter has ended without an error, and has left its node running."""
         if self.exit_status == 0 and self._network.processes_of(self.number):
             got = f"status 0 while processes of {self.name} still run; keep the node in the foreground"
-            raise AdapterError("STORE-1", "an adapter that does not end before its node", got)
+            raise AdapterError("ADAPTER-1", "an adapter that does not end before its node", got)
 
     def start(self) -> None:
         command = [*self._env.settings.command, "node"]

@@ -22,7 +22,7 @@ from conformance.store.node import StoreNode, limit_logs
 from conformance.trace.record import Marked
 
 SERVE_SECONDS: Final = 45.0
-"""How long a node has to serve, when there is no fault (STORE-5)."""
+"""How long a node has to serve, when there is no fault (DICT-2)."""
 PROGRESS_SECONDS: Final = 8.0
 """How long a step of a case waits for writes. A fault may stop all of them."""
 HOLD_SECONDS: Final = 1.0
@@ -92,7 +92,7 @@ class Store:
         for node in store.nodes if is_synced and has_power_cuts else ():
             node.disk.sync_all()
         yield store
-        await store._conclude("STORE-5" if is_synced else "STORE-6")
+        await store._conclude("DICT-2" if is_synced else "DICT-3")
 
     async def _close(self) -> None:
         for node in self.nodes:
@@ -206,7 +206,7 @@ class Store:
         await together(client.ready() for client in self.clients)
         troubles = await self._serve("first", restarts=0)
         if troubles:
-            raise AdapterError("STORE-1", "three nodes through which a put succeeds", "; ".join(troubles))
+            raise AdapterError("ADAPTER-1", "three nodes through which a put succeeds", "; ".join(troubles))
         checks: list[tuple[str, str, object, object]] = [("get", "check", None, None)]
         checks += [("put", "check", "a.1", None), ("get", "check", None, "a.1")]
         if "cas" in self.env.settings.caps:
@@ -219,13 +219,13 @@ class Store:
                 return
             if op == "get" and wanted is None and done.value in ("a.1", "b.2"):
                 got = "a value of another case; keep all files in STORE_DATA"
-                raise AdapterError("STORE-1", "an empty store at the first start", got)
+                raise AdapterError("ADAPTER-1", "an empty store at the first start", got)
             if done.value != wanted:
                 before = "; ".join(
                     f"{each.request} {each.answer}" for each in self.history if "check" in each.key
                 )
                 expected = f"the value {wanted!r} for `{done.request}`, without any fault or other client"
-                raise AdapterError("STORE-2", expected, f"{done.value!r} in: {before or done.answer}")
+                raise AdapterError("ADAPTER-2", expected, f"{done.value!r} in: {before or done.answer}")
 
     async def _serve(self, name: str, *, restarts: int, keys: Iterable[str] = ()) -> list[str]:
         """Puts through each node, and reads the keys there. Returns what keeps nodes from it."""
@@ -265,18 +265,18 @@ class Store:
                 raise Unsupported(f"the suite cannot cut the power of {node.name}: {node.disk.unfollowed}")
         if pair := findings.failed_with_effect(self.history):
             got = f"{findings.described(pair[0])}, but then {findings.described(pair[1])}"
-            raise AdapterError("STORE-3", '"unknown" for a write that may take effect', got)
+            raise AdapterError("ADAPTER-3", '"unknown" for a write that may take effect', got)
         await self._close()  # the checker blocks the loop, and `limit_logs` with it
         verdict = check_history(self.history, env.trace, env.folder, env.settings.scale)
         if verdict.result is Result.NOT_LINEARIZABLE:
             raise self._failure(
-                "STORE-4", "a linearizable history", findings.finding(self.history, verdict), verdict
+                "DICT-1", "a linearizable history", findings.finding(self.history, verdict), verdict
             )
         if troubles:
             raise self._failure(serving_rule, "each node to serve again", "; ".join(troubles), verdict)
         if self._has_power_cuts and not any(node.disk.has_files() for node in self.nodes):
             got = "none, so the power cut has tested nothing"
-            raise AdapterError("STORE-1", "the files of the nodes in STORE_DATA", got)
+            raise AdapterError("ADAPTER-1", "the files of the nodes in STORE_DATA", got)
         if verdict.result is Result.INCONCLUSIVE:
             raise Inconclusive(f"the history is {verdict.text}")
         if len(writes) < WRITES_MIN:
@@ -288,7 +288,7 @@ class Store:
         failure.steps = findings.steps(self.history, verdict, self.env.trace)
         for node in self.nodes:
             self.env.notes += [f"{node.name} said: {line[:300]}" for line in last_words(node.log, 2) if line]
-        if rule == "STORE-4" and any(
+        if rule == "DICT-1" and any(
             isinstance(each, Marked) and each.event == "power cut" for each in self.env.trace
         ):
             syncs = ", ".join(f"{node.name} {node.disk.syncs:,}" for node in self.nodes)

@@ -125,7 +125,7 @@ async def _play(case: Case, env: CaseEnv, outcome: Outcome, mark: str) -> None:
         outcome.state, outcome.reason = State.INCONCLUSIVE, str(reason)
     except Exception as error:
         if isinstance(error, TimeoutError) and limit.expired() and case.profile == "store":
-            outcome.state = State.INCONCLUSIVE  # STORE-5 has its own limit
+            outcome.state = State.INCONCLUSIVE  # DICT-2 has its own limit
             outcome.reason = f"the case did not end within {bound:.0f} s; is the adapter slow? Try --scale"
         elif isinstance(error, TimeoutError) and limit.expired():
             late = ExpectationFailed(f"the case to end within {bound:.0f} s", "no end of it", seconds=bound)

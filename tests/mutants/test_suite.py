@@ -17,7 +17,11 @@ BENIGN: Final = [mutant for mutant in MUTANTS if not mutant.killed_by]
 
 def test_every_must_that_can_be_tested_is_broken_by_a_mutant() -> None:
     cases = load()
-    musts = {rule.id for rule in RULES.values() if rule.level == "MUST" and not rule.id.startswith("STORE-")}
+    musts = {
+        rule.id
+        for rule in RULES.values()
+        if rule.level == "MUST" and not rule.place.startswith("spec/store.md")
+    }
     musts -= traceability.excuses().keys()
     assert musts and musts <= {rule for mutant in HARMFUL for rule in broken(mutant, cases)}
 

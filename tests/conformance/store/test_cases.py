@@ -29,11 +29,11 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.needs("namesp
 TOY: Final = (sys.executable, "-IS", str(Path(__file__).with_name("toy.py")))
 ERROR: Final = State.HARNESS_ERROR
 OUTCOMES: Final = [
-    ("V-01", "cache", State.FAIL, "STORE-4"),
+    ("V-01", "cache", State.FAIL, "DICT-1"),
     ("V-02", "early-cas", State.FAIL, "two conditional writes on one value both succeeded"),
-    ("V-03", "cache-if-cut-off", State.FAIL, "STORE-4"),
-    ("V-04", "cache-if-cut-off", State.FAIL, "STORE-4"),
-    ("V-04", "cache-if-late", State.FAIL, "STORE-4"),
+    ("V-03", "cache-if-cut-off", State.FAIL, "DICT-1"),
+    ("V-04", "cache-if-cut-off", State.FAIL, "DICT-1"),
+    ("V-04", "cache-if-late", State.FAIL, "DICT-1"),
     ("V-05", "no-log", State.FAIL, "-- n1 killed"),
     ("V-06", "no-log", State.FAIL, "-- n1 killed"),
     ("V-07", "no-fsync", State.FAIL, "-- n1 power cut"),
@@ -46,7 +46,7 @@ OUTCOMES: Final = [
     ("V-01", "number", ERROR, """got the line '{"outcome": "ok", "value": 1}'"""),
     ("V-01", "empty", ERROR, "expected the value None for `get check`"),
     ("V-01", "crash", ERROR, "RuntimeError: an uncaught error"),
-    ("V-01", "says-failed", ERROR, "the adapter breaks STORE-3"),
+    ("V-01", "says-failed", ERROR, "the adapter breaks ADAPTER-3"),
     ("V-01", "helper", State.PASS, "acknowledged writes"),
     ("V-01", "background", ERROR, "keep the node in the foreground"),
     ("V-01", "twice", ERROR, "expected one answer for each request"),
