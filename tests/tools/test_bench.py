@@ -197,7 +197,7 @@ def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> N
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
     figures = json.loads(file.read_text(encoding="utf-8"))["replicated"]
-    assert [each["unit"] for each in figures] == ["MB", "MB", "ms", "×", "%", "%"]
+    assert [each["unit"] for each in figures] == ["MB", "MB", "ms", "s", "s", "×", "%", "%"]
     assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
 
 

@@ -39,7 +39,7 @@ The group `client` checks all counters after each measurement. It ends with its 
 measures execute on the leader and idle clients (one second a round). Add --peers=postgres,etcd for all targets.
 
 The group `replicated` runs only if you name it, and takes some minutes. It measures the memory, snapshots,
-tables and timers of replicated actors, and compares them with their targets.
+failover, tables and timers of replicated actors, and compares them with their targets.
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
 rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.

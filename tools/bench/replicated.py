@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import resource
+import signal
 import statistics
 import sys
 import tempfile
@@ -21,7 +23,7 @@ from typing import Any, Final, NamedTuple
 from child import Child, read_line, start
 
 from bench.results import Figure
-from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table
+from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, connect
 from casty_console import program
 
 ACTORS: Final = 1_000_000
@@ -126,7 +128,27 @@ async def many_actors(cluster: Cluster, count: int) -> list[Figure]:
     return [
         *(Figure(f"{count:,} actors: peak memory of {role}", peak / 1e6, 500, "MB") for role, peak in peaks),
         Figure(f"{count:,} actors: longest delay of a message during a snapshot", longest * 1e3, 250, "ms"),
+        *(await failovers(cluster, count) if len(cluster.members) > 1 else ()),
     ]
+
+
+async def failovers(cluster: Cluster, count: int) -> list[Figure]:
+    """From the loss of the leader to the next reply for a light client, with the default election timeout."""
+    figures: list[Figure] = []
+    async with connect([each.listen for each in cluster.members]) as client:
+        device = client.ref("device/0-0", Device)
+        for number, fault in ((signal.SIGSTOP, "hangs"), (signal.SIGKILL, "is killed")):
+            await asyncio.sleep(2)  # a leader that has hung learns of its successor
+            await device.ask(0.0, timeout=TIMEOUT_SECONDS)
+            roles = [report["role"] for report in await cluster.reports()]
+            (leader := cluster.members[roles.index("the leader")]).signal(number)
+            began = time.perf_counter()
+            await device.ask(0.0, timeout=TIMEOUT_SECONDS)
+            seconds = time.perf_counter() - began
+            figures.append(Figure(f"{count:,} actors: failover if the leader {fault}", seconds, 5, "s"))
+            if number is signal.SIGSTOP:
+                leader.signal(signal.SIGCONT)
+    return figures
 
 
 async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
@@ -205,6 +227,7 @@ def report_of(system: DistributedActorSystem) -> dict[str, object]:
 
 @program
 def main() -> int:
+    logging.getLogger("casty.cluster.loop_watchdog").disabled = True  # `failovers` stops this process
     asyncio.run(serve(*sys.argv[1:]))
     return 0
 
