@@ -1,4 +1,4 @@
-"""The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations.md)."""
+"""The exit statuses of the `casty` commands (spec/launch.md, casty/docs/operations/status.md)."""
 
 from __future__ import annotations
 

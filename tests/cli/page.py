@@ -1,6 +1,7 @@
-"""Runs the commands of `casty/docs/operations.md` in order, on machines that are directories.
+"""Runs the commands of `casty/docs/operations/` on machines that are directories.
 
-`python -m tests.cli.page` writes their output into the page. `test_docs.py` compares it.
+The pages share one cluster, in the order of their index.
+`python -m tests.cli.page` writes the output into the pages. `test_docs.py` compares it.
 """
 
 from __future__ import annotations
@@ -23,13 +24,25 @@ from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, NodeProcess, node
 from tests.support import DOCS, run
 
-PAGE = DOCS / "operations.md"
+FOLDER = DOCS / "operations"
+PAGES = [FOLDER / name for name in re.findall(r"^- \[.*?\]\((.*?)\)", (FOLDER / "index.md").read_text(), re.M)]
 
 STEP = re.compile(
     r"(?:<!-- test: (?P<event>\w+) (?P<machines>[\w ]+) -->\n)?```console\n(?P<commands>.*?)```", re.DOTALL
 )
 COMMAND = re.compile(r"^(?P<machine>n\d)?\$ (?P<line>.*)\n(?P<output>(?:(?!(?:n\d)?\$ ).*\n)*)", re.MULTILINE)
 QUESTION = re.compile(r"( to go on: )(\w*\n)?")
+
+APPLICATION = """
+from casty import ReplicatedActor
+
+class Cart(ReplicatedActor[str]):
+    async def receive(self, msg, ctx): ...
+
+def setup(system):
+    system.replicate("cart", Cart)
+"""
+"""The module of `shop:setup`."""
 
 EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM}
 SECONDS = 240.0
@@ -38,21 +51,26 @@ NEW_SECONDS = 6.0
 """How long a new report on the page has to become as it shall be. An old one is compared."""
 
 
-async def with_output(page: str) -> str:
-    """The page with the output that its commands have now."""
-    written, end = "", 0
+async def with_output() -> dict[Path, str]:
+    """The pages with the output that their commands have now."""
     with tempfile.TemporaryDirectory() as folder, patch.dict(os.environ):
         async with AsyncExitStack() as started:
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [folder, os.environ.get("PYTHONPATH")]))
             machines = Machines(Path(folder), started)
-            for step in STEP.finditer(page):
-                for machine in (step["machines"] or "").split():
-                    await machines.signal(machine, EVENTS[step["event"]])
-                written += page[end : step.start("commands")]
-                for command in COMMAND.finditer(step["commands"]):
-                    machine, line, expected = command.groups()
-                    output = await machines.run(machine or "", line, expected)
-                    written += f"{machine or ''}$ {line}\n{output}"
-                end = step.end("commands")
+            return {page: await _run_page(page.read_text(), machines) for page in PAGES}
+
+
+async def _run_page(page: str, machines: Machines) -> str:
+    written, end = "", 0
+    for step in STEP.finditer(page):
+        for machine in (step["machines"] or "").split():
+            await machines.signal(machine, EVENTS[step["event"]])
+        written += page[end : step.start("commands")]
+        for command in COMMAND.finditer(step["commands"]):
+            machine, line, expected = command.groups()
+            output = await machines.run(machine or "", line, expected)
+            written += f"{machine or ''}$ {line}\n{output}"
+        end = step.end("commands")
     return written + page[end:]
 
 
@@ -60,6 +78,7 @@ class Machines:
     """The machines of the page. The address 10.0.0.3:8001 is a free port of this one."""
 
     def __init__(self, folder: Path, started: AsyncExitStack) -> None:
+        (folder / "shop.py").write_text(APPLICATION)
         self._folder = folder
         self._started = started
         self._nodes: dict[str, NodeProcess] = {}
@@ -134,4 +153,5 @@ def settled(text: str) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(run(with_output(PAGE.read_text()), timeout=SECONDS))
+    for path, content in run(with_output(), timeout=SECONDS).items():
+        path.write_text(content)

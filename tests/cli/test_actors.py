@@ -31,7 +31,8 @@ from casty.testing import Cluster, run
 from casty.wire.packing import extension, pack
 from casty.wire.types import TypeRegistry
 from casty.wire.value_codec import ValueCodec
-from tests.cli.page import COMMAND, PAGE
+from tests.cli.page import COMMAND
+from tests.support import DOCS
 
 EVIL = "\x1b[2J\x9b\x7f\r\u202e"
 VARYING = re.compile(r"\S+Z|\d+ s|(?<=here or on ).*")
@@ -130,7 +131,8 @@ def test_the_commands_print_what_the_page_says() -> None:
         await asyncio.sleep(300)
         await tell(system, "event/2027-opera", Hold("ann", 2), Hold("bob"), Pay(1), Pay(2))
         await asyncio.sleep(310)
-        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", PAGE.read_text(), re.S)))
+        page = (DOCS / "operations" / "outbox.md").read_text()
+        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
         assert len(commands) == 4
         for _, line, expected in commands:
             output = await casty(system, line)

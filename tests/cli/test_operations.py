@@ -24,7 +24,7 @@ MINIMAL = ROOT / "conformance" / "minimal"
 
 
 async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None:
-    """Each exit status has one meaning (casty/docs/operations.md)."""
+    """Each exit status has one meaning (casty/docs/operations/status.md)."""
     os.mkfifo(tmp_path / "pipe")
     (tmp_path / "notes").write_text("no backup")
     async with node(tmp_path, *ALONE) as n1:

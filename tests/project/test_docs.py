@@ -1,4 +1,4 @@
-"""Every block of Python in the README and the guide runs, and prints what the page says it prints."""
+"""Every block of Python in the README and the guides runs, and prints what the page says it prints."""
 
 from __future__ import annotations
 
@@ -27,13 +27,16 @@ from casty import ActorSystem, DistributedActorSystem
 from casty.cluster.raft_host.skips import name_of
 from casty.raft.events import Proposed
 from casty.raft.types import Index
-from tests.cli.page import PAGE, SECONDS, settled, with_output
+from tests.cli.page import SECONDS, settled, with_output
 from tests.cluster.harness import client, cluster, leader_of, others, pair, until
 from tests.support import DOCS, ROOT, run
 from tests.testing.test_backups import make_backup, version
 
 README = (ROOT / "README.md").read_text()
-GUIDE = "".join(page.read_text() for page in (DOCS / "guides/guide.md", PAGE, DOCS / "operations/security.md"))
+PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
+GUIDE = "".join(page.read_text() for page in PAGES if page.name not in ("clients.md", "application.md"))
+"""`test_pages.py` checks that each of these blocks has a test. `test_clients_page.py` and
+`tests/cli/test_dev.py` do so for the other two pages."""
 
 BLOCK = re.compile(r"(?:<!-- test: (\w+) -->\n)?```python\n(.*?)```(?:\n\n```text\n(.*?)```)?", re.DOTALL)
 
@@ -72,10 +75,9 @@ def loopback(*args: Any, **options: Any) -> DistributedActorSystem:
     return DistributedActorSystem("127.0.0.1", 0, [s for s in seeds[0] if s.startswith("127.")], **quick)
 
 
-def test_every_block_has_a_test() -> None:
+def test_every_block_of_the_readme_has_a_test() -> None:
     """A block without a marker would never run."""
-    for page, tested in ((README, README_TESTS), (GUIDE, GUIDE_TESTS.keys() | VIRTUAL_TESTS)):
-        assert sorted(name for name, _, _ in BLOCK.findall(page)) == sorted(tested)
+    assert sorted(name for name, _, _ in BLOCK.findall(README)) == sorted(README_TESTS)
 
 
 async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
@@ -102,7 +104,8 @@ def test_every_link_leads_somewhere() -> None:
         *DOCS.rglob("*.md"),
         ROOT / "CONTRIBUTING.md",
     ]:
-        for target in re.findall(r"\]\((?!https?:)([^)]+)\)", page.read_text()):
+        prose = re.sub(r"```python\n.*?```", "", page.read_text(), flags=re.DOTALL)
+        for target in re.findall(r"\]\((?!https?:)([^)]+)\)", prose):
             path, _, anchor = target.partition("#")
             file = page.parent / path if path else page
             if not file.exists() or (anchor and file.suffix == ".md" and not has_anchor(file, anchor)):
@@ -242,7 +245,7 @@ async def guide_groups() -> None:
     names = namespace(blocks(GUIDE)["groups"][0])
     async with pair() as (a, b):
         for system in (a, b):
-            system.register_actor(names["Resizer"])
+            names["setup"](system)
         assert await names["resize"](a, ["a", "b"], ["cat", "dog"]) == ["small cat", "small dog"]
         assert {ref.node_id for ref in a.group("resizers").refs} == {"a", "b"}
 
@@ -250,7 +253,7 @@ async def guide_groups() -> None:
 async def guide_register() -> None:
     names = namespace(blocks(GUIDE)["register"][0])
     async with loopback("", 0, []) as system:
-        names["admit"](system)
+        names["setup"](system)
         order = names["Order"](UUID(int=1), ("tea",), date(2026, 1, 1))
         assert system._parts.node.wire.values.decode(system._parts.node.wire.values.encode(order)) == order
 
@@ -271,7 +274,8 @@ async def guide_leases() -> None:
     names = namespace(blocks(GUIDE)["leases"][0])
     async with loopback("", 0, []) as system:
         journal = names["Journal"]()
-        system.replicate("journal", journal)
+        names["Journal"] = lambda: journal
+        await names["setup"](system)
         await names["report"](system)
         assert await names["schedule"](system, "a job") is True
         assert await system.execute(names["Write"](journal.token - 1, "late"), to="journal") is False
@@ -298,7 +302,7 @@ async def guide_bank() -> None:
     names = namespace(blocks(GUIDE)["bank"][0])
     async with cluster(3) as nodes, client(nodes[0]) as outside:
         for each in nodes:
-            each.replicate("bank", names["Bank"])
+            names["setup"](each)
         bank = await outside.lookup("bank/north")
         await bank.ask(names["Open"]("ann", 1000))
         await bank.ask(names["Open"]("bob", 1000))
@@ -456,6 +460,6 @@ async def test_the_guide_s_code_does_what_the_guide_says(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_the_commands_for_operators_print_what_the_page_says() -> None:
-    """`casty/docs/operations.md`. `python -m tests.cli.page` writes the output into the page."""
-    page = PAGE.read_text()
-    assert settled(run(with_output(page), timeout=SECONDS)) == settled(page)
+    """`casty/docs/operations/`. `python -m tests.cli.page` writes the output into the pages."""
+    for page, text in run(with_output(), timeout=SECONDS).items():
+        assert settled(text) == settled(page.read_text()), page.name

@@ -1,4 +1,7 @@
-"""A block of Python in an operator's page is a whole program if the page shows its output. It prints that."""
+"""Each page of `guides/` and `operations/` is in its index, and each of its blocks of Python has a test.
+
+A block that begins with an import is a whole program if the page shows its output. It prints that.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +12,35 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import DOCS
+from tests.project import test_replicated_page, test_services_page
+from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
+from tests.support import DOCS, ROOT
 
 PROGRAM = re.compile(r"```python\n(import (?:(?!```).)*)```\n\n```text\n(.*?)```", re.DOTALL)
 PROGRAMS = {
     f"{page.stem}-{number}": found
-    for page in sorted((DOCS / "operations").glob("*.md"))
+    for page in PAGES
     for number, found in enumerate(PROGRAM.findall(page.read_text()), 1)
 }
+
+
+ELSEWHERE = {"spans": "test_otel.py", "fields": "test_log_fields.py"}
+"""Blocks that run among the tests of their subject."""
+
+
+def test_every_block_has_a_test() -> None:
+    """A block without a marker would never run, and neither would the first of two with the same marker."""
+    tested = [*GUIDE_TESTS, *VIRTUAL_TESTS, *test_replicated_page.TESTS, *test_services_page.TESTS, *ELSEWHERE]
+    assert sorted(name for name, _, _ in BLOCK.findall(PROGRAM.sub("", GUIDE))) == sorted(tested)
+    for name, file in ELSEWHERE.items():
+        assert f'["{name}"]' in (ROOT / "tests" / file).read_text()
+
+
+@pytest.mark.parametrize("folder", ["guides", "operations"])
+def test_the_index_lists_every_page_by_its_title(folder: str) -> None:
+    listed = re.findall(r"^- \[(.*?)\]\((.*?)\)", (DOCS / folder / "index.md").read_text(), re.MULTILINE)
+    pages = [page for page in PAGES if page.parent.name == folder and page.name != "index.md"]
+    assert sorted(listed) == sorted((page.read_text().splitlines()[0][2:], page.name) for page in pages)
 
 
 @pytest.mark.processes

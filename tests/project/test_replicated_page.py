@@ -1,4 +1,4 @@
-"""The code in `casty/docs/guides/replicated-actors.md` does what the page says, in virtual time."""
+"""The code of the guides about replicated actors does what they say, in virtual time."""
 
 from __future__ import annotations
 
@@ -12,10 +12,7 @@ import pytest
 
 from casty import ActorFailedError, DistributedActorSystem
 from casty.testing import Cluster, run
-from tests.project.test_docs import BLOCK, blocks, namespace
-from tests.support import DOCS
-
-PAGE = (DOCS / "guides" / "replicated-actors.md").read_text()
+from tests.project.test_docs import GUIDE, blocks, namespace
 
 type Test = Callable[[Cluster], Coroutine[Any, Any, None]]
 TESTS: dict[str, Test] = {}
@@ -23,7 +20,7 @@ TESTS: dict[str, Test] = {}
 
 def code(*names: str, **more: object) -> dict[str, Any]:
     """What the blocks define. `more` are the names of the reader's own program."""
-    return namespace("".join(blocks(PAGE)[name][0] for name in names), uuid4=uuid4, **more)
+    return namespace("".join(blocks(GUIDE)[name][0] for name in names), uuid4=uuid4, **more)
 
 
 def of_block(test: Test) -> Test:
@@ -51,7 +48,7 @@ async def atomic(cluster: Cluster) -> None:
     printed: list[str] = []
     names = code("model", "atomic", print=lambda *words: printed.append(" ".join(map(str, words))))
     await names["buy_too_many"](await cluster.start(3, names["setup"]))
-    assert printed == blocks(PAGE)["atomic"][1].splitlines()
+    assert printed == blocks(GUIDE)["atomic"][1].splitlines()
 
 
 @of_block
@@ -66,7 +63,7 @@ async def tables(cluster: Cluster) -> None:
 @of_block
 async def timers(cluster: Cluster) -> None:
     names = code("timers")
-    cart = await (await start(cluster, names["Cart"])).lookup("cart/ann")
+    cart = await (await cluster.start(3, names["setup"])).lookup("cart/ann")
     for item in "abc":
         items = await cart.ask(names["Add"](item))
         await asyncio.sleep(40)
@@ -115,7 +112,7 @@ async def deploy(cluster: Cluster, *versions: str) -> Any:
     system = await cluster.start(3, lambda system: system.replicate("event", current, seats=100))
     await names["buy"](system, "jazz", 10)
     for version in versions:
-        exec(blocks(PAGE)[version][0], names)
+        exec(blocks(GUIDE)[version][0], names)
         current = names["Event"]
         for node in ("n1", "n2", "n3"):
             await cluster.restart(node)
@@ -138,7 +135,7 @@ async def rollback(cluster: Cluster) -> None:
 @of_block
 async def transaction(cluster: Cluster) -> None:
     names = code("transaction")
-    system = await start(cluster, names["Account"])
+    system = await cluster.start(3, names["setup"])
     ann, bob, eve = [await system.lookup(f"account/{key}") for key in ("ann", "bob", "eve")]
     await eve.ask(names["Freeze"]())
     await asyncio.gather(ann.ask(names["Transfer"]("bob", 30)), ann.ask(names["Transfer"]("eve", 50)))
@@ -157,10 +154,6 @@ async def idempotency(cluster: Cluster) -> None:
     assert first == again != other
     await asyncio.sleep(3601)
     assert await ann.ask(names["Order"]("a", "tea")) != first
-
-
-def test_every_block_has_a_test() -> None:
-    assert sorted(name for name, _, _ in BLOCK.findall(PAGE)) == sorted(TESTS)
 
 
 @pytest.mark.parametrize("name", TESTS)

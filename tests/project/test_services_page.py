@@ -1,5 +1,4 @@
-"""The code in `casty/docs/guides/services.md` runs, with the real web frameworks, and does what the page
-says."""
+"""The code of the guides about services runs, with the real web frameworks, and does what they say."""
 
 from __future__ import annotations
 
@@ -14,10 +13,9 @@ import pytest
 from aiohttp.test_utils import TestClient, TestServer
 
 from casty import Actor, ActorSystem, Context, MailboxFullError, Request
-from tests.project.test_docs import BLOCK, blocks, namespace
+from tests.project.test_docs import GUIDE, blocks, namespace
 from tests.support import DOCS
 
-PAGE = (DOCS / "guides" / "services.md").read_text()
 TESTS: dict[str, Callable[[], Awaitable[None]]] = {}
 
 
@@ -38,16 +36,12 @@ from uuid import uuid4
 
 def code(name: str, **more: object) -> dict[str, Any]:
     """What the block defines. `more` are the names of the reader's own program."""
-    return namespace(IMPORTS + blocks(PAGE)[name][0], **more)
+    return namespace(IMPORTS + blocks(GUIDE)[name][0], **more)
 
 
 def of_block(test: Callable[[], Awaitable[None]]) -> Callable[[], Awaitable[None]]:
     TESTS[test.__name__] = test
     return test
-
-
-def test_every_block_has_a_test() -> None:
-    assert sorted(name for name, _, _ in BLOCK.findall(PAGE)) == sorted(TESTS)
 
 
 @of_block
@@ -82,7 +76,8 @@ async def overload() -> None:
 async def blocking() -> None:
     names = code("blocking")
     async with ActorSystem() as system:
-        assert await (await system.spawn(names["Reports"])).ask(DOCS / "guides" / "services.md") == PAGE
+        page = DOCS / "index.md"
+        assert await (await system.spawn(names["Reports"])).ask(page) == page.read_text()
         hashed = await (await system.spawn(names["Passwords"])).ask("secret", timeout=100)
         assert hashed == pbkdf2_hmac("sha256", b"secret", b"salt", 100_000)
 

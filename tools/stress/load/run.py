@@ -354,7 +354,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
     """Runs the workload. Raises CheckError."""
-    # For the nodes: see casty/docs/guides/guide.md, Snapshots.
+    # For the nodes: see casty/docs/guides/large-state.md.
     os.environ.setdefault("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1")
     options.values = options.state * 1_000_000 // options.value_bytes
     leader, plan = draw_plan(options.seed, options.pause)
