@@ -91,8 +91,8 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
 
 
 def test_the_readme_is_short() -> None:
-    """Under 900 words: the rest is in the pages it links to."""
-    assert len(README.split()) < 900
+    """The rest is in the pages it links to."""
+    assert len(README.split()) < 900 and len(README.splitlines()) <= 130
 
 
 def test_every_link_leads_somewhere() -> None:
@@ -141,58 +141,6 @@ def test_the_readme_s_first_program_prints_what_it_says() -> None:
         [sys.executable, "-c", code], capture_output=True, text=True, timeout=30, check=False, cwd=ROOT
     )
     assert (done.stdout, done.stderr) == (output, "")
-
-
-async def run_nodes(
-    name: str, code: str, lines: int, directory: Path | None = None, *, size: int = 3
-) -> list[str]:
-    """What the README's function prints on so many nodes, run as it is on a machine for each.
-
-    None may end by itself, for a reader's machines do not end at the same moment either.
-    """
-    nodes: list[DistributedActorSystem] = []
-    printed: asyncio.Queue[str] = asyncio.Queue()
-
-    def node(
-        host: str, port: int, seeds: list[str], *, expected_cluster_size: int = 3, **options: Any
-    ) -> object:
-        assert (port, seeds, expected_cluster_size) == (8001, ["10.0.0.1:8001"], 3)
-        known = [str(nodes[0].listen)] if nodes else []
-        quick: dict[str, Any] = {"heartbeat_interval": 0.02, "election_timeout": 1.0 if size > 1 else 0.05}
-        nodes.append(DistributedActorSystem("127.0.0.1", 0, known, size, node_id=host, **quick, **options))
-        return nodes[-1]
-
-    def write(*words: object) -> None:
-        printed.put_nowait(" ".join(map(str, words)))
-
-    function = namespace(code, DistributedActorSystem=node, print=write)[name]
-    running: list[asyncio.Task[None]] = []
-    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
-        for number in range(1, size + 1):
-            host = f"10.0.0.{number}"
-            more = [str(directory / host)] if directory is not None else []
-            running.append(group.create_task(function(host, ["10.0.0.1:8001"], *more)))
-            while len(nodes) < number or not nodes[-1].listen.port:
-                await asyncio.sleep(0.002)
-        found = [await printed.get() for _ in range(lines)]
-        assert not any(task.done() for task in running)
-        for task in running:
-            task.cancel()
-    return found
-
-
-async def test_the_readme_s_cluster_counts() -> None:
-    """The same program on three nodes: each finds the actor of the first one, which has not left."""
-    program, _ = blocks(README)["run"]
-    found = await run_nodes("run_node", program + blocks(README)["cluster"][0], 3)
-    assert max(found) == "3"
-
-
-async def test_the_readme_s_total_counts_on_all_nodes_and_is_there_after_a_restart(tmp_path: Path) -> None:
-    """Each node adds one. The second time, they go on with what the first run left."""
-    program = blocks(README)["run"][0] + blocks(README)["replicated"][0]
-    for total in (3, 6):
-        assert max(map(int, await run_nodes("replicated", program, 3, tmp_path))) == total
 
 
 async def guide_actors() -> None:
@@ -407,7 +355,7 @@ def guide_faults() -> None:
     names["test_the_store_survives_faults"]()
 
 
-README_TESTS = {"run", "check", "cluster", "replicated"}
+README_TESTS = {"run"}
 """The checker's complaint is in `test_typing.py`."""
 
 
