@@ -96,6 +96,7 @@ class Escalate:
 
 
 type Supervision = Restart | Resume | Stop | Escalate
+"""What happens to an actor that has failed: see `Actor.supervision` and `Actor.on_error`."""
 
 
 def checked_strategy(strategy: Supervision) -> Supervision:

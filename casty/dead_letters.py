@@ -18,11 +18,13 @@ class DeadLetter:
     because its asker gets an error."""
 
     message: object
+    """What was sent."""
     address: str
     """The name or `@` number of the receiver."""
     node_id: str | None
     """The receiver's node; None in a system without a cluster."""
     reason: str
+    """Why it was not handled, in words for people."""
     may_be_handled: bool = False
     """True if the outcome is unknown: a replicated actor may have handled the message, or may still do so."""
 

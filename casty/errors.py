@@ -1,34 +1,34 @@
 """All exceptions of Casty. Each says whose fault it is and whether the operation may have happened.
 
-CastyError
-├── ActorFailedError              the actor raised while it handled the message; part of the work may be done
-├── ActorUnavailableError         the actor cannot answer
-│   ├── ActorStoppedError         the actor has stopped; a message that was still queued was not handled
-│   ├── ActorNotFoundError        no actor has that name (also LookupError); the message was not handled
-│   ├── NodeUnreachableError      its node is not connected (also ConnectionError); it may have been handled
-│   └── MailboxFullError          its mailbox is full; the message was not handled
-├── AskTimeoutError               no reply in time (also TimeoutError); it may have been or may yet be handled
-├── ReentrancyError               an actor or a callback would wait for itself; nothing was done
-├── ActorStartError               `on_start` or the constructor raised; the actor never ran
-├── NameTakenError                the name is in use on this node (also ValueError)
-├── SystemStoppedError            the system is shut down; nothing was done
-├── SerializationError            a value cannot be sent (also TypeError); nothing was sent
-│   └── UnknownTypeError          the receiver does not accept this type
-├── MessageTooLargeError          larger than one frame (also ValueError); nothing was sent
-├── ProtocolError                 the peer broke a rule of the specification (also ValueError)
-├── HandshakeError                the seeds refused this node, or its data is stale (also ConnectionError)
-├── NotPermittedError             the role in the caller's certificate does not allow it; nothing was done
-├── OverloadedError               the leader has too much to do; nothing was appended, try later
-├── ChangeRefusedError            the members or the leader did not change; the text gives the reason
-├── NotExecutedError              no leader took the command or read; it has no effect (also TimeoutError)
-│   └── DiskFullError             the disks of the cluster are full; it resumes when they have space
-├── CommitUncertainError          the command may or may not be committed (also TimeoutError)
-├── LeaseLostError                a lease could not be renewed; the block that used it was cancelled
-├── ApplyError                    the command is committed, but the apply callback raised
-├── ResultLostError               the command or the ask has taken effect, but its result cannot be returned
-├── CommandRefusedError           raised by a state machine: it refuses the command on every member alike
-└── StorageError                  the disk failed; Raft on this node has stopped (also OSError)
-    └── UnusableStoreError        the data directory cannot be used as it is; nothing was changed
+CastyError                    effect
+├── ActorFailedError          maybe  the actor raised while it handled the message; part of the work may be done
+├── ActorUnavailableError     maybe  the actor cannot answer; the subclass says why
+│   ├── ActorStoppedError     maybe  the actor has stopped; a message that was still queued was not handled
+│   ├── ActorNotFoundError    no     no actor has that name
+│   ├── NodeUnreachableError  maybe  the actor's node is not connected
+│   └── MailboxFullError      no     the actor's mailbox is full; try later
+├── AskTimeoutError           maybe  no reply came in time
+├── ReentrancyError           no     an actor or a callback would wait for itself
+├── ActorStartError           no     `on_start` or the constructor raised; the actor never ran
+├── NameTakenError            no     the name is in use on this node
+├── SystemStoppedError        no     the system is shut down
+├── SerializationError        no     a value cannot be sent
+│   └── UnknownTypeError      no     the receiver does not accept this type
+├── MessageTooLargeError      no     the message is larger than one frame
+├── ProtocolError             -      the peer broke a rule of the specification
+├── HandshakeError            -      the seeds refused this node, or its data is stale
+├── NotPermittedError         no     the role in the caller's certificate does not allow the call
+├── OverloadedError           no     the leader has too much to do; try later
+├── ChangeRefusedError        no     the members or the leader did not change; the text gives the reason
+├── NotExecutedError          no     no leader took the command or read
+│   └── DiskFullError         no     the disks of the cluster are full; it resumes when they have space
+├── CommitUncertainError      maybe  the command may or may not be committed
+├── LeaseLostError            maybe  a lease could not be renewed; the block that used it was cancelled
+├── ApplyError                yes    the command is committed, but `apply` raised or refused it
+├── ResultLostError           yes    the command or the ask has taken effect, but its result cannot be returned
+├── CommandRefusedError       -      a state machine raises it to refuse a command, on every member alike
+└── StorageError              maybe  the disk failed; Raft on this node has stopped
+    └── UnusableStoreError    no     the data directory cannot be used as it is; nothing was changed
 """
 
 from __future__ import annotations

@@ -45,16 +45,17 @@ logger = logger_of(__name__)
 class ActorSystem(Spawner):
     """Runs actors in one event loop. The end of its `async with` block stops them all.
 
-    `mailbox_size`: an actor with that many queued messages makes its senders wait, unless its class has a
-    `mailbox` of its own. None means no limit.
-    `shutdown_timeout`: seconds that actors have for their queued messages before they are cancelled. None means
-    no limit. `copy_messages`: copies messages and replies, as a network does, so that tests find objects that
-    are shared. `on_dead_letter`: called with each `DeadLetter`. `supervision`: what happens to actors that fail
-    and have no strategy of their own.
-
-    `context`: context variables that travel with each message, also to other nodes: `receive`, and everything
-    that it sends or asks, has the sender's values. `interceptor`: called as `interceptor(operation, ref,
-    message)` for each `send`, `ask` and `receive`, which then runs inside the context manager that it returns.
+    - `mailbox_size` limits the queued messages of each actor whose class has no `mailbox` of its own. At the
+      limit, senders wait. None means no limit.
+    - `shutdown_timeout` is how many seconds actors have for their queued messages before they are cancelled.
+      None means no limit.
+    - `copy_messages` copies messages and replies, as a network does, so that tests find shared objects.
+    - `on_dead_letter` is called with each `DeadLetter`.
+    - `supervision` says what happens to actors that fail and have no strategy of their own.
+    - `context` lists context variables that travel with each message, also to other nodes: `receive`, and
+      everything that it sends or asks, has the sender's values.
+    - `interceptor` is called as `interceptor(operation, ref, message)` for each `send`, `ask` and `receive`,
+      which then runs inside the context manager that it returns.
 
     Raises TypeError or ValueError for a wrong argument. A system belongs to the event loop of its first use. In
     another loop or thread, its methods raise RuntimeError.

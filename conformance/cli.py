@@ -139,7 +139,10 @@ def _parser() -> argparse.ArgumentParser:
 def _add_run(run: argparse.ArgumentParser) -> None:
     _add_selection(run)
     run.add_argument(
-        "--workers", type=_count, metavar="N", help=f"parallel cases ({WORKERS}; of a store {STORE_WORKERS})"
+        "--workers",
+        type=_count,
+        metavar="N",
+        help="parallel cases (4 for each core, at most 16; of a store 1 for each core, at most 4)",
     )
     run.add_argument("--seed", help="the random seed; each run prints its seed")
     run.add_argument("--repeat", type=_count, default=1, metavar="N", help="run each case N times")

@@ -165,7 +165,11 @@ class BlockingRef[M]:
 
     __slots__ = ("_node_id", "_starter", "address")
 
+    address: str
+    """See `ActorRef.address`."""
+
     def __init__(self, starter: _Starter, ref: ActorRef[M]) -> None:
+        """Not for users."""
         self._starter = starter
         self._node_id = EVERY_MEMBER if isinstance(ref, ReplicatedRef) else ref.node_id
         self.address = ref.address

@@ -64,11 +64,13 @@ def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
     One member among the seeds is enough; the client learns the others. It connects in the background, at its
     first use. So it can be created while the cluster is down, and each call waits up to its own timeout.
 
-    - `tls` and `cluster` are those of the members.
+    - `seeds` are addresses of members, such as `"10.0.0.1:8001"`.
+    - `tls` has the client's certificate. It is needed if the members use TLS.
+    - `cluster` is the name that the members have for their cluster.
     - `name` appears in logs and as the holder of leases; many clients may have the same. With `check_node_id`,
       the certificate must have it. The default consists of the machine's name and the process id.
-    - `trusted_modules` is that of `DistributedActorSystem`. `on_dead_letter`, `context` and `interceptor` are
-      those of `ActorSystem`.
+    - `trusted_modules` is that of `DistributedActorSystem`.
+    - `on_dead_letter`, `context` and `interceptor` are those of `ActorSystem`.
 
     Raises TypeError or ValueError for a wrong argument, and ssl.SSLError if a file of `tls` cannot be used.
     """

@@ -55,24 +55,28 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
 ):
     """An actor system that is one node of a cluster.
 
-    The node listens on `host` and `port`; port 0 means that the system chooses one. `seeds` are addresses of
-    other nodes. `expected_cluster_size` is the number of members that form the cluster; give all of them the
-    same number.
-
+    - `host` is the address to listen on. An empty one means all interfaces.
+    - `port` is the port to listen on. With 0, the operating system chooses one.
+    - `seeds` are addresses of other nodes, such as `"10.0.0.1:8001"`. The node learns the rest from them.
+    - `expected_cluster_size` is the number of members that form the cluster; give all of them the same number.
     - `node_id` names this node permanently. Without it, the node uses the name in its `persistence_dir`, else
       the address it listens on.
     - `persistence_dir` holds the log. Without it everything is in memory, and the cluster is lost if a majority
       of its members is lost.
     - `advertise` is the address that other nodes get, if it differs from the one listened on.
+    - `cluster` is the name of the cluster. Nodes with different names refuse each other.
     - `member=False` makes a node that hosts and asks actors, but takes no part in Raft.
     - `join_only=True` makes a member that waits until `change_members` adds it to a cluster. Give it to nodes
       that come later. Otherwise new nodes that reach each other, but no member, could form another cluster. On
       a node that has joined, it has no effect.
-    - `max_frame_size` should be the same on all nodes: a node closes a connection that brings more.
+    - `max_frame_size` limits a message or command, in bytes. It should be the same on all nodes: a node closes
+      a connection that brings more.
     - `tls` demands certificates from both sides.
     - `trusted_modules` lists the packages whose dataclasses may arrive in messages. None means those of the
       types that this node registered, spawned actors with, or sent.
-    - `heartbeat_interval` and `election_timeout` are in seconds.
+    - `heartbeat_interval` is the time between two heartbeats of the leader, in seconds.
+    - `election_timeout` is in seconds. A member that hears no leader for one to two times this starts an
+      election.
     - `snapshot_every` compacts the log by itself after at most so many entries, or after 64 MiB of commands, or
       as many as the last snapshot had if that is more. It needs snapshot callbacks. None means never.
     - `kept_entries` is how many entries stay in the log behind a snapshot, for nodes that lack only a few.

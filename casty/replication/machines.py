@@ -84,7 +84,7 @@ class StateMachine[C, R](ABC):
         """Replaces the whole state by that of a snapshot."""
 
     def kind_of(self, command: C) -> str:
-        """What kind of command it is, for people."""
+        """The name of a command in warnings about a slow `apply`. By default, the name of its class."""
         return _type_name(command)
 
 

@@ -37,6 +37,7 @@ class Instrumentation(ABC):
     """An interceptor of Casty's own. It brings its variables with it, and also surrounds `execute`."""
 
     variables: tuple[ContextVar[Any], ...]
+    """They travel with each message, like those of the option `context`. Not for users."""
 
     @abstractmethod
     def __call__(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[None]:
@@ -44,7 +45,7 @@ class Instrumentation(ABC):
 
     @abstractmethod
     def around_execute(self, operation: str, machine: str, kind: type | None) -> AbstractContextManager[None]:
-        """Surrounds `execute` with a command of that class, or `execute_many`."""
+        """Surrounds `execute` with a command of that class, or `execute_many`. Not for users."""
 
 
 class Tracing:

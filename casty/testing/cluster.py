@@ -31,12 +31,12 @@ type Setup = Callable[[DistributedActorSystem], object]
 class Cluster:
     """A cluster for tests. Use it in `casty.testing.run`, or take the fixture `cluster` of pytest.
 
-    ::
-
-        system = await cluster.start(3, lambda system: system.replicate("orders", Orders()))
-        await system.execute(Put("x", 1), to="orders")
-        await cluster.kill(await cluster.leader())
-        await system.execute(Put("x", 2), to="orders")
+    ```python
+    system = await cluster.start(3, lambda system: system.replicate("orders", Orders()))
+    await system.execute(Put("x", 1), to="orders")
+    await cluster.kill(await cluster.leader())
+    await system.execute(Put("x", 2), to="orders")
+    ```
 
     The nodes are called n1, n2 and so on. Each has its own event loop, threads and disk. The disk keeps its
     files when the node is killed.
@@ -190,7 +190,7 @@ class Cluster:
 
     @property
     def computers(self) -> _Nodes:
-        """The simulated computers and what runs on them. Raises RuntimeError before the start."""
+        """The simulated computers and their processes. Raises RuntimeError before the start. Not for users."""
         if self._nodes is None:
             msg = "the cluster has not been started: await cluster.start() first"
             raise RuntimeError(msg)

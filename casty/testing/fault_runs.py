@@ -53,12 +53,12 @@ def run_with_faults(
 ) -> None:
     """Runs a cluster with random faults, once for each seed, and raises AssertionError if a promise is broken.
 
-    ::
+    ```python
+    async def pay(system: DistributedActorSystem, random: Random) -> None:
+        await system.execute(Transfer("ann", "bob", random.randint(1, 9)), to="bank")
 
-        async def pay(system: DistributedActorSystem, random: Random) -> None:
-            await system.execute(Transfer("ann", "bob", random.randint(1, 9)), to="bank")
-
-        run_with_faults(lambda system: system.replicate("bank", Bank()), pay)
+    run_with_faults(lambda system: system.replicate("bank", Bank()), pay)
+    ```
 
     `setup` is that of `Cluster.start`. Some callers repeat `operation` for `seconds` of virtual time. It gets a
     system that is no member, and random numbers that depend on the seed. Meanwhile nodes are killed, restarted,

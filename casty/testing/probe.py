@@ -13,12 +13,12 @@ from casty.base.text import text_of
 class Probe[M](Actor[M]):
     """Records its messages, so that a test can check them in order.
 
-    ::
-
-        probe = Probe[Greeted]()
-        greeter = await system.spawn(Greeter, listener=await system.spawn(lambda: probe))
-        await greeter.send(Greet("World"))
-        await probe.expect(Greeted("World"))
+    ```python
+    probe = Probe[Greeted]()
+    greeter = await system.spawn(Greeter, listener=await system.spawn(lambda: probe))
+    await greeter.send(Greet("World"))
+    await probe.expect(Greeted("World"))
+    ```
     """
 
     def __init__(self) -> None:

@@ -64,6 +64,7 @@ class ReadinessChanged:
 
 
 type ClusterEvent = NodeUp | NodeLeaving | NodeDown | LeaderChanged | MembersChanged | ReadinessChanged
+"""What `DistributedActorSystem.events` yields."""
 
 
 class View(NamedTuple):

@@ -59,11 +59,16 @@ class Lease:
 
     __slots__ = ("_deadlines", "_now", "name", "token")
 
+    name: str
+    """The name that `lease` got."""
+    token: int
+    """Higher than the token of every holder before. So a store that refuses lower tokens than the highest
+    that it has seen is safe from a holder that was stopped for a while and has not noticed yet."""
+
     def __init__(self, name: str, token: int, deadlines: LeaseDeadlines, now: Callable[[], float]) -> None:
+        """Not for users."""
         self.name = name
         self.token = token
-        """Higher than the token of every holder before. So a store that refuses lower tokens than the highest
-        that it has seen is safe from a holder that was stopped for a while and has not noticed yet."""
         self._deadlines = deadlines
         self._now = now
 
