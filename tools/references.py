@@ -4,9 +4,19 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Iterable, Iterator, Sequence
+import inspect
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
 
+import casty.cli.arguments
+import casty.errors
+import conformance.cli
+import wire_dump.arguments
+from casty import ActorSystem, CastyError, DistributedActorSystem, connect
+from casty.cli.node.settings import Settings
+from casty.client.client import ClientParts
 from casty.cluster.monitoring.metrics import METRICS
 from casty_console import complain, program
 
@@ -29,7 +39,130 @@ def metrics() -> Iterator[str]:
     )
 
 
-PAGES = (metrics,)
+def _keywords(function: Callable[..., object], described: object) -> Iterator[str]:
+    """The parameters of `function`. Each needs an item in the docstring of `described` that begins with it."""
+    items = re.findall(r"^- (.*(?:\n  .*)*)", inspect.getdoc(described) or "", re.MULTILINE)
+    meanings = {
+        name: " ".join(item.split()).removeprefix(f"`{name}` ")
+        for item in items
+        for name in re.findall(r"`(\w+)", re.split(r"`(?!, | and ) ", item)[0])
+    }
+    rows = (
+        (f"`{name}`", "required" if of.default is of.empty else f"`{of.default!r}`", meanings[name])
+        for name, of in inspect.signature(function).parameters.items()
+        if of.kind is not of.VAR_KEYWORD
+    )
+    yield from table(("option", "default", "meaning"), rows)
+
+
+def _node_settings() -> Iterator[Sequence[str]]:
+    defaults = asdict(Settings())
+    for action in _arguments(_commands(casty.cli.arguments._parser())["node"][0]):
+        variable = f"`CF_{action.dest.upper()}`" if action.dest in (*defaults, "config") else ""
+        default = defaults.get(action.dest, action.default)
+        is_set = default not in (None, []) and default is not False
+        yield _spelling(action), variable, f"`{default}`" if is_set else "", _help(action)
+
+
+def options() -> Iterator[str]:
+    yield "# Options\n"
+    yield "[The API](api/index.md) has the types of the keywords.\n"
+    yield "## `ActorSystem`\n"
+    yield from _keywords(ActorSystem, ActorSystem)
+    yield "\n## `DistributedActorSystem`\n\nIt also takes the options of `ActorSystem`.\n"
+    yield from _keywords(DistributedActorSystem, DistributedActorSystem)
+    yield "\n## `connect` and `connect_blocking`\n"
+    yield from _keywords(ClientParts, connect)
+    yield "\n## `casty node`\n"
+    yield "A flag overrides the variable, and the variable overrides the file of `--config`. A key in that"
+    yield "file is the variable in lower case, without `CF_`. A variable for a switch is 0 or 1. A list has"
+    yield "commas. The conformance suite sets [more variables](../../../spec/launch.md#the-command).\n"
+    yield from table(("flag", "variable", "default", "meaning"), _node_settings())
+
+
+def _subclasses(cls: type[Exception], depth: int = 0) -> Iterator[tuple[type[Exception], int]]:
+    yield cls, depth
+    for each in cls.__subclasses__():
+        if each.__module__ == cls.__module__:
+            yield from _subclasses(each, depth + 1)
+
+
+def errors() -> Iterator[str]:
+    """The docstring of `casty.errors` has a row for each class."""
+    rows = re.findall(r"(\w+Error) +(no|yes|maybe|-) +(.*)", casty.errors.__doc__ or "")
+    said = {name: (effect, meaning) for name, effect, meaning in rows}
+    yield "# Errors\n"
+    yield "All errors derive from `CastyError`. An arrow marks a subclass of the error above its group."
+    yield "[The API](api/exceptions.md) has their whole texts and attributes.\n"
+    yield "The column *effect* says whether the message or command of the failed call took effect:\n"
+    yield "- **no**: it did not, and never will. You can repeat the call."
+    yield "- **maybe**: it did, or did in part, or may do so later. Repeat the call only if twice does no harm."
+    yield "- **yes**: it did, or the log has it. Do not repeat the call.\n"
+    lines: list[Sequence[str]] = []
+    for cls, depth in list(_subclasses(CastyError))[1:]:
+        effect, meaning = said[cls.__name__]
+        also = "".join(f" (also `{of.__name__}`)" for of in cls.__bases__ if not issubclass(of, CastyError))
+        lines.append((f"{'↳&nbsp;' * (depth - 1)}`{cls.__name__}`", effect.strip("-"), meaning + also))
+    yield from table(("error", "effect", "meaning"), lines)
+
+
+def _commands(parser: argparse.ArgumentParser) -> dict[str, tuple[argparse.ArgumentParser, str]]:
+    """The subcommands, each with its line of help."""
+    return {
+        choice.dest: (action.choices[choice.dest], choice.help or "")
+        for action in parser._actions
+        if isinstance(action, argparse._SubParsersAction)
+        for choice in action._choices_actions
+    }
+
+
+def _arguments(parser: argparse.ArgumentParser) -> list[argparse.Action]:
+    hidden = (argparse._HelpAction, argparse._SubParsersAction, argparse._VersionAction)
+    return [each for each in parser._actions if not isinstance(each, hidden) and each.help != argparse.SUPPRESS]
+
+
+def _spelling(action: argparse.Action) -> str:
+    """Not from the formatter of argparse, whose text differs between versions of Python."""
+    value = str(action.metavar or action.dest.upper().rpartition("_")[2])
+    value = {0: "", "?": f"[{value}]", "*": f"[{value} …]", "+": f"{value} …"}.get(
+        "" if action.nargs is None else action.nargs, value
+    )
+    return f"`{f'{", ".join(action.option_strings)} {value}'.strip()}`"
+
+
+def _help(action: argparse.Action) -> str:
+    parts = [re.sub(r"([*<])", r"\\\1", (action.help or "").replace("%%", "%"))]
+    if action.choices:
+        parts.append(f"one of {', '.join(f'`{choice}`' for choice in action.choices)}")
+    if action.default and f"({action.default}".removesuffix(".0") not in parts[0]:
+        parts.append(f"default: `{action.default}`")
+    if action.required and action.option_strings:
+        parts.append("required")
+    return "; ".join(filter(None, parts))
+
+
+def _command(name: str, parser: argparse.ArgumentParser, summary: str = "") -> Iterator[str]:
+    text = (parser.description or summary).rstrip(".")
+    yield f"\n{'#' * (2 + name.count(' '))} `{name}`\n\n{text[:1].upper()}{text[1:]}."
+    if parser.epilog:
+        yield f"\n```text\n{parser.epilog.rstrip()}\n```" if "\n" in parser.epilog else f"\n{parser.epilog}"
+    if arguments := _arguments(parser):
+        yield ""
+        yield from table(("argument", "meaning"), ((_spelling(each), _help(each)) for each in arguments))
+    for command, described in _commands(parser).items():
+        yield from _command(f"{name} {command}", *described)
+
+
+def commands() -> Iterator[str]:
+    yield "# Commands\n"
+    yield "Each command shows the same with `--help`. A value in brackets at the end of a line is the default."
+    yield "`wire-dump` is installed as `casty-wire-dump`."
+    for module in (casty.cli.arguments, conformance.cli, wire_dump.arguments):
+        parser = module._parser()
+        yield from _command(parser.prog, parser)
+
+
+PAGES = (metrics, options, errors, commands)
 
 
 @program

@@ -1,0 +1,67 @@
+"""The pages that Sphinx gets. `tools/dev docs` builds them, and fails if a reference or an anchor is broken."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from casty import DistributedActorSystem
+from manual import api
+from manual.pages import Site
+from tests.support import DOCS, ROOT
+
+REFERENCE = DOCS / "reference"
+
+
+def test_the_reference_describes_each_public_name_once() -> None:
+    blocks = [block for page in REFERENCE.glob("api/*.md") for block in api.BLOCK.findall(page.read_text())]
+    assert sorted(" ".join(blocks).split()) == sorted(api.PUBLIC)
+
+
+def test_a_node_shows_the_methods_of_its_mixins_with_their_source() -> None:
+    """Those of `ActorSystem` are on its own page."""
+    shown = api.members("casty.DistributedActorSystem").keys() | api.members("casty.ActorSystem")
+    assert shown == {name for name in dir(DistributedActorSystem) if not name.startswith("_")}
+    file, line = api.source_of("casty", "DistributedActorSystem.execute")
+    assert "def execute" in (ROOT / file).read_text().splitlines()[line - 1]
+
+
+def test_a_signature_shows_values_and_keywords_instead_of_private_names() -> None:
+    text = api.describe(["casty.DistributedActorSystem", "casty.connect", "casty.Mailbox"])
+    assert "max_frame_size: int=16777216" in text
+    assert "connect(seeds: Iterable[str], *, tls: TLS | None = ..., " in text
+    assert "when_full: Literal['wait', " in text
+    assert "{py:method} spawn_on[T](node_id: str, " in text
+
+
+def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:
+    text = (REFERENCE / "glossary.md").read_text()
+    rows = re.findall(r"^\| \*\*(.+?)\*\*.*\]\(([^)#]+).*\) \|$", text, re.MULTILINE)
+    assert len(rows) == text.count("| **") > 30
+    assert rows == sorted(rows)
+    pages = {link: (REFERENCE / link).read_text().lower() for _, link in rows}
+    assert [term for term, link in rows if term not in pages[link]] == []
+
+
+def test_lists_make_the_contents_and_links_lead_to_pages_of_the_site(tmp_path: Path) -> None:
+    root, site = tmp_path.resolve() / "repository", tmp_path / "site"
+    files = {
+        "casty/docs/index.md": "- [Tasks](guides/index.md): …\n- [Rules](../../spec/README.md): …",
+        "casty/docs/guides/index.md": "- [Z](z.md): first\n- [B](b.md): second",
+        "casty/docs/guides/a.md": "[x](../../../spec/README.md#x) [y](../deploy) [z](gone.md) `f[T](x)`",
+        "casty/docs/guides/b.md": "```python\nf[T](x)\n```",
+        "casty/docs/guides/z.md": "",
+        "casty/docs/deploy/node.service": "[Unit]\nAfter=<network>\n",
+        "spec/README.md": "",
+    }
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    pages = Site(root)
+    pages.write(site)
+    assert pages.problems == ["casty/docs/guides/a.md: gone.md does not exist"]
+    assert "Tasks </guides/index.md>\nRules </spec/README.md>\n```" in (site / "index.md").read_text()
+    assert "Z </guides/z.md>\nB </guides/b.md>\n/guides/a.md\n```" in (site / "guides/index.md").read_text()
+    assert "(../spec/README.md#x) [y](../source/casty/docs/deploy.md)" in (site / "guides/a.md").read_text()
+    assert "(deploy/node.service.md)" in (site / "source/casty/docs/deploy.md").read_text()
+    assert "&lt;network&gt;" in (site / "source/casty/docs/deploy/node.service.md").read_text()
