@@ -13,7 +13,6 @@ from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 from casty import DistributedActorSystem
-from casty.docs.examples import visits
 from tests.client import actors
 from tests.support import ROOT
 
@@ -59,7 +58,6 @@ async def main(node_id: str, size: str, *seeds: str) -> None:
         context=[actors.request_id],
     )
     actors.setup(system)
-    visits.setup(system)
     async with system:
         await system.spawn(actors.Notebook, name="notes")
         print(system.listen, flush=True)

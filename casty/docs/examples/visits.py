@@ -1,4 +1,4 @@
-"""The actor that `visits_flask.py` and `visits_fastapi.py` call. Each member calls `setup`."""
+"""The members of a visit counter: one replicated actor for each page."""
 
 from dataclasses import dataclass
 

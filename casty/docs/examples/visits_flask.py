@@ -1,16 +1,13 @@
-"""Counts visits with Flask. SEEDS has the addresses of the members, with commas between them.
-
-gunicorn --preload --workers 3 casty.docs.examples.visits_flask:app
-"""
+"""The web server of the visit counter. All threads of a worker share one blocking client."""
 
 import os
 
 from flask import Flask
 
 import casty
-from casty.docs.examples.visits import Page, Visit
+from visits import Page, Visit
 
-client = casty.connect_blocking(os.environ["SEEDS"].split(","))
+client = casty.connect_blocking(os.environ["CF_SEEDS"].split(","))
 client.wait_ready(timeout=30)  # optional: wrong options end the server at its start
 app = Flask(__name__)
 

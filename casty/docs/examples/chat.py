@@ -1,0 +1,89 @@
+"""A chat room on one node, and a user on each of two nodes."""
+
+import argparse
+import asyncio
+from dataclasses import dataclass
+
+from casty import Actor, Context, DistributedActorSystem, Request
+
+
+@dataclass(frozen=True)
+class Join:
+    username: str
+
+
+@dataclass(frozen=True)
+class Leave:
+    username: str
+
+
+@dataclass(frozen=True)
+class Message:
+    username: str
+    content: str
+
+
+@dataclass(frozen=True)
+class GetUsers(Request[list[str]]):
+    """The reply comes when at least two users are in the room."""
+
+
+type Chat = Join | Leave | Message | GetUsers
+
+
+class ChatRoom(Actor[Chat]):
+    def __init__(self, room_name: str) -> None:
+        self.room_name = room_name
+        self.users: set[str] = set()
+        self.askers: list[Context[Chat]] = []
+
+    async def on_start(self) -> None:
+        print(f"Room '{self.room_name}' started")
+
+    async def on_stop(self) -> None:
+        print(f"Room '{self.room_name}' closed with {len(self.users)} users")
+
+    async def receive(self, msg: Chat, ctx: Context[Chat]) -> None:
+        match msg:
+            case Join(username):
+                self.users.add(username)
+                print(f"[{self.room_name}] {username} joined the room")
+            case Leave(username):
+                self.users.discard(username)
+                print(f"[{self.room_name}] {username} left the room")
+                if not self.users:
+                    ctx.stop()
+            case Message(username, content):
+                print(f"[{self.room_name}] {username}: {content}")
+            case GetUsers():
+                self.askers.append(ctx)  # a context can reply later
+        while self.askers and len(self.users) >= 2:
+            self.askers.pop().reply(sorted(self.users))
+
+
+async def run_node(user: str, port: int) -> None:
+    """The host listens on `port`. The guest takes a free port, and connects to the host."""
+    own_port, seeds = (port, []) if user == "host" else (0, [f"127.0.0.1:{port}"])
+    system = DistributedActorSystem("127.0.0.1", own_port, seeds, expected_cluster_size=2, node_id=user)
+    if user == "host":
+        await system.spawn(ChatRoom, name="general", room_name="General")
+    async with system:
+        await system.wait_ready()
+        room = await system.lookup("general", ChatRoom)  # from here on, both nodes run the same code
+        await room.send(Join(user))
+        print(f"{user} sees {await room.ask(GetUsers())}")
+        await room.send(Message(user, f"Hello from the {user}'s node!"))
+        await room.send(Leave(user))
+        await room.terminated()
+
+
+async def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("users", nargs="+", choices=["host", "guest"])
+    parser.add_argument("--port", type=int, default=8001)
+    arguments = parser.parse_args()
+    await asyncio.gather(*(run_node(user, arguments.port) for user in arguments.users))
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

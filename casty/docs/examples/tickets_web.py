@@ -1,0 +1,66 @@
+"""The web server of the ticket service. It has no state, so you can run many."""
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, asynccontextmanager, suppress
+from dataclasses import asdict
+from pathlib import Path
+
+from fastapi import FastAPI, Request
+from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
+
+import casty
+from tickets import Event, Hold, Pay, Seats
+
+client = casty.connect(os.environ["CF_SEEDS"].split(","))
+event = client.ref("event/jazz", Event)
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
+    async with client:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.get("/")
+async def page() -> FileResponse:
+    return FileResponse(Path(__file__).with_name("tickets.html"))
+
+
+@app.post("/seats/{seat}/hold")
+async def hold(seat: int, customer: str) -> bool:
+    return await event.ask(Hold(seat, customer), timeout=20)  # long enough for a failover
+
+
+@app.post("/seats/{seat}/pay")
+async def pay(seat: int, customer: str) -> bool:
+    return await event.ask(Pay(seat, customer), timeout=20)
+
+
+async def changes() -> AsyncGenerator[str]:
+    """All seats now, and again after each change, as server-sent events.
+
+    The stream ends after 3 s, and the browser opens the next one. uvicorn cannot stop while one is open.
+    """
+    end = asyncio.get_running_loop().time() + 3
+    async with aclosing(event.observe(Seats())) as answers:
+        with suppress(TimeoutError):
+            while (seconds := end - asyncio.get_running_loop().time()) > 0:
+                data = {"seats": await asyncio.wait_for(anext(answers), seconds), "leader": client.leader_id}
+                yield f"retry: 50\ndata: {json.dumps(data, default=asdict)}\n\n"
+
+
+@app.get("/seats")
+async def seats() -> StreamingResponse:
+    return StreamingResponse(changes(), media_type="text/event-stream")
+
+
+@app.exception_handler(casty.ActorUnavailableError)
+@app.exception_handler(casty.AskTimeoutError)
+async def unavailable(request: Request, error: Exception) -> JSONResponse:
+    return JSONResponse({"error": str(error)}, status_code=503)

@@ -1,0 +1,37 @@
+"""The pages of the examples. `python -m tests.examples.pages` copies the files into them."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from tests.support import DOCS
+
+EXAMPLES = DOCS / "examples"
+PAGES = sorted(EXAMPLES.glob("*.md"))
+FILE = re.compile(r"^(### (\w+\.\w+)\n\n```\w+\n).*?^```$", re.DOTALL | re.MULTILINE)
+"""A heading with the name of a file, and the block below it."""
+
+
+def with_files(page: str) -> str:
+    return FILE.sub(lambda found: f"{found[1]}{(EXAMPLES / found[2]).read_text()}```", page)
+
+
+def files_of(name: str) -> list[str]:
+    return [file for _, file in FILE.findall((EXAMPLES / f"{name}.md").read_text())]
+
+
+def block_of(name: str, language: str) -> str:
+    """The only block in this language."""
+    found: list[str] = re.findall(rf"```{language}\n(.*?)```", (EXAMPLES / f"{name}.md").read_text(), re.DOTALL)
+    (block,) = found
+    return block
+
+
+def command_of(name: str) -> list[str]:
+    return shlex.split(block_of(name, "sh").replace("\\\n", ""))
+
+
+if __name__ == "__main__":
+    for path in PAGES:
+        path.write_text(with_files(path.read_text()))

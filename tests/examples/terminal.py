@@ -1,0 +1,70 @@
+"""Runs an example as its reader does: with the files and the command of its page, in a folder of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shutil
+import signal
+import sys
+from asyncio.subprocess import PIPE, STDOUT, Process
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+from tests.examples.pages import EXAMPLES, command_of, files_of
+from tests.processes.nodes import BOUND
+
+KILLED = r"^dev \| (n\d) was killed"
+"""What `casty dev` says after `kill`."""
+
+
+class Terminal:
+    def __init__(self, process: Process) -> None:
+        self.process = process
+        self.output = ""
+
+    def type(self, line: str) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.write(f"{line}\n".encode())
+
+    async def shows(self, pattern: str) -> re.Match[str]:
+        """Reads on until a line matches."""
+        assert self.process.stdout is not None
+        async with asyncio.timeout(2 * BOUND):
+            while line := (await self.process.stdout.readline()).decode():
+                self.output += line
+                if found := re.search(pattern, line):
+                    return found
+        raise AssertionError(f"the program ended without {pattern!r}")
+
+    async def ends(self) -> None:
+        """Reads the rest, and expects an end without errors."""
+        assert self.process.stdout is not None
+        async with asyncio.timeout(2 * BOUND):
+            self.output += (await self.process.stdout.read()).decode()
+            assert await self.process.wait() == 0
+        assert "Traceback" not in self.output
+
+
+@asynccontextmanager
+async def started(name: str, folder: Path, command: list[str] | None = None) -> AsyncGenerator[Terminal]:
+    """The default is the command of the page, with free ports."""
+    for file in files_of(name):
+        shutil.copy(EXAMPLES / file, folder)
+    if command is None:
+        command = [*(word.replace("8000", "0") for word in command_of(name)), "--port=0", "--http=0"]
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment = os.environ | {"PATH": path, "GUNICORN_CMD_ARGS": "--no-control-socket"}
+    process = await asyncio.create_subprocess_exec(
+        *command, cwd=folder, env=environment, stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True
+    )
+    terminal = Terminal(process)
+    try:
+        yield terminal
+    finally:
+        with suppress(ProcessLookupError):
+            process.send_signal(signal.SIGINT)  # `casty dev` then ends its children
+        rest, _ = await process.communicate(b"")
+        print(terminal.output + rest.decode())  # pytest shows it after a failure

@@ -1,0 +1,38 @@
+"""The chat of the first description, in one process and in two."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.cluster.harness import free_port
+from tests.examples.pages import block_of, command_of
+from tests.examples.terminal import started
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+LINES = sorted(block_of("chat", "text").splitlines())
+
+
+def printed(output: str) -> list[str]:
+    """Without the log."""
+    return sorted(line for line in output.splitlines() if line.startswith(("Room", "[")) or " sees " in line)
+
+
+async def test_the_command_prints_what_the_page_says(tmp_path: Path) -> None:
+    async with started("chat", tmp_path, [*command_of("chat"), f"--port={free_port()}"]) as both:
+        await both.ends()
+    assert printed(both.output) == LINES
+
+
+async def test_two_processes_of_one_script_chat(tmp_path: Path) -> None:
+    """VALUE-2: what both call `__main__` is the same script, and needs no registration."""
+    command = ["python", "-u", "chat.py", f"--port={free_port()}"]
+    async with started("chat", tmp_path, [*command, "host"]) as host:
+        await host.shows("started")
+        async with started("chat", tmp_path, [*command, "guest"]) as guest:
+            await guest.ends()
+        await host.ends()
+    assert printed(guest.output) == ["guest sees ['guest', 'host']"]
+    assert printed(host.output + guest.output) == LINES
