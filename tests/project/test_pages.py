@@ -12,6 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from casty.cluster.replicas.ahead import OUTBOX_MAX
+from casty.replication.sessions import Limits
+from casty.wire import _protocol as p
 from tests.project import test_replicated_page, test_services_page
 from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
 from tests.support import DOCS, ROOT
@@ -50,3 +53,10 @@ def test_the_program_prints_what_the_page_says(name: str, tmp_path: Path) -> Non
     (script := tmp_path / "program.py").write_text(code)
     done = subprocess.run([sys.executable, script], capture_output=True, text=True, cwd=tmp_path, check=False)
     assert (done.returncode, done.stdout) == (0, output), done.stderr
+
+
+def test_the_fixed_limits_are_those_of_the_code() -> None:
+    table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
+    stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
+    wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX]
+    assert stated == [*wire, Limits().sessions, OUTBOX_MAX, p.GROUP_MEMBERS_MAX]
