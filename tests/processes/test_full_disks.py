@@ -13,7 +13,7 @@ import pytest
 from conformance.harness.node.disk import SmallDisk
 from tests.cli.commands import PAUSE_SECONDS, casty_until
 from tests.cluster.harness import free_port
-from tests.processes.nodes import BOUND, STABLE, node
+from tests.processes.nodes import BOUND, STABLE, NodeProcess, node
 from tests.support import run
 from tests.support.peers import Peer
 
@@ -28,18 +28,27 @@ async def shell(disk: SmallDisk, command: str) -> None:
 class Writer:
     """Asks `$kv` of the node that leads."""
 
-    def __init__(self, peers: list[Peer]) -> None:
-        self._peers, self._numbers = cycle(peers), count(1)
-        self._peer = next(self._peers)
+    def __init__(self, nodes: list[NodeProcess]) -> None:
+        self._nodes, self._numbers = cycle(nodes), count(1)
+        self._peer: Peer | None = None
 
     async def ask(self, **request: Any) -> dict[str, Any]:
         while True:
+            if self._peer is None:
+                self._peer = await next(self._nodes).connect(f"peer{next(self._numbers)}")
+                await self._peer.greet()
             payload = await self._peer.ask("$kv", request, next(self._numbers), timeout_ms=int(BOUND * 1000))
             answer: dict[str, Any] = payload["value"]
             if answer.get("code") not in ("not_leader", "uncertain"):
                 return answer
-            self._peer = next(self._peers)
+            self.close()
             await asyncio.sleep(PAUSE_SECONDS)
+
+    def close(self) -> None:
+        """Closes the connection. A node would end one that is not used, because it answers no pings."""
+        if self._peer is not None:
+            self._peer.close()
+            self._peer = None
 
     async def insist(self, **request: Any) -> Any:
         while not (answer := await self.ask(**request))["ok"]:
@@ -54,7 +63,7 @@ def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
     async def main(stack: AsyncExitStack) -> None:
         ports = [str(free_port()) for _ in range(3)]
         seeds = ("--seeds", ",".join(f"127.0.0.1:{port}" for port in ports))
-        disks, nodes, peers = list[SmallDisk](), list[Any](), list[Peer]()
+        disks, nodes = list[SmallDisk](), list[NodeProcess]()
         for number, port in enumerate(ports):
             disks.append(disk := await SmallDisk.make(tmp_path / f"n{number}", "16m"))
             stack.push_async_callback(disk.close)
@@ -62,13 +71,12 @@ def test_the_disks_fill_up_and_are_freed_again(tmp_path: Path) -> None:
             nodes.append(await stack.enter_async_context(started))
         for each in nodes:
             await each.ready()
-            peers.append(peer := await each.connect())
-            stack.callback(peer.close)
-            await peer.greet()
-        writer = Writer(peers)
+        writer = Writer(nodes)
+        stack.callback(writer.close)
         for number in range(60):  # more than a disk holds
             await writer.insist(op="put", key="large", value=bytes(300_000))
             await writer.insist(op="put", key=f"k{number}", value=number)
+        writer.close()
         for disk in disks:
             await shell(disk, "cat /dev/zero > other 2> /dev/null")
         late = asyncio.create_task(writer.insist(op="put", key="late", value=bytes(300_000)))
