@@ -40,7 +40,7 @@ def name_of(path: Path) -> str:
 @pytest.mark.slow
 @for_each("path", SUITE, ids=name_of)
 def test_nothing_of_the_library_is_imported(path: Path) -> None:
-    assert "casty" not in imported(path)
+    assert "casty" not in imported(path) or name_of(path) == "conformance/adapters/casty.py"  # it is under test
 
 
 @for_each("path", [p for p in SUITE if set(p.parts) & set(WITHOUT_PYTEST)], ids=name_of)

@@ -42,7 +42,8 @@ def write_all() -> None:
     os.close(written("temporary", os.O_SYNC, os.open("in", os.O_RDONLY)))
     os.rename("in/temporary", "o-sync")
     os.write(written("o-dsync", os.O_DSYNC), b"er")
-    os.pwritev(written("rwf-dsync"), [b"new"], 0, os.RWF_DSYNC)
+    vector = struct.pack("PN", ctypes.addressof(data := ctypes.create_string_buffer(b"new")), len(data.value))
+    assert libc.pwritev2(written("rwf-dsync"), vector, 1, ctypes.c_long(0), 2) == 3  # not each Python has it
     with mmap.mmap(written("mapped"), 3) as memory:
         memory[:] = b"new"
         memory.flush()
