@@ -40,6 +40,8 @@ MISTAKES = [
     ),
     ("shop:setup", "async def setup(system): open('absent')", 70, "in setup\n"),
     ("shop:setup", "async def setup(system): await system.wait_ready()", 70, "needs a started node"),
+    ("shop:setup", "def setup(system): raise SystemExit(0)", 70, "SystemExit: 0\ncasty node: shop:setup has"),
+    ("shop:setup", "raise SystemExit('no URL')", 70, "SystemExit: no URL\ncasty node: the import"),
 ]
 
 

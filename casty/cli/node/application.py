@@ -37,7 +37,7 @@ class Application(NamedTuple):
         try:
             if inspect.isawaitable(done := self.setup(system)):
                 await done
-        except Exception as error:
+        except (Exception, SystemExit) as error:
             raise ApplicationError(f"{self.name} has failed, so the node does not start") from error
 
 
@@ -48,7 +48,7 @@ def load(name: str) -> Application:
     sys.path.insert(0, os.getcwd())
     try:
         module = import_module(module_name)
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and f"{module_name}.".startswith(f"{error.name}."):
             raise ValueError(f"there is no module {module_name!r} in {os.getcwd()}, or installed") from None
         raise ApplicationError(f"the import of {module_name!r} has failed") from error
