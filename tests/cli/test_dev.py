@@ -51,7 +51,8 @@ def test_a_wrong_application_is_explained(
 ) -> None:
     shop.write_text(SHOP + code)
     assert main(["node", app]) == status
-    assert words in capsys.readouterr().err
+    said = capsys.readouterr().err
+    assert words in said and "importlib" not in said
 
 
 @pytest.mark.parametrize("words", [["shop"], ["shop:setup", "--port", "70000"], ["shop:setup", "--run", ""]])

@@ -6,6 +6,7 @@ import inspect
 import os
 import re
 import sys
+import traceback
 from collections.abc import Callable, Mapping
 from importlib import import_module
 from typing import Any, Final, NamedTuple, cast
@@ -18,6 +19,14 @@ OPTIONS: Final = "casty_options"
 
 class ApplicationError(Exception):
     """The application's own code has raised. The cause has its traceback."""
+
+    def user_traceback(self) -> str:
+        """The traceback of the cause, without the frames that only load and call the application."""
+        shown = traceback.TracebackException.from_exception(self.__cause__ or self)
+        shown.stack[:] = [
+            frame for frame in shown.stack if frame.filename != __file__ and "importlib" not in frame.filename
+        ]
+        return "".join(shown.format())
 
 
 def checked_name(name: str) -> str:

@@ -8,7 +8,6 @@ import json
 import logging
 import os
 import sys
-import traceback
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any
@@ -80,7 +79,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
 
 
 def _report(error: ApplicationError) -> int:
-    complain(f"{''.join(traceback.format_exception(error.__cause__))}casty node: {error}")
+    complain(f"{error.user_traceback()}casty node: {error}")
     return EXIT_APPLICATION
 
 
