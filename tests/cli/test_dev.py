@@ -136,3 +136,12 @@ def test_the_last_command_ends_the_run_with_its_status(shop: Path) -> None:
     with dev("--port=65533", "--http=65533") as run:
         assert "n1 has not started" in run.process.communicate()[0]
         assert run.process.returncode == 1
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_signal_ends_a_node_whose_setup_blocks(kind: str, shop: Path) -> None:
+    """LAUNCH-4."""
+    shop.write_text(f"import os, time\n{kind} setup(system): os.kill(os.getpid(), 15); time.sleep(600)")
+    assert subprocess.run([sys.executable, "-m", "casty", "node", "shop:setup"], timeout=60).returncode == 0

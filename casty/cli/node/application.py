@@ -50,6 +50,12 @@ class Application(NamedTuple):
             raise ApplicationError(f"{self.name} has failed, so the node does not start") from error
 
 
+def is_inside_setup() -> bool:
+    """For a signal handler: whether it has interrupted the application's function, which may block the loop."""
+    frames = traceback.walk_stack(inspect.currentframe())
+    return any(frame.f_code is Application.prepare.__code__ for frame, _ in frames)
+
+
 def load(name: str) -> Application:
     """Imports the module, also from the working directory. Raises ValueError if the name leads to no function
     for one system, and ApplicationError if the import fails."""

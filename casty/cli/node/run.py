@@ -16,7 +16,7 @@ from casty import __version__
 from casty.base.logs import logger_of
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
-from casty.cli.node.application import OPTIONS, Application, ApplicationError, load
+from casty.cli.node.application import OPTIONS, Application, ApplicationError, is_inside_setup, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
@@ -118,9 +118,13 @@ async def _serve(life: Coroutine[Any, Any, None], system: DistributedActorSystem
     told = asyncio.Event()
     loop = asyncio.get_running_loop()
     logger.info("the event loop is that of %s", event_loop.name_of(loop))
-    with signals.heard(
-        lambda: loop.call_soon_threadsafe(told.set)
-    ):  # asyncio's own handler would end the loop before the node
+
+    def hear() -> None:
+        if is_inside_setup():
+            os._exit(0)  # the loop may never run again, and the node has not started
+        loop.call_soon_threadsafe(told.set)
+
+    with signals.heard(hear):  # asyncio's own handler would end the loop before the node
         if settings.exit_on_eof:
             _watch_standard_input(loop, told)
         living = asyncio.create_task(life)
