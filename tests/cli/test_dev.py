@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import signal
 import subprocess
@@ -12,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from casty.cli.arguments import parse
+from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
 from tests.conformance.nodes import marked, strays_of, until
 from tests.support import DOCS
@@ -145,3 +148,23 @@ def test_a_signal_ends_a_node_whose_setup_blocks(kind: str, shop: Path) -> None:
     """LAUNCH-4."""
     shop.write_text(f"import os, time\n{kind} setup(system): os.kill(os.getpid(), 15); time.sleep(600)")
     assert subprocess.run([sys.executable, "-m", "casty", "node", "shop:setup"], timeout=60).returncode == 0
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_dev_reports_a_slow_start(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("casty.cli.dev.cluster.SLOW_START_SECONDS", 0)
+    shop.write_text("import time\ndef setup(system): time.sleep(600)")
+
+    async def first_line() -> str:
+        lines = asyncio.Queue[str]()
+        arguments = parse(["dev", "shop:setup", "--port=0", "--http=0"])
+        cluster = LocalCluster(arguments, shop.parent, lambda _, line: lines.put_nowait(line))
+        starting = asyncio.create_task(cluster.start(cluster.nodes))
+        try:
+            return await asyncio.wait_for(lines.get(), 60)
+        finally:
+            starting.cancel()
+            await cluster.stop()
+
+    assert asyncio.run(first_line()) == "n1 is still starting; check that shop:setup returns"

@@ -21,6 +21,8 @@ from casty.cli.child import Child
 HELP: Final = "type: kill [NODE], stop [NODE], start [NODE], restart [NODE], status or quit"
 READY_SECONDS: Final = 30.0
 """How long a command waits until a node has caught up, or until one leads."""
+SLOW_START_SECONDS: Final = 10.0
+"""A node that has not started by then is reported, because it prints nothing while the application hangs."""
 POLL_SECONDS: Final = 0.1
 
 
@@ -124,6 +126,9 @@ class LocalCluster:
         command += [f"--data-dir={self._folder / node.name}", "--host=127.0.0.1", f"--port={node.port}"]
         command += [f"--http={node.http}", f"--seeds={self.seeds}", f"--log-level={self._arguments.log_level}"]
         node.child = child = await Child.start([*command, "--size=3"], {}, partial(self._show, node.name))
+        await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
+        if not child.ready.done():
+            self._show("dev", f"{node.name} is still starting; check that {self._arguments.app} returns")
         if (ready := await asyncio.shield(child.ready)) is None:
             raise CommandError(f"{node.name} has not started, for the reason above")
         node.port, node.http = (int(ready[name].rpartition(":")[2]) for name in ("listen", "http"))
