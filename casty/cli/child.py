@@ -54,9 +54,13 @@ class Child(asyncio.SubprocessProtocol):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
             await asyncio.wait([self.ended], timeout=STOP_SECONDS)
-            with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises the second one
-                os.killpg(self.pid, signal.SIGKILL)
+            self.kill()
             await asyncio.wait([self.ended])
+
+    def kill(self) -> None:
+        """Kills the process and its group."""
+        with contextlib.suppress(ProcessLookupError, PermissionError):  # macOS raises the second one
+            os.killpg(self.pid, signal.SIGKILL)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.SubprocessTransport)

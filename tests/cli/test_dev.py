@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from casty.cli.arguments import parse
+from casty.cli.child import STOP_SECONDS
 from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
 from tests.conformance.nodes import marked, strays_of, until
@@ -168,3 +169,18 @@ def test_dev_reports_a_slow_start(shop: Path, monkeypatch: pytest.MonkeyPatch) -
             await cluster.stop()
 
     assert asyncio.run(first_line()) == "n1 is still starting; check that shop:setup returns"
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> None:
+    shop.with_name("stay.py").write_text(
+        "import os, signal, time\n"
+        "signal.signal(15, lambda *_: os.write(1, b'not now\\n'))\n"
+        "os.write(1, b'working\\n'); time.sleep(600)"
+    )
+    with dev("--run", "python stay.py") as run:
+        for line in ("working", "not now"):
+            run.say("", line)
+            run.process.send_signal(signal.SIGINT)
+        assert run.process.wait(STOP_SECONDS - 1) == 0

@@ -75,11 +75,20 @@ class _Run:
         if self._status is not None and not self._status.done():
             self._status.set_result(status)
 
+    def _interrupt(self) -> None:
+        """The first Ctrl-C ends the run in order. One during that end kills all processes."""
+        if self._is_ending:
+            for child in (*self._children, *(node.child for node in self._cluster.nodes)):
+                if child is not None and not child.ended.done():
+                    child.kill()
+        self._finish(0)
+
     async def main(self, commands: list[list[str]]) -> int:
         loop = asyncio.get_running_loop()
         status: asyncio.Future[int] = loop.create_future()
         self._status = status
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        loop.add_signal_handler(signal.SIGINT, self._interrupt)
+        for number in (signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, self._finish, 0)
         work = asyncio.create_task(self._work(commands))
         work.add_done_callback(lambda _: self._finish(EXIT_REFUSED))
