@@ -59,7 +59,15 @@ def test_a_wrong_application_is_explained(
     assert words in said and "importlib" not in said
 
 
-@pytest.mark.parametrize("words", [["shop"], ["shop:setup", "--port", "70000"], ["shop:setup", "--run", ""]])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["shop"],
+        ["shop:setup", "--port", "70000"],
+        ["shop:setup", "--run", ""],
+        ["shop:setup", "--run", "A=1 env"],
+    ],
+)
 def test_wrong_arguments_of_dev_start_nothing(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["dev", *words]) == 64
     assert capsys.readouterr().err.startswith("casty dev: ")

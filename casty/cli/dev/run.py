@@ -8,6 +8,7 @@ import contextlib
 import os
 import re
 import shlex
+import shutil
 import signal
 import sys
 import tempfile
@@ -52,6 +53,8 @@ def _words(text: str) -> list[str]:
         raise ValueError("--run needs a command")
     beside = Path(sys.executable).parent / words[0]
     first = sys.executable if words[0] == "python" else str(beside) if beside.is_file() else words[0]
+    if shutil.which(first) is None:
+        raise ValueError(f"--run finds no program {words[0]!r}; for variables or pipes, use sh -c '...'")
     return [first, *words[1:]]
 
 
