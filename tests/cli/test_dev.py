@@ -192,3 +192,12 @@ def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> Non
             run.say("", line)
             run.process.send_signal(signal.SIGINT)
         assert run.process.wait(STOP_SECONDS - 1) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_dev_names_the_variables_that_its_nodes_inherit(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CF_TLS_CERT", "n1.pem")
+    monkeypatch.setenv("CF_SEEDS", "10.0.0.1:8001")
+    with dev() as run:
+        run.say("", "from your environment: CF_TLS_CERT\n", "n1 has not started")

@@ -23,9 +23,12 @@ from casty.cli.child import Child
 from casty.cli.dev.cluster import HELP, CommandError, LocalCluster
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import checked_name
+from casty.cli.node.settings import Settings
 from casty_console import complain, is_coloured
 
 COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
+_OWN_SETTINGS: Final = {"app", "node_id", "data_dir", "host", "port", "http", "seeds", "n", "exit_on_eof"}
+"""`casty dev` gives these to each node, so their variables have no effect."""
 _DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
 
 
@@ -108,6 +111,11 @@ class _Run:
 
     async def _work(self, commands: list[list[str]]) -> None:
         cluster = self._cluster
+        variables = (
+            f"CF_{name.upper()}" for name in {"config", *Settings.__dataclass_fields__} - _OWN_SETTINGS
+        )
+        if inherited := sorted(filter(os.environ.get, variables)):
+            self._show("dev", f"the nodes take settings from your environment: {', '.join(inherited)}")
         try:
             await cluster.start(cluster.nodes)
             leader = await cluster.leader()
