@@ -327,7 +327,8 @@ class Connections:
         if connection.hello is None:
             self._dialler.was_useless(place.address, connection.peer_host)
         if connection.hello is None and not connection.has_failed:
-            hint = "trusts this client's certificate" if self._tls else "is a node, and does not use TLS"
+            plain = "is a node; if it uses TLS, this client needs a certificate"
+            hint = "trusts this client's certificate" if self._tls else plain
             self._note_trouble(place, f"{place.address} closes the connection: check that it {hint}", False)
         if connection is self.leader:
             self.leader = None

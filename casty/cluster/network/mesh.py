@@ -601,7 +601,7 @@ class Mesh:
         if self.certificates is not None:
             hint = f"check that it trusts this node's certificate. {connection.cause or ''}".rstrip()
         else:
-            hint = "check that a node listens there, and that it does not use TLS"
+            hint = "check that a node listens there; if it uses TLS, this side needs a certificate"
         text = f"{dial.address} closes the connection without a hello: {hint}"
         self.refusals.trouble(dial.address, text)
         self._log.warning(text, key=("dial", dial.address), on_change=True, peer=connection.peer)

@@ -172,7 +172,7 @@ async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
         async with node(secured, node_id="other") as other:
             await until(lambda: other._parts.mesh.refusals.troubles())
             with pytest.raises(
-                TimeoutError, match=r"closes the connection without a hello: .* does not use TLS"
+                TimeoutError, match=r"closes the connection without a hello: .* needs a certificate"
             ):
                 await other.wait_ready(0.01)
     for words in ("the TLS handshake of 127.0.0.1 fails", "it uses TLS, and this node does not"):
