@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
-from typing import Any
+import math
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
 
 from casty.base.futures import fail, resolve
+from casty.base.logs import logger_of
 from casty.client.connections import Connections
 from casty.cluster.network.connection import Connection
 from casty.cluster.network.tls import TLS
@@ -19,6 +21,11 @@ from casty.cluster.services.leader import Leader
 from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.messages import AskResponse, Responses, Undecodable
+
+logger = logger_of(__name__)
+
+SILENT_SECONDS: Final = 10.0
+"""A call without a timeout waits so long for a leader before it warns. An election takes less."""
 
 
 class ClientLeader(Leader):
@@ -39,6 +46,26 @@ class ClientLeader(Leader):
         if connection is None or not connection.is_open:
             raise NotExecutedError(self.connections.explain())
         return connection
+
+    async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
+        """See `Leader.retry`. Without a limit no error says why there is no leader, so a warning does."""
+        if seconds is not None:
+            return await super().retry(attempt, seconds)
+        now = self._endpoint.loop.time
+        warns_at: float | None = None
+
+        def watched() -> Awaitable[T]:
+            nonlocal warns_at
+            if self.connections.leader is not None:
+                warns_at = None
+            elif warns_at is None:
+                warns_at = now() + SILENT_SECONDS
+            elif now() >= warns_at:
+                warns_at = math.inf
+                logger.warning("a call still waits for a leader: %s", self.connections.explain())
+            return attempt()
+
+        return await super().retry(watched, None)
 
     def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
         return self.ask_on(self.connection(), actor, message, None)

@@ -123,6 +123,18 @@ async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedAc
             await client.execute(1, to="total")
 
 
+async def test_a_lease_warns_once_while_it_finds_no_leader(
+    cluster: Cluster, system: DistributedActorSystem, caplog: pytest.LogCaptureFixture
+) -> None:
+    wrong = seeds_of(cluster)["n1"].replace(":4000", ":1")
+    async with casty.connect([wrong]) as client:
+        with pytest.raises(TimeoutError):
+            async with client.lease("crawler", timeout=30):
+                pytest.fail("no member has granted it")
+    [warning] = [each for each in caplog.records if "still waits" in each.getMessage()]
+    assert warning.levelname == "WARNING" and wrong in warning.getMessage()
+
+
 async def test_another_cluster_at_a_seed_gets_no_command(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
