@@ -12,8 +12,10 @@ from conformance.history.checker import Verdict
 from conformance.history.operation import Operation
 from conformance.trace.record import Marked, Record
 
-BEGINS = {"fault": "heal", "kill": "ready", "pause": "resume", "exit": "ready"}
-BEGINS |= {"killed": "start", "power cut": "start"}  # a node of a store never says that it is ready
+BEGINS = {
+    "fault": "heal", "kill": "ready", "pause": "resume", "exit": "ready",
+    "killed": "start", "power cut": "start",  # a node of a store never says that it is ready
+}  # fmt: skip
 """Marks that begin a fault, each with the mark that ends it."""
 OTHERS = ("start", "reset", "cut", "half-close", "release", "terminate", "note")
 """Marks without a duration that are shown as well."""
