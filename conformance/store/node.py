@@ -25,11 +25,17 @@ LOG_BYTES_MAX: Final = 8 << 20
 
 
 async def limit_logs(logs: Sequence[Path]) -> None:
-    """Until it is cancelled, keeps only the end of each log that has become too long. Its writers append."""
+    """Until it is cancelled, keeps only the end of each log that has become too long. Its writers append.
+
+    What is written during a cut is lost. So the cut waits for a pause, unless the log is four times too long.
+    """
+    sizes: dict[Path, int] = {}
     while True:
         for log in logs:
             with contextlib.suppress(FileNotFoundError), log.open("r+b") as file:
-                if (size := file.seek(0, os.SEEK_END)) > LOG_BYTES_MAX:
+                before, size = sizes.get(log), file.seek(0, os.SEEK_END)
+                sizes[log] = size
+                if size > (LOG_BYTES_MAX if size == before else 4 * LOG_BYTES_MAX):
                     end = os.pread(file.fileno(), LOG_BYTES_MAX // 2, size - LOG_BYTES_MAX // 2)
                     file.truncate(0)
                     os.pwrite(file.fileno(), b"[the suite has removed earlier output]\n" + end, 0)

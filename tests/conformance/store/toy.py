@@ -90,7 +90,7 @@ def node() -> None:
     if "background" in FAULTS and os.fork():
         return
     if "talkative" in FAULTS:
-        sys.stderr.write("a line of the log\n" * 1_000_000)
+        sys.stderr.write("a line of the log\n" * 500_000)
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
