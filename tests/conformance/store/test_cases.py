@@ -38,6 +38,7 @@ OUTCOMES: Final = [
     ("V-06", "no-log", State.FAIL, "-- n1 killed"),
     ("V-07", "no-fsync", State.FAIL, "-- n1 power cut"),
     ("V-08", "no-fsync", State.FAIL, "syncs of files in the data directories: n1 0"),
+    ("V-05", "stale-lock", State.FAIL, "wanted each node to serve again"),
     ("V-08", "unsynced-id", State.NONSTRICT, "n1 has ended with status 1"),
     ("V-08", "no-cas", State.PASS, "acknowledged writes"),
     ("V-02", "no-cas", State.UNSUPPORTED, "not declared: cas"),
@@ -55,6 +56,13 @@ OUTCOMES: Final = [
 ]
 
 
+RULES: Final = {
+    "no-node": "ADAPTER-1", "crash": "ADAPTER-2", "says-failed": "ADAPTER-3",
+    "no-log": "DICT-1", "stale-lock": "DICT-2", "unsynced-id": "DICT-3",
+}  # fmt: skip
+"""One fault for each rule of spec/store.md."""
+
+
 def settings_for(fault: str, out: Path) -> Settings:
     caps = frozenset({"cas"} if fault != "no-cas" else ())
     return Settings(command=(*TOY, fault), caps=caps, out=out, scale=0.5, expected_failures={})
@@ -65,7 +73,9 @@ def test_the_outcome_names_the_fault(id: str, fault: str, state: State, words: s
     outcome = run_case(load()[id], settings_for(fault, tmp_path))
     text = failure(load()[id], outcome, width=10_000)
     assert outcome.state is state and words in text, text
-    if state is State.FAIL:
+    if rule := RULES.get(fault):
+        assert outcome.rules == [rule] or f"breaks {rule} " in outcome.reason, text
+    if state is State.FAIL and fault != "stale-lock":  # its history is linearizable
         assert {"timeline.html", "history.json"} <= {path.name for path in Path(outcome.artifacts).iterdir()}
 
 

@@ -91,6 +91,8 @@ def node() -> None:
         return
     if "talkative" in FAULTS:
         sys.stderr.write("a line of the log\n" * 500_000)
+    if "stale-lock" in FAULTS and HOSTS.endswith(HOST):
+        Path(DATA, "lock").touch(exist_ok=False)
     if "no-node" in FAULTS:
         sys.exit("the port is missing")
     with contextlib.suppress(FileNotFoundError):
