@@ -132,6 +132,15 @@ HELLO = Group(
             "The sender is shutting down",
             "PEER-17",
         ),
+        valid(
+            "PEERS-REPORT",
+            4,
+            "n1",
+            fields(peers=array(), clock=uint(1_800_000_000_000), room=uint(5 << 30)),
+            "A report: the sender's clock, and 5 GiB of room on its disk",
+            "PEER-21",
+            "REQUEST-9",
+        ),
         valid("PEERS-NONE", 4, "n1", fields(peers=array()), "No other node is known", "PEER-1"),
         valid(
             "PEERS-TWO",
