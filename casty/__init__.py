@@ -26,10 +26,8 @@ if TYPE_CHECKING:
     )
     from casty.client.blocking import BlockingClient, BlockingRef, BlockingReplicatedRef, connect_blocking
     from casty.client.client import Client, connect
-    from casty.cluster.network.tls import TLS
-    from casty.cluster.raft_host.probe import NodeHealth
-    from casty.cluster.services.admin import Member
-    from casty.cluster.services.events import (
+    from casty.cluster.admin import Member
+    from casty.cluster.events import (
         ClusterEvent,
         LeaderChanged,
         MembersChanged,
@@ -38,11 +36,9 @@ if TYPE_CHECKING:
         NodeUp,
         ReadinessChanged,
     )
-    from casty.cluster.services.leases import Lease
+    from casty.cluster.probe import NodeHealth
     from casty.cluster.system import DistributedActorSystem
     from casty.dead_letters import DeadLetter
-    from casty.entities.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
-    from casty.entities.table import Table
     from casty.errors import (
         ActorFailedError,
         ActorNotFoundError,
@@ -74,7 +70,11 @@ if TYPE_CHECKING:
         UnknownTypeError,
         UnusableStoreError,
     )
-    from casty.replication.machines import DiskStateMachine, LogPosition, StateMachine
+    from casty.log.machines import DiskStateMachine, LogPosition, StateMachine
+    from casty.network.tls import TLS
+    from casty.replicated.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
+    from casty.replicated.leases import Lease
+    from casty.replicated.table import Table
     from casty.system import ActorSystem
 
 __version__: str
@@ -162,13 +162,13 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "actor",
         "dead_letters",
         "system",
-        "replication.machines",
-        "entities.actor",
-        "entities.table",
-        "cluster.network.tls",
-        "cluster.services.events",
-        "cluster.services.admin",
-        "cluster.services.leases",
+        "log.machines",
+        "replicated.actor",
+        "replicated.table",
+        "network.tls",
+        "cluster.events",
+        "cluster.admin",
+        "replicated.leases",
         "cluster.system",
         "client.client",
         "client.blocking",

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, cast
 
 from casty.base.arguments import shown_value
 from casty.base.histogram import Histogram
-from casty.cluster.monitoring.exposition import BaseCollector, families
-from casty.cluster.monitoring.metrics import METRICS, Sample, measure, of_actors, of_node
 from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.monitoring.exposition import BaseCollector, families
+from casty.monitoring.metrics import METRICS, Sample, measure, of_actors, of_node
 from casty.runtime.host import running_loop
 from casty.system import ActorSystem, registry_of
 

@@ -34,7 +34,7 @@ from casty.runtime.local_ref import LocalRef
 from casty.runtime.message_types import class_name
 from casty.runtime.registry import Registry, check_name
 from casty.runtime.tracing import tracing_of
-from casty.wire.types import ADVICE_ON_SCRIPTS
+from casty.values.types import ADVICE_ON_SCRIPTS
 
 if TYPE_CHECKING:
     from casty.cluster.system import DistributedActorSystem
@@ -260,7 +260,7 @@ class ActorSystem(Spawner):
     def _copy(self, message: Any) -> Any:
         """A copy of the message, as if it had been encoded and decoded."""
         # Imported here, because only tests copy messages.
-        from casty.wire.value_codec import copy_value
+        from casty.values.value_codec import copy_value
 
         return copy_value(message, keep=ActorRef)
 

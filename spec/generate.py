@@ -26,7 +26,7 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
     root = spec.parent
     source = protocol.load(spec / "protocol.toml")
     semantics.check(source)
-    yield root / "casty" / "wire" / "_protocol.py", constants.protocol_module(source)
+    yield root / "casty" / "base" / "_protocol.py", constants.protocol_module(source)
     yield root / "conformance" / "_protocol.py", constants.suite_module(source)
     yield root / "conformance" / "_rules.py", constants.rules_module(source)
     script = root / "tools" / "wire_dump" / "casty.lua"

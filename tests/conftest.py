@@ -18,7 +18,13 @@ from tests.support import run
 pytest_plugins = ["tests.support.skips"]
 
 STEADY = (
+    "base",
+    "network",
+    "remote",
+    "log",
+    "replicated",
     "cluster",
+    "monitoring",
     "cli",
     "client/test_tls.py",
     "project/test_docs.py",

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parent.parent
 
 PACKAGE_DATA = (
     "casty/py.typed",
-    "casty/cluster/monitoring/page.html",
+    "casty/monitoring/page.html",
     "casty/spec/protocol.toml",
     "casty/spec/schemas/casty.cddl",
     "conformance/certificates/authority.pem",

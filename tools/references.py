@@ -17,7 +17,7 @@ import wire_dump.arguments
 from casty import ActorSystem, CastyError, DistributedActorSystem, connect
 from casty.cli.node.settings import Settings
 from casty.client.client import ClientParts
-from casty.cluster.monitoring.metrics import METRICS
+from casty.monitoring.metrics import METRICS
 from casty_console import complain, program
 
 FOLDER = Path(__file__).resolve().parent.parent / "casty" / "docs" / "reference"

@@ -26,14 +26,14 @@ from weakref import WeakSet
 
 from casty.actor import Actor, ActorRef, Receiver, Request
 from casty.client.client import Client, ClientOptions, parts_of
-from casty.cluster.node.options import EVERY_MEMBER
-from casty.cluster.services.leases import Lease
-from casty.entities.actor import ReplicatedActor, ReplicatedRef
 from casty.errors import LeaseLostError, SystemStoppedError
+from casty.network.options import EVERY_MEMBER
+from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.leases import Lease
 
 if TYPE_CHECKING:
     from casty.actor import Question
-    from casty.entities.actor import QueryOf
+    from casty.replicated.actor import QueryOf
 
 CLOSE_SECONDS: Final = 5.0
 """How long `close` and the exit of the interpreter wait at most."""

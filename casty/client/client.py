@@ -23,27 +23,27 @@ from casty.base.arguments import (
 from casty.client.leader import ClientLeader
 from casty.client.refs import RelayClient, RelayedRef
 from casty.cluster.arguments import checked_duration, checked_keys, checked_tls, own_machine, own_name
-from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import Address, parse_address
-from casty.cluster.node.endpoint import Endpoint, Identity
-from casty.cluster.node.node import to_the_end
-from casty.cluster.node.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.cluster.parts import ref_parts
-from casty.cluster.replicas.reads import LeaderReads
-from casty.cluster.replicas.refs import ReplicaClient
-from casty.cluster.services.leases import Lease, LeaseClient
-from casty.cluster.services.log_client import LogClient
 from casty.dead_letters import DeadLetter, DeadLetters
-from casty.entities.actor import ReplicatedActor, ReplicatedRef
 from casty.errors import SerializationError, SystemStoppedError
+from casty.network.address import Address, parse_address
+from casty.network.endpoint import Endpoint, Identity
+from casty.network.node import to_the_end
+from casty.network.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
+from casty.network.tls import TLS
 from casty.raft.types import StoreId
+from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.leases import Lease, LeaseClient
+from casty.replicated.log_client import LogClient
+from casty.replicated.reads import LeaderReads
+from casty.replicated.refs import ReplicaClient
 from casty.runtime.host import running_loop
 from casty.runtime.message_types import message_hint
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec
 
 
 class ClientOptions(TypedDict, total=False):

@@ -18,29 +18,29 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from casty.base import _protocol as p
 from casty.base import platform
+from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.cluster.network.address_book import Dial
-from casty.cluster.network.connection import LINGER_SECONDS, Connection
-from casty.cluster.network.dialler import Dialler, failure_of, hand_over
-from casty.cluster.network.handshake import (
+from casty.base.timer import Timer
+from casty.errors import HandshakeError, ProtocolError
+from casty.network.address import Address, parse_address
+from casty.network.address_book import Dial
+from casty.network.affiliation import Affiliation
+from casty.network.connection import LINGER_SECONDS, Connection
+from casty.network.dialler import Dialler, failure_of, hand_over
+from casty.network.endpoint import Endpoint
+from casty.network.handshake import (
     DECIDED,
     check_certificate,
     check_hello,
     cluster_mismatch,
     shown_error,
 )
-from casty.cluster.network.routes import address_of
-from casty.cluster.network.tls import TLS, Certificates
-from casty.cluster.node.address import Address, parse_address
-from casty.cluster.node.endpoint import Endpoint
-from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.node.options import FRAME_BYTES_MAX
-from casty.cluster.node.timer import Timer
-from casty.cluster.raft_host.affiliation import Affiliation
-from casty.errors import HandshakeError, ProtocolError
+from casty.network.options import FRAME_BYTES_MAX
+from casty.network.routes import address_of
+from casty.network.tls import TLS, Certificates
 from casty.raft.types import NodeId
-from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import AskResponse, ErrorFrame, Hello, Peers, Ping, Responses
 

@@ -9,17 +9,17 @@ from typing import Any, Final
 
 from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
+from casty.base.open_requests import OpenRequests
 from casty.client.connections import Connections
-from casty.cluster.network.connection import Connection
-from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import Address
-from casty.cluster.node.endpoint import Endpoint
-from casty.cluster.node.open_requests import OpenRequests
-from casty.cluster.remote.ask_errors import error_of
-from casty.cluster.services.batches import RequestSender, check_frame
-from casty.cluster.services.leader import Leader
 from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
+from casty.log.leader_route import Leader
+from casty.network.address import Address
+from casty.network.connection import Connection
+from casty.network.endpoint import Endpoint
+from casty.network.tls import TLS
 from casty.raft.types import ClusterId, NodeId
+from casty.remote.ask_errors import error_of
+from casty.replicated.batches import RequestSender, check_frame
 from casty.wire.messages import AskResponse, Responses, Undecodable
 
 logger = logger_of(__name__)

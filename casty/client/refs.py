@@ -11,16 +11,8 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from casty.actor import ActorRef, Operation, Terminated
+from casty.base.deadlines import OverdueError
 from casty.client.leader import ClientLeader
-from casty.cluster.network.connection import Connection
-from casty.cluster.node.deadlines import OverdueError
-from casty.cluster.node.endpoint import Endpoint
-from casty.cluster.raft_host.proposals import check_size
-from casty.cluster.remote.ask_errors import error_of, named
-from casty.cluster.remote.relay import OVERDUE, UNREACHABLE, Relayed
-from casty.cluster.remote.watches import ACTOR
-from casty.cluster.services.sends import SEND_SECONDS, End, Sends
-from casty.entities.executor import encode_context
 from casty.errors import (
     ActorNotFoundError,
     ActorStoppedError,
@@ -30,6 +22,14 @@ from casty.errors import (
     ResultLostError,
     SerializationError,
 )
+from casty.log.proposals import check_size
+from casty.network.connection import Connection
+from casty.network.endpoint import Endpoint
+from casty.remote.ask_errors import error_of, named
+from casty.remote.relay import OVERDUE, UNREACHABLE, Relayed
+from casty.remote.watches import ACTOR
+from casty.replicated.executor import encode_context
+from casty.replicated.sends import SEND_SECONDS, End, Sends
 from casty.wire.messages import AskResponse
 
 WATCH_SECONDS = 60.0

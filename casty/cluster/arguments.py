@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import cast
 
 from casty.base.arguments import checked_seconds, checked_text, shown_value
-from casty.cluster.network.tls import TLS
+from casty.network.tls import TLS
 from casty.runtime.registry import check_name
 
 DURATION_MIN = 0.1

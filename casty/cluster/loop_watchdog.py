@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 
 from casty.base import platform
 from casty.base.histogram import Histogram
+from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.cluster.node.limited_logger import LimitedLogger
-from casty.cluster.raft_host.applier import Applier
+from casty.log.applier import Applier
 from casty.runtime.cell import Cell
 from casty.runtime.tracing import TracedActor
 

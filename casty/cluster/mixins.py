@@ -24,17 +24,17 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
+from casty.cluster.admin import Member, members_of
 from casty.cluster.arguments import checked_duration, checked_keys, own_machine, own_name
-from casty.cluster.node.address import Address
-from casty.cluster.node.options import checked_node_id
+from casty.cluster.events import ClusterEvent
 from casty.cluster.parts import Parts
-from casty.cluster.services.admin import Member, members_of
-from casty.cluster.services.events import ClusterEvent
-from casty.cluster.services.leases import Lease
-from casty.entities.actor import ReplicatedActor, ReplicatedRef
+from casty.log.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
+from casty.network.address import Address
+from casty.network.options import checked_node_id
 from casty.raft.events import Role
 from casty.raft.types import Index, NodeId
-from casty.replication.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
+from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.leases import Lease
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
 from casty.system import ActorSystem, check_class

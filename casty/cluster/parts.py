@@ -9,44 +9,14 @@ from collections.abc import Callable
 from typing import Any
 
 from casty.actor import Actor, ActorRef
+from casty.base import _protocol as p
 from casty.base import platform
 from casty.base.histogram import Histogram
+from casty.cluster.admin import ACTOR, LeaderCalls, Operations
+from casty.cluster.events import Events
 from casty.cluster.loop_watchdog import LoopWatchdog
-from casty.cluster.network.mesh import Mesh
-from casty.cluster.network.roles import is_open
-from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import Address
-from casty.cluster.node.node import Node
-from casty.cluster.node.options import (
-    EVERY_MEMBER,
-    NodeOptions,
-    default_node_id,
-)
-from casty.cluster.raft_host.host import RaftHost
-from casty.cluster.raft_host.probe import Probe
-from casty.cluster.remote.groups import RemoteGroups
-from casty.cluster.remote.messaging import RemoteMessaging
-from casty.cluster.remote.relay import Relay
-from casty.cluster.remote.service import ActorService
-from casty.cluster.remote.spawning import Spawning
-from casty.cluster.remote.watches import ACTOR as ACTORS_ACTOR
-from casty.cluster.replicas.reads import Reads
-from casty.cluster.replicas.refs import Proxy, ReplicaClient
-from casty.cluster.replicas.replicas import Replicas
-from casty.cluster.replicas.service import ReplicaService
-from casty.cluster.services.admin import ACTOR, LeaderCalls, Operations
-from casty.cluster.services.batches import RequestHandler, RequestSender
-from casty.cluster.services.events import Events
-from casty.cluster.services.leader import NodeLeader
-from casty.cluster.services.leases import NodeLeases
-from casty.cluster.services.log_client import NodeLogClient
-from casty.cluster.services.log_service import ACTOR as LOG_ACTOR
-from casty.cluster.services.log_service import LogService
-from casty.cluster.services.read_barriers import ReadBarriers
-from casty.cluster.services.singletons import Singletons
-from casty.entities.actor import ReplicatedRef
-from casty.entities.executor import Executor, StateTypes
-from casty.entities.transaction import OutboxRef, current
+from casty.cluster.probe import Probe
+from casty.cluster.singletons import Singletons
 from casty.errors import (
     CommitUncertainError,
     NotExecutedError,
@@ -54,13 +24,43 @@ from casty.errors import (
     StorageError,
     SystemStoppedError,
 )
+from casty.log.host import RaftHost
+from casty.log.leader_route import NodeLeader
+from casty.log.log_service import ACTOR as LOG_ACTOR
+from casty.log.log_service import LogService
+from casty.log.read_barriers import ReadBarriers
+from casty.log.requests import REPLICAS
+from casty.network.address import Address
+from casty.network.mesh import Mesh
+from casty.network.node import Node
+from casty.network.options import (
+    EVERY_MEMBER,
+    NodeOptions,
+    default_node_id,
+)
+from casty.network.roles import is_open
+from casty.network.tls import TLS
 from casty.raft.types import NodeId
-from casty.replication.requests import REPLICAS
+from casty.remote.groups import RemoteGroups
+from casty.remote.messaging import RemoteMessaging
+from casty.remote.relay import Relay
+from casty.remote.service import ActorService
+from casty.remote.spawning import Spawning
+from casty.remote.watches import ACTOR as ACTORS_ACTOR
+from casty.replicated.actor import ReplicatedRef
+from casty.replicated.batches import RequestHandler, RequestSender
+from casty.replicated.executor import Executor, StateTypes
+from casty.replicated.leases import NodeLeases
+from casty.replicated.log_client import NodeLogClient
+from casty.replicated.reads import Reads
+from casty.replicated.refs import Proxy, ReplicaClient
+from casty.replicated.replicas import Replicas
+from casty.replicated.service import ReplicaService
+from casty.replicated.transaction import OutboxRef, current
 from casty.runtime.registry import Registry
-from casty.wire import _protocol as p
+from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
-from casty.wire.types import CommonTypes, TypeRegistry
-from casty.wire.value_codec import ValueCodec
 
 LEAVE_SECONDS = 1.0
 """How long a shutdown waits until the other nodes know of it, if this node has members of groups."""

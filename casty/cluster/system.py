@@ -10,6 +10,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, get_origin
 
+from casty.base import _protocol as p
 from casty.base import platform
 from casty.base.arguments import checked_text, checked_texts
 from casty.base.exceptions import for_log
@@ -25,21 +26,20 @@ from casty.cluster.mixins import (
     PersistenceMixin,
     SnapshotMixin,
 )
-from casty.cluster.monitoring.http import HttpPort, http_address
-from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import Address, parse_address
-from casty.cluster.node.node import CancelScope, to_the_end
-from casty.cluster.node.options import (
+from casty.cluster.parts import Parts
+from casty.cluster.probe import NodeHealth
+from casty.errors import StorageError, SystemStoppedError
+from casty.log.snapshotter import SNAPSHOT_ENTRIES
+from casty.monitoring.http import HttpPort, http_address
+from casty.network.address import Address, parse_address
+from casty.network.node import CancelScope, to_the_end
+from casty.network.options import (
     NodeOptions,
     listen_address,
 )
-from casty.cluster.parts import Parts
-from casty.cluster.raft_host.probe import NodeHealth
-from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
-from casty.errors import StorageError, SystemStoppedError
+from casty.network.tls import TLS
 from casty.runtime.message_types import message_hint
-from casty.wire import _protocol as p
-from casty.wire.types import TypeRegistry
+from casty.values.types import TypeRegistry
 
 logger = logger_of(__name__)
 

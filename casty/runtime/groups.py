@@ -1,6 +1,6 @@
 """`Groups`: the groups of one system, and which of its actors have joined them.
 
-A node of a cluster adds the members on other nodes (`casty.cluster.remote.groups`).
+A node of a cluster adds the members on other nodes (`casty.remote.groups`).
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 from casty.actor import ActorRef, Group
 from casty.base import platform
+from casty.base._protocol import GROUP_MEMBERS_MAX
 from casty.base.arguments import checked_count, checked_timeout, shown_value
 from casty.base.containers import OrderedSet
 from casty.errors import ActorNotFoundError, SystemStoppedError
@@ -21,7 +22,6 @@ from casty.runtime.cell import Cell
 from casty.runtime.deadlocks import Subtask, waiting_for
 from casty.runtime.host import Host
 from casty.runtime.local_ref import LocalRef
-from casty.wire._protocol import GROUP_MEMBERS_MAX
 
 MEMBERS_MAX: Final = GROUP_MEMBERS_MAX
 """The most members of a group on one node (spec limit group_members_max)."""

@@ -10,7 +10,7 @@ import typing
 from typing import Any, ForwardRef, Literal, NewType, TypeAliasType, TypeVar
 
 from casty.actor import Actor, Receiver
-from casty.wire.types import wire_name
+from casty.values.types import wire_name
 
 type Types = tuple[type, ...]
 

@@ -12,15 +12,15 @@ from typing import Final
 from casty.base.sorted_map import SortedMap
 from casty.base.text import printable
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.entities.executor import Executor
-from casty.entities.transaction import UnreadableError
 from casty.errors import ActorStartError, SerializationError
-from casty.replication import layout
-from casty.replication.layout import ACTORS, DEAD, OUTBOX, TIMERS, Channel, Letter
-from casty.replication.machines import RETIRED, StateMachines
-from casty.replication.requests import REPLICAS
-from casty.replication.runs import ActorStore
-from casty.replication.snapshot_data import read_chunks, read_contents
+from casty.log.machines import RETIRED, StateMachines
+from casty.log.requests import REPLICAS
+from casty.log.snapshot_data import read_chunks, read_contents
+from casty.replicated import layout
+from casty.replicated.executor import Executor
+from casty.replicated.layout import ACTORS, DEAD, OUTBOX, TIMERS, Channel, Letter
+from casty.replicated.store import ActorStore
+from casty.replicated.transaction import UnreadableError
 from casty.storage import snapshots
 from casty.testing.cluster import Setup
 from casty.testing.virtual_time import ADDRESS, run

@@ -19,8 +19,8 @@ from casty.errors import (
     OverloadedError,
     SystemStoppedError,
 )
-from casty.replication.lease_table import LEASES
-from casty.replication.snapshot_data import read_contents
+from casty.log.snapshot_data import read_contents
+from casty.replicated.lease_table import LEASES
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.recorder import Recorder
 from casty.testing.sim.computers import TraceHandler

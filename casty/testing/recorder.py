@@ -8,9 +8,9 @@ from typing import Any, cast
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
-from casty.replication.requests import REPLICAS, ClientRequest
-from casty.replication.runs import Run
-from casty.replication.sessions import Applied, Done
+from casty.log.requests import REPLICAS, ClientRequest
+from casty.replicated.sessions import Applied, Done
+from casty.replicated.store import Run
 from casty.testing.history import Call, History
 
 

@@ -11,8 +11,8 @@ from collections.abc import Buffer
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
+from casty.base._protocol import FRAME_BYTES_MAX, TYPE_NAMES
 from casty.errors import MessageTooLargeError, ProtocolError
-from casty.wire._protocol import FRAME_BYTES_MAX, TYPE_NAMES
 
 _HEAD: Final = Struct("!BH")
 _LENGTH: Final = Struct("!I")

@@ -8,27 +8,26 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple, assert_never
 
+from casty.base import _protocol as p
+from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.base.text import packable, shown
 from casty.errors import ProtocolError, SerializationError
 from casty.raft.messages import Message as RaftMessage
 from casty.raft.types import Boot, ClusterId, NodeId, StoreId
-from casty.wire import _protocol as p
+from casty.values.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map
+from casty.values.value_codec import ValueCodec
 from casty.wire.frames import Frame, encode_frame
-from casty.wire.packing import is_array, is_map, is_packed_map, pack, packed_field, split_map
 from casty.wire.raft_codec import decode_raft, encode_raft
 from casty.wire.schema import (
-    NODE_ID_FORM,
     U64_MAX,
     Shape,
     acceptor,
     bad_payload,
     check_whole,
-    is_node_id,
     is_u64,
     mistyped,
     unpacked,
 )
-from casty.wire.value_codec import ValueCodec
 
 NODE_NAMED = frozenset(
     {

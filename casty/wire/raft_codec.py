@@ -12,6 +12,8 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import Any, Final, assert_never
 
+from casty.base import _protocol as p
+from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.base.text import shown
 from casty.errors import ProtocolError
 from casty.raft.configuration import decode_configuration, encode_configuration
@@ -28,16 +30,13 @@ from casty.raft.messages import (
     VoteResponse,
 )
 from casty.raft.types import Configuration, Entry, EntryKind, Members, NodeId, ServerId, StoreId, Term
-from casty.wire import _protocol as p
-from casty.wire.packing import is_array, is_map, pack
+from casty.values.packing import is_array, is_map, pack
 from casty.wire.schema import (
-    NODE_ID_FORM,
     Shape,
     acceptor,
     bad_payload,
     check_depth,
     check_whole,
-    is_node_id,
     mistyped,
 )
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
+from casty.base import _protocol as p
+from casty.base._protocol import Field
 from casty.base.text import shown
 from casty.errors import ProtocolError
-from casty.wire import _protocol as p
-from casty.wire._protocol import Field
-from casty.wire.packing import NestingError, broken_rule, check_msgpack, check_value, is_map, unpack
+from casty.values.packing import NestingError, broken_rule, check_msgpack, check_value, is_map, unpack
 
 _ABSENT: Final = object()
 _SMALL_MAX: Final = (1 << 32) - 1
@@ -123,16 +122,6 @@ def acceptor(field: Field) -> Callable[[Any], bool]:
         choices = frozenset(field.choices)
         return lambda value: type(value) is str and value in choices
     return _ACCEPTORS.get(field.kind, lambda value: type(value) is list)
-
-
-_NODE_ID: Final = re.compile(rf"[A-Za-z0-9._:-]{{1,{p.NODE_ID_BYTES_MAX}}}", re.ASCII)
-
-NODE_ID_FORM: Final = f"1 to {p.NODE_ID_BYTES_MAX} of the characters A-Z a-z 0-9 . _ : -"
-
-
-def is_node_id(value: object) -> bool:
-    """Whether the value is a valid node id (HELLO-5)."""
-    return type(value) is str and _NODE_ID.fullmatch(value) is not None
 
 
 U64_MAX: Final = (1 << 64) - 1

@@ -1,6 +1,6 @@
 """Writes the Python modules with the constants, tables and rules of the specification.
 
-The library uses `casty/wire/_protocol.py`. The conformance suite does not import the library, so it has its own
+The library uses `casty/base/_protocol.py`. The conformance suite does not import the library, so it has its own
 `conformance/_protocol.py`, and the rules in `conformance/_rules.py`.
 """
 

@@ -24,13 +24,13 @@ from casty.cli.admin.actors import run_actors
 from casty.cli.admin.status import look, shown
 from casty.cli.admin.values import value_text
 from casty.cli.arguments import parse
-from casty.cluster.monitoring.report import OUTBOX_SECONDS, State
-from casty.cluster.replicas.service import ITEMS_MAX, ReplicaService
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError
+from casty.monitoring.report import OUTBOX_SECONDS, State
+from casty.replicated.service import ITEMS_MAX, ReplicaService
 from casty.testing import Cluster, run
-from casty.wire.packing import extension, pack
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec
+from casty.values.packing import extension, pack
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
 from tests.cli.page import COMMAND
 from tests.support import DOCS
 

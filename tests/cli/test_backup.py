@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from casty.cli.main import main
+from casty.log.new_cluster import begin_new_cluster
+from casty.log.requests import REPLICAS
+from casty.log.snapshot_data import SnapshotData, State
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
-from casty.replication.lease_table import LEASES
-from casty.replication.new_cluster import begin_new_cluster
-from casty.replication.requests import REPLICAS
-from casty.replication.runs import ActorStore
-from casty.replication.snapshot_data import SnapshotData, State
+from casty.replicated.lease_table import LEASES
+from casty.replicated.store import ActorStore
 from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty.storage.records import Chain, RecordType

@@ -9,7 +9,7 @@ import pytest
 
 from casty import TLS
 from casty.cli.main import main
-from casty.cluster.network.x509 import read_pem
+from casty.network.x509 import read_pem
 from tests.cli.commands import casty, casty_until
 from tests.conformance.test_certificates import shake_hands
 from tests.processes.nodes import ALONE, node

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 from casty import UnusableStoreError
+from casty.base._protocol import PROTOCOL_VERSION
 from casty.cli import main as cli
 from casty.cli.arguments import parse
 from casty.cli.node import run as launch
@@ -22,9 +23,8 @@ from casty.cli.node.run import IMPLEMENTATION
 from casty.cli.node.services import CAPABILITIES
 from casty.cli.node.settings import Settings, settings_from
 from casty.errors import StorageError
-from casty.wire._protocol import PROTOCOL_VERSION
 from tests.cluster.harness import BOUND, client, until
-from tests.cluster.network.test_tls import authority
+from tests.network.test_tls import authority
 from tests.support import ROOT, run
 from tests.support.peers import Peer
 

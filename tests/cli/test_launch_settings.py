@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 
+from casty.base._protocol import MEMBERS_MAX
 from casty.cli import main as cli
 from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.raft import configuration
-from casty.wire._protocol import MEMBERS_MAX
 from tests.cluster.harness import node
 
 NOBODY = 65534

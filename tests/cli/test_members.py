@@ -10,7 +10,7 @@ from casty import ChangeRefusedError
 from casty.cli.admin.members import change_members, loss_of_tolerance, transfer
 from casty.cli.admin.status import look
 from casty.cli.arguments import parse
-from casty.cluster.monitoring.report import Report
+from casty.monitoring.report import Report
 from casty.testing import Cluster, run
 from casty.testing.virtual_time import ADDRESS
 from tests.cli.test_report import cluster

@@ -14,7 +14,7 @@ import pytest
 
 from tests.cli.commands import casty, casty_until
 from tests.cluster.harness import free_port
-from tests.cluster.network.test_tls import authority
+from tests.network.test_tls import authority
 from tests.processes.nodes import ALONE, STABLE, NodeProcess, kv, node
 from tests.support import ROOT
 

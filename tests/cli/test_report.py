@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.monitoring.report import Report, State, conclusions, table
+from casty.monitoring.report import Report, State, conclusions, table
 
 NUMBERS = {"term": 3, "commit": 9, "applied": 9, "snapshot": 0}
 

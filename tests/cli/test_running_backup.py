@@ -11,12 +11,12 @@ import pytest
 
 from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
-from casty.cluster.monitoring.survey import ask_again
-from casty.cluster.raft_host.snapshot_files import SnapshotFiles
-from casty.cluster.services.backups import KEEP_SECONDS, PART_BYTES
+from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.cluster.system import parts_of
-from casty.replication.lease_table import LEASES
-from casty.replication.snapshot_data import read_contents
+from casty.log.snapshot_data import read_contents
+from casty.log.snapshot_files import SnapshotFiles
+from casty.monitoring.survey import ask_again
+from casty.replicated.lease_table import LEASES
 from casty.storage import snapshots
 from casty.testing import Cluster, run
 from tests.cli.test_status import Notes

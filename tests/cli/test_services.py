@@ -12,9 +12,9 @@ import msgpack
 import pytest
 
 from casty import DistributedActorSystem
+from casty.base import _protocol as p
 from casty.cli.node.services import offer
 from casty.errors import CommitUncertainError, StorageError
-from casty.wire import _protocol as p
 from tests.cluster.harness import cluster, leader_of, until
 from tests.support.peers import Peer, peer_of
 

@@ -11,8 +11,8 @@ import pytest
 
 from casty import DistributedActorSystem, LogPosition, StateMachine
 from casty.cli.admin.status import look, shown
-from casty.cluster.monitoring.report import State
-from casty.cluster.network.twins import FORGET_SECONDS
+from casty.monitoring.report import State
+from casty.network.twins import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.sim.process import Host

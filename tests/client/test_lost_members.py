@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from casty import Actor, Client, Context, DeadLetter, Lease, LeaseLostError, SystemStoppedError
-from casty.cluster.remote.lookup import Search
+from casty.remote.lookup import Search
 from casty.testing import Cluster
 
 

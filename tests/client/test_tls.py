@@ -11,7 +11,7 @@ import pytest
 import casty
 from tests.client.actors import setup
 from tests.cluster.harness import CLUSTER, node
-from tests.cluster.network.test_tls import authority
+from tests.network.test_tls import authority
 
 
 async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 
 from casty import DistributedActorSystem
 from casty.cluster.mixins import LogReplicationMixin
-from casty.cluster.network.connection import Connection
+from casty.network.connection import Connection
 from casty.raft.types import NodeId
 from tests import support
 

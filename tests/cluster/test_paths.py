@@ -17,7 +17,7 @@ from casty.cli.node.settings import settings_from
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
 from tests.cluster.harness import until
-from tests.cluster.network.test_tls import authority
+from tests.network.test_tls import authority
 from tests.support import ROOT
 
 

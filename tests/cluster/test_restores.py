@@ -11,8 +11,8 @@ import pytest
 
 from casty import DistributedActorSystem, NotExecutedError
 from casty.cli.main import main
-from casty.cluster.node.address import Address
-from casty.cluster.raft_host.affiliation import Affiliation
+from casty.network.address import Address
+from casty.network.affiliation import Affiliation
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 from tests.cluster.harness import BOUND, client, free_port, node, until

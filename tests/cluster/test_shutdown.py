@@ -20,8 +20,8 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.cluster.network import connection as connection_module
-from casty.cluster.raft_host.log_store import open_store
+from casty.log.log_storage import open_store
+from casty.network import connection as connection_module
 from casty.raft.types import NodeId
 from casty.storage.files import FileStore
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned

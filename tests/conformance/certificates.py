@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from casty.cli.admin.certificates import Authority, Period
-from casty.cluster.network.roles import CLIENT, MEMBER, Role
+from casty.network.roles import CLIENT, MEMBER, Role
 from conformance.harness.peer.credentials import FOLDER
 
 ALWAYS = BEGIN, END = datetime(2000, 1, 1, tzinfo=UTC), datetime(2999, 12, 31, tzinfo=UTC)

@@ -7,9 +7,9 @@ from dataclasses import replace
 from typing import Any
 
 from casty.raft.messages import Message
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
 from casty.wire.messages import Hello, MessageCodec
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec
 from conformance.trace.record import Record, Sent
 from conformance.wire.frame import FrameReader
 from tests.simulation.core.network import Connection

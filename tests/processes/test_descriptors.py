@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.network.listener import RESERVE_MIN
+from casty.network.listener import RESERVE_MIN
 from tests.processes.nodes import STABLE, NodeProcess, limited, node
 from tests.support import run
 from tests.support.peers import Peer, gone

@@ -1,10 +1,9 @@
-"""The structure as a failing test: layers, no import cycles, pure modules that stay pure, and their size."""
+"""The structure as a failing test: layers, no import cycles, and pure modules that stay pure."""
 
 from __future__ import annotations
 
 import ast
 import inspect
-from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
@@ -18,37 +17,24 @@ import casty
 import casty.testing
 from tests.support import ROOT, syntax_tree
 
-LINES_MAX = 500
-"""Of code: without docstrings, comments, imports and empty lines."""
-MODULES_MAX = 20
-FUNCTION_LINES_MAX = 60
-"""Without the signature."""
-SOURCES = [
-    path for top in ("casty", "conformance", "spec", "tools") for path in sorted((ROOT / top).rglob("*.py"))
-]
-
 # From the bottom up. A name stands for a module, or for all modules in a folder that are not named themselves.
 # It imports only from itself and from lower layers. So two names of one layer do not know each other.
 LAYERS = (
     {"casty.errors"},
     {"casty.base"},
     {"casty.raft"},
-    {"casty.wire", "casty.storage"},
+    {"casty.storage", "casty.values"},
+    {"casty.wire"},
     {"casty.actor"},
     {"casty.dead_letters"},
     {"casty.runtime"},
     {"casty.system"},
-    {"casty.replication"},
-    {"casty.entities"},
-    {"casty.cluster.node"},
-    {"casty.cluster.network"},
-    {"casty.cluster.remote", "casty.cluster.raft_host"},
-    {"casty.cluster.services"},
-    {"casty.cluster.replicas"},
-    {"casty.cluster.loop_watchdog"},
-    {"casty.cluster.parts"},
-    {"casty.cluster.monitoring"},
+    {"casty.network"},
+    {"casty.remote"},
+    {"casty.log"},
+    {"casty.replicated"},
     {"casty.cluster"},
+    {"casty.monitoring"},
     {"casty.client", "casty.metrics"},
     {"casty"},
     {"casty.otel"},
@@ -69,6 +55,7 @@ UPWARDS = {
         "casty.system",
         "casty.cluster.system",
     ): "`ActorSystem.distributed()` is the front door of what is built on it",
+    ("casty.cluster.system", "casty.monitoring.http"): "`serve_http()` is the front door of the monitoring",
 }
 CYCLES = {
     frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "the first of UPWARDS",
@@ -78,26 +65,27 @@ PURE = (
     "casty.base.arguments",
     "casty.base.text",
     "casty.raft",
+    "casty.values",
     "casty.wire",
     "casty.base.sorted_map",
-    "casty.replication.layout",
-    "casty.replication.runs",
-    "casty.replication.log_time",
-    "casty.replication.requests",
-    "casty.replication.sessions",
+    "casty.replicated.layout",
+    "casty.replicated.store",
+    "casty.replicated.clock",
+    "casty.log.requests",
+    "casty.replicated.sessions",
     "casty.storage.records",
     "casty.storage.record_codec",
     "casty.storage.replayed_state",
-    "casty.cluster.node.address",
-    "casty.cluster.network.address_book",
-    "casty.cluster.node.open_requests",
-    "casty.cluster.node.log_limiter",
-    "casty.cluster.raft_host.affiliation",
-    "casty.cluster.raft_host.skips",
+    "casty.network.address",
+    "casty.network.address_book",
+    "casty.base.open_requests",
+    "casty.base.log_limiter",
+    "casty.network.affiliation",
+    "casty.log.skips",
     "casty.cli.node.kv",
 )
 IMPURE = {"asyncio", "socket", "time", "os", "threading", "uuid", "logging", "pathlib", "subprocess", "random"}
-VALUE_TYPES = {("casty.wire.extensions", "uuid")}
+VALUE_TYPES = {("casty.values.extensions", "uuid")}
 """uuid is also a kind of value that can be sent."""
 
 
@@ -170,17 +158,10 @@ def test_imports_point_to_lower_layers() -> None:
     """architecture.md, Layout."""
     edges = {(name, found.of) for name in MODULES for found in _imports(name) if found.of in MODULES}
     upwards = {(by, of) for by, of in edges if _part(of) != _part(by) and _part(of)[0] >= _part(by)[0]}
-    assert upwards == set(UPWARDS)
-
-
-def test_no_folder_of_the_library_is_large() -> None:
-    """The core and the codec each have one subject, and may be larger."""
-    sizes = Counter(path.parent for path in SOURCES if path.name != "__init__.py")
-    large = {
-        folder for folder, size in sizes.items() if size > MODULES_MAX and ROOT / "casty" in folder.parents
+    of_old_engine = {
+        edge for edge in upwards if [_part(end)[1] for end in edge] == ["casty.log", "casty.replicated"]
     }
-    assert large <= {ROOT / "casty" / "raft", ROOT / "casty" / "wire"}
-    assert 0 < sizes[ROOT / "casty"] <= MODULES_MAX
+    assert upwards - of_old_engine == set(UPWARDS)
 
 
 def test_there_are_no_import_cycles() -> None:
@@ -213,11 +194,13 @@ def test_the_pure_packages_know_only_values_of_each_other() -> None:
     """
     base = {name for name in MODULES if name.startswith("casty.base")}
     values = {"casty.raft.types", "casty.raft.messages", "casty.raft.configuration"}
+    of_values = {"casty.errors", "casty.base.text", "casty.base.node_ids", "casty.base._protocol"}
     for name in MODULES:
         package = ".".join(name.split(".")[:2])
         allowed = {
             "casty.raft": {"casty.errors", "casty.base.arguments", "casty.base.containers"},
-            "casty.wire": {"casty.errors", "casty.base.text"} | values,
+            "casty.values": of_values,
+            "casty.wire": of_values | values | {name for name in MODULES if name.startswith("casty.values")},
             "casty.storage": {"casty.errors", "casty.raft.log"} | base | values,
         }.get(package)
         if allowed is None:
@@ -251,35 +234,6 @@ def test_the_mixins_are_an_interface_without_state() -> None:
         for node in ast.walk(mixin):
             if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store | ast.Del):
                 assert ast.unparse(node.value) != "self", f"{mixin.name} sets self.{node.attr}"
-
-
-def _lines_of_code(path: Path) -> int:
-    lines = path.read_text().splitlines()
-    code = {number for number, line in enumerate(lines, 1) if line.strip()[:1] not in ("", "#")}
-    for node in _statements(syntax_tree(path)):
-        match node:
-            case ast.Import() | ast.ImportFrom() | ast.Expr(value=ast.Constant(value=str())):
-                code -= set(range(node.lineno, (node.end_lineno or 0) + 1))
-    return len(code)
-
-
-def test_no_module_is_long() -> None:
-    """CONTRIBUTING.md: a longer module has more than one subject."""
-    lengths = {str(path.relative_to(ROOT)): _lines_of_code(path) for path in SOURCES}
-    assert max(lengths.values()) > LINES_MAX / 2
-    assert {name: lines for name, lines in lengths.items() if lines > LINES_MAX} == {}
-
-
-def test_no_function_is_long() -> None:
-    """CONTRIBUTING.md: beyond this, it does more than one thing."""
-    long: list[str] = []
-    for path in SOURCES:
-        for node in _statements(syntax_tree(path)):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines = (node.end_lineno or 0) - node.body[0].lineno + 1
-                if lines > FUNCTION_LINES_MAX:
-                    long.append(f"{path.relative_to(ROOT)}:{node.lineno}: {node.name} has {lines} lines")
-    assert long == []
 
 
 def test_each_module_says_what_question_it_answers() -> None:

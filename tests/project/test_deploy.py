@@ -9,7 +9,7 @@ import pytest
 
 from casty.cli.arguments import parse
 from casty.cli.node.settings import Settings, settings_from
-from casty.cluster.monitoring.metrics import METRICS
+from casty.monitoring.metrics import METRICS
 from deploy_check import files, programs
 from stress.nodes import CheckError
 

@@ -24,7 +24,7 @@ import pytest
 
 import casty.testing
 from casty import ActorSystem, DistributedActorSystem
-from casty.cluster.raft_host.skips import name_of
+from casty.log.skips import name_of
 from casty.raft.events import Proposed
 from casty.raft.types import Index
 from tests.cli.page import SECONDS, settled, with_output

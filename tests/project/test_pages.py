@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from casty.cluster.replicas.ahead import OUTBOX_MAX
-from casty.replication.sessions import Limits
-from casty.wire import _protocol as p
+from casty.base import _protocol as p
+from casty.replicated.pending import OUTBOX_MAX
+from casty.replicated.sessions import Limits
 from tests.project import test_replicated_page, test_services_page
 from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
 from tests.support import DOCS, ROOT

@@ -45,13 +45,13 @@ def test_a_stale_file_is_named_with_the_difference(tmp_path: Path, capsys: pytes
     protocol.write_text(protocol.read_text().replace("value = 16777216", "value = 4194304"))
     assert generate.main(["--check"], spec) == 1
     said = capsys.readouterr().err
-    assert "casty/wire/_protocol.py is stale" in said
+    assert "casty/base/_protocol.py is stale" in said
     assert "-FRAME_BYTES_MAX: Final = 16777216\n+FRAME_BYTES_MAX: Final = 4194304" in said
-    assert "FRAME_BYTES_MAX: Final = 16777216" in (tmp_path / "casty" / "wire" / "_protocol.py").read_text()
+    assert "FRAME_BYTES_MAX: Final = 16777216" in (tmp_path / "casty" / "base" / "_protocol.py").read_text()
     assert generate.main([], spec) == 0
     written = capsys.readouterr().out
     for name in (
-        "casty/wire/_protocol.py",
+        "casty/base/_protocol.py",
         "spec/vectors/kv.json",
         "tools/wire_dump/casty.lua",
         "casty/docs/internals/pitfalls.md",
@@ -59,7 +59,7 @@ def test_a_stale_file_is_named_with_the_difference(tmp_path: Path, capsys: pytes
     ):
         assert f"wrote {name}" in written
     assert generate.main(["--check"], spec) == 0
-    assert "FRAME_BYTES_MAX: Final = 4194304" in (tmp_path / "casty" / "wire" / "_protocol.py").read_text()
+    assert "FRAME_BYTES_MAX: Final = 4194304" in (tmp_path / "casty" / "base" / "_protocol.py").read_text()
 
 
 def test_each_payload_has_a_section() -> None:
@@ -85,7 +85,7 @@ def copy_of_spec(folder: Path) -> Path:
     sources = ("protocol.toml", *(page.name for page in SPEC.glob("*.md")))
     for name in set(sources) - {"pitfalls.md"}:
         shutil.copy(SPEC / name, ensured(folder / "spec"))
-    shutil.copy(SPEC.parent / "casty" / "wire" / "_protocol.py", ensured(folder / "casty" / "wire"))
+    shutil.copy(SPEC.parent / "casty" / "base" / "_protocol.py", ensured(folder / "casty" / "base"))
     shutil.copy(DOCS / "internals" / "pitfalls.toml", ensured(folder / "casty" / "docs" / "internals"))
     shutil.copy(SPEC.parent / "tools" / "wire_dump" / "casty.lua", ensured(folder / "tools" / "wire_dump"))
     return folder / "spec"

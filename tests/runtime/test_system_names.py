@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from casty.actor import Actor, ActorRef, Context, Terminated
+from casty.base import _protocol
 from casty.errors import ActorNotFoundError, ActorStoppedError, NameTakenError
 from casty.runtime.registry import NAME_BYTES_MAX, check_name
 from casty.system import ActorSystem, check_class
-from casty.wire import _protocol
 from tests.support import run
 
 

@@ -6,10 +6,10 @@ import shutil
 from itertools import pairwise
 from pathlib import Path
 
+from casty.base import _protocol
 from casty.base.disk import Disk
 from casty.raft.types import Boot, PeerRevision, Write
 from casty.storage.replayed_state import BOOTS_MAX
-from casty.wire import _protocol
 from tests.storage.directories import ROLLED, contents_of, store_with
 from tests.storage.histories import SERVERS, append, commands, compact, hard_state
 from tests.storage.stores import Machine, file_store, loaded

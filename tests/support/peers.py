@@ -13,8 +13,8 @@ from typing import Any, cast
 import msgpack
 
 from casty import DistributedActorSystem
-from casty.cluster.network.connection import Connection
-from casty.wire import _protocol as p
+from casty.base import _protocol as p
+from casty.network.connection import Connection
 from casty.wire.frames import Frame, FrameDecoder, encode_frame
 from tests.cluster.harness import BOUND, CLUSTER, client, dialled, until
 

@@ -18,9 +18,9 @@ from casty import (
     ReplicatedContext,
 )
 from casty.raft.types import Index
-from casty.replication.sessions import Applied, Done, Response, Status
+from casty.replicated.sessions import Applied, Done, Response, Status
 from casty.testing import run_with_faults
-from casty.wire.packing import pack
+from casty.values.packing import pack
 from tests.support import seeds
 from tests.testing.test_cluster import Total, prepare
 
@@ -58,7 +58,7 @@ def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def lie(client: object, request: object, seconds: object, done: Done) -> None:
         done(Applied(Index(1), Response(Status.OK, pack(1))))
 
-    monkeypatch.setattr("casty.cluster.services.log_client.NodeLogClient.send", lie)
+    monkeypatch.setattr("casty.replicated.log_client.NodeLogClient.send", lie)
     with pytest.raises(AssertionError, match="an acknowledged command is not lost"):
         run_with_faults(prepare, add, seeds=[1], seconds=1)
 
@@ -66,7 +66,7 @@ def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_a_command_that_takes_effect_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The members forget what they have executed, so a command that is sent again is applied again."""
-    monkeypatch.setattr("casty.replication.sessions.Session.earlier_response", lambda *call: None)
+    monkeypatch.setattr("casty.replicated.sessions.Session.earlier_response", lambda *call: None)
     with pytest.raises(AssertionError, match="a command takes effect once"):
         run_with_faults(prepare, add, seeds=range(30))
 
@@ -76,7 +76,7 @@ def test_a_false_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def hurry(system: DistributedActorSystem, random: Random) -> None:
         await system.execute(1, to="total", timeout=0.005)
 
-    monkeypatch.setattr("casty.cluster.services.session.CommitUncertainError", NotExecutedError)
+    monkeypatch.setattr("casty.replicated.session_client.CommitUncertainError", NotExecutedError)
     with pytest.raises(AssertionError, match="a refused command has no effect"):
         run_with_faults(prepare, hurry, seeds=range(5), seconds=2)
 
@@ -86,7 +86,7 @@ def test_a_stale_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     async def any_index(*call: object) -> Index:
         return Index(1)
 
-    monkeypatch.setattr("casty.cluster.services.read_barriers.ReadBarriers._read_index", any_index)
+    monkeypatch.setattr("casty.log.read_barriers.ReadBarriers._read_index", any_index)
     with pytest.raises(AssertionError, match="a read is not stale"):
         run_with_faults(prepare, add, seeds=range(5))
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from casty.testing.snapshots import are_equal
-from casty.wire.packing import pack
+from casty.values.packing import pack
 
 FORMATS: dict[str, Callable[[dict[str, int]], bytes]] = {
     "json": lambda state: json.dumps(state).encode(),

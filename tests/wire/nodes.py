@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import MessageCodec
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec
 
 
 class Ref:

@@ -11,10 +11,10 @@ from typing import Any, ClassVar
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.wire import _protocol as p
-from casty.wire.types import CommonTypes, TypeRegistry
-from casty.wire.value_codec import ValueCodec
+from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.value_codec import ValueCodec
 from tests.wire.nodes import value_codec
 
 

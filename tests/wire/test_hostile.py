@@ -11,11 +11,11 @@ from typing import Any
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import ProtocolError, SerializationError
-from casty.wire import _protocol as p
+from casty.values.packing import NestingError, TimestampError, check_value
 from casty.wire.frames import Frame
 from casty.wire.messages import Undecodable
-from casty.wire.packing import NestingError, TimestampError, check_value
 from tests.wire.nodes import new_node, value_codec
 from tests.wire.orders import orders_registry
 

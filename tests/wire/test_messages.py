@@ -8,10 +8,11 @@ from typing import Any
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import MessageTooLargeError, ProtocolError, SerializationError, UnknownTypeError
 from casty.raft.types import ClusterId, NodeId, StoreId
+from casty.values.types import TypeRegistry
 from casty.wire import VERSION
-from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import (
     ActorMessage,
@@ -29,7 +30,6 @@ from casty.wire.messages import (
     Ping,
     Undecodable,
 )
-from casty.wire.types import TypeRegistry
 from tests.wire.nodes import frame_of, new_node, value_codec
 from tests.wire.orders import Add, Get
 

@@ -7,6 +7,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import MessageTooLargeError, ProtocolError
 from casty.raft.configuration import encode_configuration
 from casty.raft.messages import (
@@ -33,7 +34,6 @@ from casty.raft.types import (
     StoreId,
     Term,
 )
-from casty.wire import _protocol as p
 from casty.wire.frames import Frame
 from casty.wire.messages import MessageCodec
 from tests.wire.nodes import frame_of, new_node, value_codec

@@ -26,11 +26,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.wire import _protocol as p
+from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.value_codec import ValueCodec
 from casty.wire.messages import ActorMessage
-from casty.wire.types import CommonTypes, TypeRegistry
-from casty.wire.value_codec import ValueCodec
 from tests.support import SEEDS_FACTOR
 from tests.wire.nodes import Ref, new_node, value_codec
 
@@ -414,7 +414,7 @@ READ_AGAIN = """
 import json, sys
 from casty.errors import SerializationError
 from tests.wire.nodes import value_codec
-from casty.wire.types import TypeRegistry
+from casty.values.types import TypeRegistry
 import tests.wire.test_readable
 codec = value_codec(TypeRegistry(("tests",)))
 outcomes = []

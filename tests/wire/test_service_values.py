@@ -27,9 +27,9 @@ from pydantic import (
 from pydantic.dataclasses import dataclass as validated
 
 from casty.errors import SerializationError, UnknownTypeError
-from casty.replication.schema import Schema, lack_in
-from casty.wire.types import CommonTypes, TypeRegistry
-from casty.wire.value_codec import ValueCodec
+from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import Schema, lack_in
 
 MODES: dict[str, dict[str, Any]] = {
     "message": {},

@@ -12,9 +12,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from casty.errors import SerializationError
-from casty.wire import has_migrate
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec
+from casty.values.stored import has_migrate
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
 
 
 @dataclass(frozen=True)

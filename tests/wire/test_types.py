@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NewType
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError, UnknownTypeError
-from casty.wire import _protocol as p
-from casty.wire.type_hints import classes_in
-from casty.wire.types import TypeRegistry, wire_name
+from casty.values.type_hints import classes_in
+from casty.values.types import TypeRegistry, wire_name
 from tests.wire.nodes import value_codec
 from tests.wire.orders import Add, Color, Get, Item, Order
 

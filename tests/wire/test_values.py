@@ -16,10 +16,10 @@ from zoneinfo import ZoneInfo
 import msgpack
 import pytest
 
+from casty.base import _protocol as p
 from casty.errors import SerializationError
-from casty.wire import _protocol as p
-from casty.wire.types import TypeRegistry
-from casty.wire.value_codec import ValueCodec, copy_value
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec, copy_value
 from tests.wire.nodes import Ref, value_codec
 from tests.wire.orders import Access, Add, Color, Get, Item, Order
 

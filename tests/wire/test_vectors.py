@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from casty.cluster.network.handshake import check_hello
-from casty.cluster.node.endpoint import Identity
+from casty.base import _protocol as p
 from casty.errors import ProtocolError, SerializationError, UnknownTypeError
+from casty.network.endpoint import Identity
+from casty.network.handshake import check_hello
 from casty.raft.types import NodeId, StoreId
-from casty.wire import _protocol as p
 from casty.wire.frames import Frame, FrameDecoder
 from casty.wire.messages import (
     ActorMessage,

@@ -16,15 +16,15 @@ from casty.base.threads import run_in_thread
 from casty.cli.admin.status import look_at_one_cluster
 from casty.cli.admin.verify import verify
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
-from casty.cluster.monitoring.report import GONE, Report, State
-from casty.cluster.monitoring.survey import ask_again
-from casty.cluster.node.options import checked_node_id
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStoreError
+from casty.log.new_cluster import begin_new_cluster
+from casty.log.snapshot_data import read_chunks
+from casty.monitoring.report import GONE, Report, State
+from casty.monitoring.survey import ask_again
+from casty.network.options import checked_node_id
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
-from casty.replication.new_cluster import begin_new_cluster
-from casty.replication.snapshot_data import read_chunks
 from casty.storage import snapshots
 from casty.storage.files import FileStore
 from casty_console import complain

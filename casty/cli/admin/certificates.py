@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from casty.base.node_ids import NODE_ID_FORM, is_node_id
 from casty.cli.exit_status import EXIT_DISK, EXIT_USAGE
-from casty.cluster.network.roles import Role
-from casty.wire.schema import NODE_ID_FORM, is_node_id
+from casty.network.roles import Role
 from casty_console import complain
 
 AUTHORITY_DAYS: Final = 3650

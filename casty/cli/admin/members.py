@@ -9,11 +9,11 @@ from collections.abc import Collection, Iterable, Mapping
 
 from casty.base.threads import run_in_thread
 from casty.cli.admin.status import look, look_at_one_cluster, shown
-from casty.cluster.monitoring.report import Listed, Report
-from casty.cluster.services.session import PAUSE_SECONDS
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ChangeRefusedError, CommitUncertainError
+from casty.monitoring.report import Listed, Report
 from casty.raft.quorum import majority
+from casty.replicated.session_client import PAUSE_SECONDS
 
 
 async def change_members(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:

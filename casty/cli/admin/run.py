@@ -11,19 +11,19 @@ import time
 from collections.abc import Iterable, Sequence
 
 from casty.base import platform
+from casty.base.node_ids import is_node_id
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
-from casty.cluster.monitoring.report import Report, Status, several_clusters
-from casty.cluster.network.tls import Certificates
-from casty.cluster.services.admin import ACTOR, ANSWER_SECONDS
-from casty.cluster.services.session import PAUSE_SECONDS
+from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
-from casty.wire.schema import is_node_id
+from casty.monitoring.report import Report, Status, several_clusters
+from casty.network.tls import Certificates
+from casty.replicated.session_client import PAUSE_SECONDS
 from casty_console import complain
 
 FIND_ATTEMPTS = 5

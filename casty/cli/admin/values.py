@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Any, cast
 
+from casty.base import _protocol as p
 from casty.base.text import printable
-from casty.replication.layout import id_of
-from casty.replication.schema import TIMER_TYPE
-from casty.wire import _protocol as p
-from casty.wire.dataclass_codec import OPTIONAL
-from casty.wire.extensions import DECODERS
-from casty.wire.packing import is_array, is_map, unpack
-from casty.wire.records import UNSET
+from casty.replicated.layout import id_of
+from casty.values.dataclass_codec import OPTIONAL
+from casty.values.extensions import DECODERS
+from casty.values.packing import is_array, is_map, unpack
+from casty.values.records import UNSET
+from casty.wire.member_schema import TIMER_TYPE
 
 
 def value_text(stored: bytes | int) -> str:

@@ -9,14 +9,14 @@ from pathlib import Path
 
 from casty.base.sorted_map import SortedMap
 from casty.base.text import in_units, printable
-from casty.cluster.monitoring.report import counted
 from casty.errors import UnusableStoreError
-from casty.replication.layout import ACTORS, DEAD, OUTBOX, TIMERS, Letter
-from casty.replication.lease_table import LEASES, LeaseTable
-from casty.replication.requests import REPLICAS
-from casty.replication.runs import ActorStore
-from casty.replication.sessions import Sessions
-from casty.replication.snapshot_data import read_chunks, read_contents
+from casty.log.requests import REPLICAS
+from casty.log.snapshot_data import read_chunks, read_contents
+from casty.monitoring.report import counted
+from casty.replicated.layout import ACTORS, DEAD, OUTBOX, TIMERS, Letter
+from casty.replicated.lease_table import LEASES, LeaseTable
+from casty.replicated.sessions import Sessions
+from casty.replicated.store import ActorStore
 from casty.storage import snapshots
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import NoReturn
 
 from casty.base.logs import logger_of
-from casty.cluster.raft_host.probe import NodeHealth
+from casty.cluster.probe import NodeHealth
 
 logger = logger_of(__name__)
 

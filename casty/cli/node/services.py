@@ -10,7 +10,6 @@ from casty.actor import Actor, Context
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
-from casty.cluster.remote.service import Service
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ApplyError,
@@ -24,6 +23,7 @@ from casty.errors import (
     SystemStoppedError,
 )
 from casty.raft.types import Index, ServerId, Term
+from casty.remote.service import Service
 
 CAPABILITIES = (
     "introspect",

@@ -11,16 +11,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
+from casty.base._protocol import MEMBERS_MAX
 from casty.base.platform import absolute
 from casty.cli.node import application
 from casty.cli.node.event_loop import checked_choice
-from casty.cluster.monitoring.http import http_address
-from casty.cluster.network.tls import TLS
-from casty.cluster.node.address import parse_address
-from casty.cluster.node.options import checked_cluster_name, checked_node_id
-from casty.cluster.raft_host.skips import checked_name
-from casty.cluster.raft_host.snapshotter import SNAPSHOT_ENTRIES
-from casty.wire._protocol import MEMBERS_MAX
+from casty.log.skips import checked_name
+from casty.log.snapshotter import SNAPSHOT_ENTRIES
+from casty.monitoring.http import http_address
+from casty.network.address import parse_address
+from casty.network.options import checked_cluster_name, checked_node_id
+from casty.network.tls import TLS
 
 MILLIS_MAX = 3_600_000
 """An hour. A longer time is probably in the wrong unit."""

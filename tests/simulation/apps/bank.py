@@ -13,14 +13,14 @@ from collections.abc import Callable
 from functools import partial
 
 from casty import OverloadedError
-from casty.cluster.node.deadlines import OverdueError
+from casty.base.deadlines import OverdueError
 from casty.cluster.system import parts_of
+from casty.log.requests import SESSIONS, ClientRequest
 from casty.raft.types import Millis
-from casty.replication import layout
-from casty.replication.requests import SESSIONS, ClientRequest
-from casty.replication.runs import ActorStore, Batch
-from casty.replication.sessions import Done, Limits
-from casty.wire.packing import pack
+from casty.replicated import layout
+from casty.replicated.sessions import Done, Limits
+from casty.replicated.store import ActorStore, Batch
+from casty.values.packing import pack
 from tests.simulation.apps import health, tellers
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES
 from tests.simulation.apps.node import Node

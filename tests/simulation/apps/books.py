@@ -11,7 +11,7 @@ import re
 from collections import Counter, defaultdict, deque
 from uuid import UUID
 
-from casty.replication.runs import Run
+from casty.replicated.store import Run
 from casty.testing.history import History
 from tests.simulation.apps.accounts import PAYMENTS, Attempt, Order, State, worth
 

@@ -8,13 +8,13 @@ from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from casty.base.containers import OrderedSet
+from casty.base.open_requests import OpenRequests
 from casty.cli.admin.status import look
 from casty.client.client import parts_of as client_parts
-from casty.cluster.node.open_requests import OpenRequests
 from casty.cluster.parts import Parts
-from casty.cluster.services.batches import RequestHandler
-from casty.cluster.services.leases import FORGET_SECONDS
 from casty.cluster.system import parts_of
+from casty.replicated.batches import RequestHandler
+from casty.replicated.leases import FORGET_SECONDS
 from casty.testing.sim.process import Host
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.work import GROUP

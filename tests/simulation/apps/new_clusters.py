@@ -8,9 +8,9 @@ from pathlib import Path
 from casty import ChangeRefusedError, DistributedActorSystem
 from casty.cli.admin.backup import _log_after, _snapshot_of, _sources
 from casty.cli.admin.status import look_at_one_cluster
-from casty.cluster.services.admin import ACTOR
+from casty.cluster.admin import ACTOR
+from casty.log.new_cluster import begin_new_cluster
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
-from casty.replication.new_cluster import begin_new_cluster
 from casty.storage.files import FileStore
 from casty.testing.sim.process import Host
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 from casty import CastyError, Client, DeadLetter, DistributedActorSystem, connect
 from casty.cluster.system import parts_of
-from casty.replication.requests import REPLICAS, ClientRequest
-from casty.replication.runs import Run
+from casty.log.requests import REPLICAS, ClientRequest
+from casty.replicated.store import Run
 from casty.testing.history import NO_EFFECT, Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.cluster.network.address_book import AddressBook
-from casty.cluster.node.address import Address
+from casty.network.address import Address
+from casty.network.address_book import AddressBook
 from casty.raft.types import ClusterId, NodeId, ServerId
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Peer:
     """The connection that our core was told of last."""
 
     def best_route(self) -> Connection | None:
-        """Where requests go now: see `casty.cluster.network.routes.Routes.to`."""
+        """Where requests go now: see `casty.network.routes.Routes.to`."""
         if self.reverse is not None:
             return self.reverse
         return next((c for c in reversed(self.connections) if c.acceptor is self.process), None)

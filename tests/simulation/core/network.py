@@ -13,7 +13,7 @@ from math import ceil
 from random import Random
 from typing import TYPE_CHECKING
 
-from casty.cluster.network.address_book import Dial
+from casty.network.address_book import Dial
 from casty.raft.events import Connected, Disconnected, Discovered, LostData
 from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message, TimeoutNow
 from casty.raft.types import NodeId, ServerId

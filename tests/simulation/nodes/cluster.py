@@ -117,4 +117,7 @@ class Listener(TraceHandler):
 
 def _is_about_others(record: logging.LogRecord) -> bool:
     """Whether a node warns of other nodes: not of what a power cut left on its disk, nor of missing TLS."""
-    return record.name.startswith("casty.cluster") and "without TLS" not in record.getMessage()
+    return (
+        record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
+        and "without TLS" not in record.getMessage()
+    )

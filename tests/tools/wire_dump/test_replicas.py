@@ -14,13 +14,13 @@ from uuid import UUID
 import pytest
 
 from casty.cluster.system import parts_of
-from casty.replication.runs import Batch, Run
+from casty.replicated.store import Batch, Run
 from conformance.wire.describe import details
 from conformance.wire.header import with_header
 from conformance.wire.message import Entry, Message, encode, message
 from conformance.wire.replicas import run_lines
 from conformance.wire.value import Dataclass, pack
-from tests.cluster.replicas.scripts import Context, Scripted, World, do, in_world
+from tests.replicated.scripts import Context, Scripted, World, do, in_world
 from tests.support import ROOT
 from wire_dump.cli import main
 

@@ -1,0 +1,196 @@
+"""The events of a cluster: what changes there, as one node sees it. `Events` delivers them to readers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from casty.base.logs import logger_of
+from casty.errors import CastyError
+from casty.log.host import RaftHost
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.wire.messages import Peers
+
+logger = logger_of(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class NodeUp:
+    """This node has a connection with another one. It can send messages to it."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeLeaving:
+    """That node is shutting down. Its actors finish their work, and then the connection ends."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeDown:
+    """The last connection with that node was lost. The node may still live."""
+
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class LeaderChanged:
+    """This node knows another leader; None if it knows none."""
+
+    node_id: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class MembersChanged:
+    """The cluster has other members. All are node ids."""
+
+    voters: tuple[str, ...]
+    learners: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ReadinessChanged:
+    """Whether this node has become ready since it knows its present leader, as `wait_ready()` defines it.
+
+    It is not ready while it knows no leader. A node that is no member is never ready.
+    """
+
+    is_ready: bool
+
+
+type ClusterEvent = NodeUp | NodeLeaving | NodeDown | LeaderChanged | MembersChanged | ReadinessChanged
+"""What `DistributedActorSystem.events` yields."""
+
+
+class View(NamedTuple):
+    """What the events are about, at one moment."""
+
+    nodes: frozenset[str] = frozenset()
+    leaving: frozenset[str] = frozenset()
+    leader: str | None = None
+    members: MembersChanged = MembersChanged(())
+    is_ready: bool = False
+
+
+def changes(before: View, now: View) -> Iterator[ClusterEvent]:
+    """The events that lead from one view to the next."""
+    yield from map(NodeDown, sorted(before.nodes - now.nodes))
+    yield from map(NodeUp, sorted(now.nodes - before.nodes))
+    yield from map(NodeLeaving, sorted(now.leaving - before.leaving))
+    if now.members != before.members:
+        yield now.members
+    if now.leader != before.leader:
+        yield LeaderChanged(now.leader)
+    if now.is_ready != before.is_ready:
+        yield ReadinessChanged(now.is_ready)
+
+
+class Events(MeshObserver):
+    """Wakes all who wait for events when something may have changed.
+
+    Each compares the present view with the one that it knows. So nothing is queued for those who are slow: they
+    get fewer events, and the last ones always tell the present state.
+    """
+
+    def __init__(self, mesh: Mesh, host: RaftHost) -> None:
+        self._mesh = mesh
+        self._host = host
+        self._changed: asyncio.Event | None = None
+        self._ended = False
+        self._leaving: set[bytes] = set()
+        """The boots of connected nodes that are shutting down."""
+        self._is_read = False
+        """Whether code reads events. Without that, this node does not find out whether it is ready."""
+        self._ready_with: str | None = None
+        """The leader with which this node has become ready."""
+        self._awaits_readiness = False
+        mesh.observers.append(self)
+        host.peers.leader_observers.append(self.changed)
+        host.node.on_tick(self.changed)
+
+    async def iterate(self) -> AsyncIterator[ClusterEvent]:
+        """The present state as events, then each change, until the node ends."""
+        known = View()
+        self._is_read = True
+        self.changed()
+        while not self._ended:
+            known, before = self._view(), known
+            for event in changes(before, known):
+                yield event
+            if known == self._view() and not self._ended:
+                self._changed = self._changed or asyncio.Event()
+                await self._changed.wait()
+
+    def _view(self) -> View:
+        routes, configuration = self._mesh.routes, self._host.peers.configuration
+        members = MembersChanged(())
+        if configuration is not None:
+            lists = configuration.voters, configuration.learners
+            members = MembersChanged(*(tuple(server.node_id for server in servers) for servers in lists))
+        here = [
+            connection for connection in routes.all() if connection.is_open and connection.hello is not None
+        ]
+        return View(
+            frozenset(str(connection.node_id) for connection in here),
+            frozenset(str(connection.node_id) for connection in here if connection.boot_id in self._leaving),
+            self._host.peers.leader_id,
+            members,
+            self._ready_with is not None,
+        )
+
+    def changed(self) -> None:
+        """Something may have changed."""
+        leader = self._host.peers.leader_id
+        if leader != self._ready_with:
+            self._ready_with = None
+            if leader is not None and self._host.raft is not None and self._is_read:
+                self._await_readiness()
+        if self._changed is not None:
+            self._changed.set()
+            self._changed = None
+
+    def _await_readiness(self) -> None:
+        if not self._awaits_readiness:
+            self._awaits_readiness = True
+            self._host.node.create_task(self._become_ready())
+
+    async def _become_ready(self) -> None:
+        try:
+            await self._host.readiness.wait(None)
+            self._ready_with = self._host.peers.leader_id
+        except CastyError as error:  # Raft has ended here, or the node shuts down
+            logger.debug("this node does not become ready: %s", error)
+            return
+        finally:
+            self._awaits_readiness = False
+        self.changed()
+
+    def leave(self) -> None:
+        """Tells the other nodes that this one is shutting down (spec PEER-17)."""
+        node = self._mesh.node
+        for connection in self._mesh.routes.all():  # on each, so that it comes after all that was sent there
+            if connection.is_open:
+                connection.send(node.wire.encode(Peers(node.identity.node_id, (), leaving=True)))
+
+    def end(self) -> None:
+        """Ends all iterators."""
+        self._ended = True
+        self.changed()
+
+    def peer_up(self, connection: Connection) -> None:
+        self.changed()
+
+    def peers_listed(self, connection: Connection, message: Peers) -> None:
+        if message.leaving:
+            self._leaving.add(connection.boot_id)
+            self.changed()
+
+    def connection_ended(self, connection: Connection) -> None:
+        if self._leaving:
+            self._leaving &= {other.boot_id for other in self._mesh.routes.all()}
+        self.changed()

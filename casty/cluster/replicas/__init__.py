@@ -1,1 +1,0 @@
-"""Replicated actors in a cluster: the leader runs their messages, and any node sends, asks and reads."""

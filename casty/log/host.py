@@ -1,0 +1,320 @@
+"""`RaftHost` runs the Raft core on a node: it carries out the core's effects and tells it what has happened.
+
+How it works. Every event (a message, a finished write, a command) goes to `RaftLoop.post`. Once in each loop
+iteration, `RaftLoop` steps the core through all of them and gives the resulting `Ready` to `_perform`. This
+sends writes to the disk's thread (`LogStore`), messages to `RaftPeers`, and committed entries to the task of
+the state machine (`Applier`). It waits for none of them; their results come back as events.
+
+What must never happen:
+
+- a message leaves before the write that it depends on is durable. The core prevents this: it keeps such a
+  message until it gets `Persisted`.
+- Raft continues after a failed write or a bug. `Failure` ends Raft on this node permanently, and every open
+  call gets the error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.base.containers import OrderedSet
+from casty.base.exceptions import is_cancelled
+from casty.base.futures import fail, settle
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import (
+    CastyError,
+    NotExecutedError,
+    UnusableStoreError,
+)
+from casty.log.applier import Applier
+from casty.log.compatibility import Compatibility
+from casty.log.disk_watch import DiskWatch
+from casty.log.health import Health
+from casty.log.log_lines import log_line
+from casty.log.log_storage import (
+    LogStore,
+)
+from casty.log.loop import RaftLoop, millis
+from casty.log.peers import RaftPeers
+from casty.log.proposals import Proposals
+from casty.log.readiness import Readiness
+from casty.log.skips import Skips
+from casty.log.snapshot_files import SnapshotFiles, SnapshotLoader
+from casty.log.snapshotter import NO_CALLBACKS
+from casty.network.connection import Connection
+from casty.network.endpoint import Identity
+from casty.network.mesh import Mesh
+from casty.network.node import Node
+from casty.network.options import random_from
+from casty.raft.events import (
+    Event,
+    LoadChunk,
+    Outcome,
+    Persisted,
+    ReadRequested,
+    Ready,
+    Received,
+    Result,
+    Role,
+    TransferRequested,
+)
+from casty.raft.messages import AppendEntriesRequest
+from casty.raft.node import Raft
+from casty.raft.types import Index, NodeId, PeerRevision, Write
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
+
+logger = logger_of(__name__)
+
+_RAFT_FRAMES = (
+    p.VOTE_REQUEST,
+    p.VOTE_RESPONSE,
+    p.PRE_VOTE_REQUEST,
+    p.PRE_VOTE_RESPONSE,
+    p.APPEND_ENTRIES_REQ,
+    p.APPEND_ENTRIES_RES,
+    p.INSTALL_SNAPSHOT_REQ,
+    p.INSTALL_SNAPSHOT_RES,
+    p.TIMEOUT_NOW,
+)
+
+
+class RaftHost:
+    """Owns the core, the store of the log, the state machines, and the calls that wait for them."""
+
+    def __init__(self, node: Node, mesh: Mesh, commands: ValueCodec, types: TypeRegistry) -> None:
+        """`commands` encodes the appended commands, with types that every member can read."""
+        options = node.options
+        self.node = node
+        self.mesh = mesh
+        self.loop = loop = RaftLoop(self._perform, partial(node.failure.crash, "Raft"))
+        self.log_store = LogStore(node, loop, self._on_persisted)
+        self.snapshots = SnapshotFiles(node, loop, self.log_store)
+        self.applier = applier = Applier(
+            commands.decode,
+            node.wire.values.encode,
+            self.log_store.entries,
+            self.snapshots.save,
+            self.snapshots.read,
+            node.failure.happen,
+            snapshot_every=options.snapshot_every,
+            skips=Skips(options.skip_entries),
+            random=random_from(options.random_seed, str(options.listen), "snapshots"),
+        )
+        self.compatibility = Compatibility(types, applier.machines)
+        self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
+        self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
+        self.disks = DiskWatch(node, mesh, self.log_store, applier.snapshotter, self.health)
+        self.snapshots.is_space_low = lambda: self.disks.is_low
+        self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
+        self.readiness = Readiness(node, mesh, loop, applier)
+        self.notices = Counter[type]()
+        """How many notices of each type the core has reported."""
+        self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter, self.health)
+        self._requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
+        """The calls of `request` and `read_index` that wait for their outcome."""
+        self._known_peers: tuple[PeerRevision, ...] = ()
+        """Those that the store remembers, for `start`."""
+        self._log = LimitedLogger(logger, node.log_limiter)
+        mesh.handlers |= dict.fromkeys(_RAFT_FRAMES, self._on_message)
+
+    @property
+    def raft(self) -> Raft | None:
+        """The core; None if this node takes no part in Raft, before the start, and after Raft has ended."""
+        return self.loop.raft
+
+    # ------------------------------------------------------------------------------- the start and the end
+
+    async def open(self, default: NodeId) -> None:
+        """Opens the store, and sets the identity of the node. `default` is its id if it has none yet.
+
+        Raises UnusableStoreError and StorageError.
+        """
+        node, options = self.node, self.node.options
+        node_id, recovered = await self.log_store.open(default)
+        node.known_as, self._known_peers = node_id, recovered.peers
+        boots, locked = recovered.boots, recovered.hard_state.lock
+        node.identity = Identity(
+            node_id,
+            recovered.store_id,
+            boots[0].boot_id,
+            options.cluster,
+            len(locked) if locked else options.raft.expected_size,
+            options.member,
+            boots if options.member and options.directory is not None else (),
+        )
+        if not options.member:
+            return
+        if options.directory is None:
+            logger.warning("%s keeps its part of the cluster in memory only", node_id)
+        random = random_from(options.random_seed, node_id, "elections")
+        try:
+            self.loop.open(Raft(node.server, options.raft, recovered, random, millis(node.loop)))
+        except ValueError as error:  # a configuration in its log
+            raise UnusableStoreError(f"{options.directory}: {error}") from error
+        self.log_store.start(self._snapshot_loader.report)
+        self.health.recall()
+
+    def start(self) -> None:
+        """Starts the mesh, the state machines and the core."""
+        self.compatibility.follow(self.peers.configuration)
+        self.peers.start(self._known_peers)
+        self.node.create_task(self._run_applier())
+        if self.raft is not None:
+            self.loop.run()
+
+    async def _run_applier(self) -> None:
+        try:
+            await self.applier.run()
+        except BaseException as error:  # without this, commands would silently no longer be applied
+            if is_cancelled(error) or isinstance(error, GeneratorExit):
+                raise
+            self.node.failure.crash("the state machine's task", error)
+
+    def end(self, error: CastyError, outcome: CastyError) -> None:
+        """Ends Raft on this node. Open appends fail with `outcome`, all other open calls with `error`."""
+        self.loop.end()
+        self.peers.end()
+        self.proposals.end(outcome)
+        for request in self._requests:
+            fail(request, error)
+        self.readiness.fail(error)
+        self.applier.end(error)
+
+    async def close(self) -> None:
+        """Closes the store after the queued writes."""
+        self.peers.save_revisions()  # includes reports that came since the last write
+        await self.log_store.close()
+
+    # ---------------------------------------------------------------------------------- events and effects
+
+    def _on_message(self, connection: Connection, message: Any) -> None:
+        if self.readiness.waiters:
+            self.readiness.hear_leader(connection, message)
+        if type(message) is AppendEntriesRequest and message.entries:
+            message = self.disks.taken(message)
+        if connection.server is not None and message is not None:
+            post = self.loop.post_now if connection.is_single else self.loop.post
+            post(Received(connection.server, message, connection))
+
+    def _perform(self, ready: Ready) -> None:
+        leader = self.peers.announce_cluster()
+        if ready.messages:
+            self.peers.send(ready.messages)
+        if ready.write is not None:  # after the requests have left, because it may wait for the disk
+            self.compatibility.follow(self.peers.configuration)  # which changes only with the log
+            self._persist(ready.write)
+        for item in ready.apply:
+            self.applier.submit(item)
+        if not ready.has_only_common_effects:
+            self._perform_rare(ready)
+        self.peers.announce_leader(leader)
+
+    def _perform_rare(self, ready: Ready) -> None:
+        """Carries out the effects that most commands do not have."""
+        self.proposals.end_unsuccessful(ready)
+        self.readiness.pass_barriers(ready.passed)
+        for outcome in ready.outcomes:
+            settle(outcome.key, outcome._replace(key=None))
+        for read in ready.reads:
+            settle(read.key, read.index)
+        for load in ready.loads:
+            loading = (
+                self._snapshot_loader.load(load) if isinstance(load, LoadChunk) else self.log_store.load(load)
+            )
+            self.node.create_task(loading)
+        self.notices.update(map(type, ready.notices))
+        for level, text, about in map(log_line, ready.notices):
+            self._log.log(level, f"{self.node.known_as}: {text}", key=("raft", about))
+        for lost in ready.lost_data:
+            self.peers.exclude(lost)
+
+    def _persist(self, write: Write) -> None:
+        """Writes to the store; the core gets `Persisted` when the write is durable (spec PERSIST-1)."""
+        if write.snapshot is not None:
+            self.snapshots.write_begins(write.token, write.snapshot)
+            backups = self.snapshots.backups.values()
+            write = write._replace(kept=(*write.kept, *self.applier.unrestored, *backups))
+        self.log_store.write(self.peers.with_revisions(write))
+
+    def _on_persisted(self, token: int) -> None:
+        if self.snapshots.writes:
+            self.snapshots.write_ended(token)
+        self.loop.post(Persisted(token))
+
+    # --------------------------------------------------------------------------------------------- requests
+
+    async def require_member(self, call: str) -> None:
+        """Checks that a call may wait for the state machines.
+
+        Raises what `Node.require_running` raises, ReentrancyError in a callback of a state machine, and
+        RuntimeError on a node that takes no part in Raft.
+        """
+        await self.node.require_running(call)
+        await self.applier.calls.refuse_callbacks(call)
+        if self.raft is None:
+            msg = f"{call} needs a node that takes part in Raft (member=True)"
+            raise RuntimeError(msg)
+
+    async def wait_applied(self, index: Index) -> None:
+        """Waits until the log is applied up to `index`. Call `require_member` first."""
+        await self.applier.calls.outcome(self.applier.applied(index))
+
+    async def request(self, event_for: Callable[[object], Event]) -> Outcome:
+        """Gives the core a request for a change of the members or of the leader, and waits for the outcome."""
+        await self.node.require_running("this call")
+        return await self._ask_core(event_for)
+
+    async def read_index(self) -> Index:
+        """The index of a linearizable read (spec READ-1 to READ-3).
+
+        A state machine that has applied the log up to there, on any node, has everything that was committed
+        before the call. Raises NotExecutedError if this node does not lead, or no longer leads.
+        """
+        await self.node.require_running("this call")
+        if why := self.health.impairment:
+            raise NotExecutedError(f"node {self.node.known_as} serves no reads: {why}")
+        index: Index | None = await self._ask_core(ReadRequested) if self.raft is not None else None
+        if index is None:
+            raise NotExecutedError(f"node {self.node.known_as} does not lead")
+        return index
+
+    async def _ask_core[T](self, event_for: Callable[[asyncio.Future[T]], Event]) -> T:
+        request: asyncio.Future[T] = self.node.loop.create_future()
+        self._requests.add(request)
+        self.loop.post(event_for(request))
+        try:
+            return await request
+        finally:
+            self._requests.discard(request)
+
+    async def hand_over(self) -> None:
+        """If this node leads, lets another voter lead before this node ends (spec TRANSFER-3).
+
+        On return, the other nodes know the new leader, and all that they sent before has arrived. So the actors
+        here can still answer everything that was meant for the leader.
+        """
+        if self.raft is None or self.raft.role is not Role.LEADER or self.node.failure.error is not None:
+            return
+        with contextlib.suppress(TimeoutError, CastyError):  # this node ends in any case
+            outcome = await self.request(TransferRequested)
+            if outcome.result is Result.DONE:
+                async with asyncio.timeout(self.node.options.election_timeout):
+                    await self.readiness.wait(None)
+                    await self.mesh.pings.reach(self.mesh.routes.all())
+
+    async def create_snapshot(self) -> bool:
+        """See `SnapshotMixin.create_snapshot`."""
+        await self.node.require_running("create_snapshot()")
+        await self.node.start_finished.wait()
+        await self.require_member("create_snapshot()")
+        if not self.applier.machines.saves:
+            raise RuntimeError(NO_CALLBACKS)
+        return await self.applier.calls.outcome(asyncio.shield(self.applier.snapshotter.create()))

@@ -1,0 +1,345 @@
+"""`LogStore`: opens the store of a node's log, writes to it in a thread of its own, reads it and closes it.
+
+How it works. The event loop must never wait long for a disk. So `open_store` and `close_store` work in a
+thread, and `LogWriter` has a thread that takes all queued writes at once: one write and one fsync serve
+everything that was submitted during the last one. Then it reports the highest token, and the core releases the
+messages that depended on these writes.
+
+A fast disk needs less time than the event loop needs to sleep, to be woken by the thread and to compete with it
+for the interpreter. So the loop waits for the thread, but at most `WAIT_SECONDS`: that halves the processor
+time of a write. If the disk is slower than that, or hangs, the loop goes on, and does not wait again for
+`PAUSE_SECONDS`. So a slow disk takes at most a hundredth of the loop's time from heartbeats and actors.
+
+What must never happen:
+
+- a token is reported before its write and all earlier ones are durable;
+- a failed write or fsync is tried again. The kernel may have dropped the data, so the thread reports the error
+  and ends (spec PERSIST-4).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import NamedTuple
+
+from casty.base import platform
+from casty.base.histogram import Histogram
+from casty.base.logs import logger_of
+from casty.base.threads import run_in_thread
+from casty.errors import StorageError
+from casty.log.loop import RaftLoop
+from casty.network.node import Node
+from casty.raft.events import EntriesLoaded, LoadEntries
+from casty.raft.log import UNLIMITED
+from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, Write
+from casty.storage.api import Store
+from casty.storage.files import FileStore
+from casty.storage.memory import MemoryStore
+
+logger = logger_of(__name__)
+
+CLOSE_SECONDS = 5.0
+"""How long the disk has to finish its writes when the node ends. None of them was acknowledged."""
+
+WAIT_SECONDS = 0.001
+"""How long the event loop waits for one write."""
+
+PAUSE_SECONDS = 0.1
+"""How long it does not wait after a write that took longer."""
+
+
+async def open_store(
+    directory: Path | None, node_id: NodeId | None, default: NodeId, log_bytes_max: int = UNLIMITED
+) -> tuple[Store, NodeId, Recovered]:
+    """The store, its node id, and its content. A store on disk is opened in a thread, because that may take
+    long.
+
+    `node_id` must match the directory. If it is None, the directory's own id is used, else `default`.
+    `log_bytes_max` is that of `Store.load`. Raises UnusableStoreError and StorageError. After an error or a
+    cancellation the store is closed.
+    """
+    if directory is None:
+        memory = MemoryStore(platform.current().random)
+        return memory, node_id or default, memory.load(log_bytes_max)
+    opening = run_in_thread(_open, directory, node_id, default, log_bytes_max)
+    try:
+        files, recovered = await asyncio.shield(opening)
+    except asyncio.CancelledError:
+        opening.add_done_callback(_close_again)
+        raise
+    return files, files.node_id, recovered
+
+
+async def close_store(store: Store, writer: LogWriter | None) -> bool:
+    """Closes the store after the queued writes. Returns False if the disk hangs.
+
+    In that case it closes when the disk continues. Until then no other process can use the directory.
+    """
+    if writer is None:
+        store.close()
+        return True
+    writer.stop()
+    closing = run_in_thread(_join_and_close, store, writer)
+    done, _ = await asyncio.wait([closing], timeout=CLOSE_SECONDS)
+    if done:
+        closing.result()
+    return bool(done)
+
+
+def _open(
+    directory: Path, node_id: NodeId | None, default: NodeId, log_bytes_max: int
+) -> tuple[FileStore, Recovered]:
+    store = FileStore.open(directory, node_id, default_node_id=default)
+    try:
+        return store, store.load(log_bytes_max)
+    except BaseException:
+        store.close()
+        raise
+
+
+def _close_again(opening: asyncio.Future[tuple[FileStore, Recovered]]) -> None:
+    """Closes a store that was opened after its caller was cancelled."""
+    if not opening.cancelled() and opening.exception() is None:
+        opening.result()[0].close()
+
+
+def _join_and_close(store: Store, writer: LogWriter) -> None:
+    writer.join()
+    store.close()
+
+
+class _Batch(NamedTuple):
+    """Writes that the thread has finished."""
+
+    size: int
+    token: int
+    """The highest one."""
+    seconds: float
+
+
+class LogWriter:
+    """Writes to a store in a thread of its own, in order, and reports to the event loop what is durable.
+
+    `durable` gets the highest token of each batch. `failed` gets the error that ends the thread, once.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        loop: asyncio.AbstractEventLoop,
+        durable: Callable[[int], None],
+        failed: Callable[[StorageError], None],
+    ) -> None:
+        self.on_write: Callable[[float], None] | None = None
+        """Called on the loop with the seconds that each write has taken, its fsync included."""
+        self.slowest = 0.0
+        """The seconds of the slowest write since this was last set to 0."""
+        self._uptime = platform.current().uptime
+        self._store = store
+        self._loop = loop
+        self._durable = durable
+        self._failed = failed
+        self._queue: SimpleQueue[Write | None] = platform.current().queue()
+        self._finished: SimpleQueue[_Batch] = platform.current().queue()
+        self._open = 0
+        """Writes that were submitted and not reported."""
+        self._busy_since = 0.0
+        """When the thread began its present batch, by the clock of the loop."""
+        self._waits_from = 0.0
+        """When the loop may wait for a write again, by its clock."""
+        self._is_waiting = False
+        """The loop waits for the thread, which need not wake it in another way."""
+        self._thread = platform.current().thread(self._run, "casty-writer")
+
+    @property
+    def busy_seconds(self) -> float:
+        """How long the present write has taken so far; 0 without one."""
+        return self._loop.time() - self._busy_since if self._open else 0.0
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def submit(self, write: Write) -> None:
+        """Queues a write. On a fast disk, it is durable and reported when this returns."""
+        if not self._open:
+            self._busy_since = self._loop.time()
+        waits = not self._open and self._busy_since >= self._waits_from
+        self._open += 1
+        self._is_waiting = waits
+        self._queue.put(write)
+        if waits:
+            self._wait()
+
+    def _wait(self) -> None:
+        try:
+            batch = self._finished.get(timeout=WAIT_SECONDS)
+        except Empty:
+            self._waits_from = self._loop.time() + PAUSE_SECONDS
+            self._is_waiting = False
+            self._report()  # the thread may have finished before it could see that
+        else:
+            self._is_waiting = False
+            self._note(batch)
+
+    def _report(self) -> None:
+        """Reports the batches that have been finished, if they were not reported yet."""
+        while not self._finished.empty():
+            self._note(self._finished.get())
+
+    def _note(self, batch: _Batch) -> None:
+        self._open -= batch.size
+        if self._open:
+            self._busy_since = self._loop.time()
+        self.slowest = max(self.slowest, batch.seconds)
+        if self.on_write is not None:
+            self.on_write(batch.seconds)
+        self._durable(batch.token)
+
+    def stop(self) -> None:
+        """Lets the thread finish the queued writes, and end."""
+        self._queue.put(None)
+
+    def join(self) -> None:
+        """Blocks until the thread has ended."""
+        if self._thread.is_alive():
+            self._thread.join()
+
+    def _run(self) -> None:
+        more = True
+        while more:
+            batch, more = self._next_batch()
+            if batch and not self._write(batch):
+                return
+
+    def _next_batch(self) -> tuple[list[Write], bool]:
+        batch: list[Write] = []
+        item = self._queue.get()
+        while item is not None:
+            batch.append(item)
+            if self._queue.empty():
+                return batch, True
+            item = self._queue.get()
+        return batch, False
+
+    def _write(self, batch: list[Write]) -> bool:
+        began = self._uptime()
+        try:
+            self._store.write(batch)
+        except StorageError as error:
+            self._tell(self._failed, error)
+            return False
+        except Exception as error:  # without this, a bug in the store would look like a slow disk
+            failure = StorageError(f"the store failed: {error!r}")
+            failure.__cause__ = error
+            self._tell(self._failed, failure)
+            return False
+        self._finished.put(_Batch(len(batch), max([write.token for write in batch]), self._uptime() - began))
+        if not self._is_waiting:
+            self._tell(self._report)
+        return True
+
+    def _tell[*Ts](self, callback: Callable[[*Ts], None], *values: *Ts) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback, *values)
+        except RuntimeError:  # the loop is closed, so nothing waits for the result
+            pass
+
+
+class LogStore:
+    """The store of one node. It writes what the core asks for, and reads entries that have left the memory.
+
+    `durable` gets the highest token of the writes that are durable.
+    """
+
+    def __init__(self, node: Node, loop: RaftLoop, durable: Callable[[int], None]) -> None:
+        self.store: Store | None = None
+        """None before `open` and after `close`."""
+        self.writer: LogWriter | None = None
+        """None for a store in memory, which writes at once."""
+        self.durations = Histogram()
+        """Of the writes."""
+        self._node = node
+        self._loop = loop
+        self._durable = durable
+
+    async def open(self, default: NodeId) -> tuple[NodeId, Recovered]:
+        """See `open_store`."""
+        node, options = self._node, self._node.options
+        memory = options.raft.log_memory_bytes
+        self.store, node_id, recovered = await open_store(options.directory, node.known_as, default, memory)
+        return node_id, recovered
+
+    def start(self, damaged: Callable[[Snapshot, str], None]) -> None:
+        """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
+        node = self._node
+        if isinstance(self.store, FileStore):
+            self.store.claims.may_wait = True
+            self.writer = LogWriter(self.store, node.loop, self._durable, node.failure.happen)
+            self.writer.on_write = self.durations.observe
+            self.writer.start()
+            if node.options.scrub_rate is not None:
+                self.store.scrub(node.options.scrub_rate, damaged)
+
+    async def close(self) -> None:
+        """Closes the store after the queued writes."""
+        store, self.store = self.store, None
+        if isinstance(store, FileStore):
+            store.claims.may_wait = False
+        if store is not None and not await close_store(store, self.writer):
+            text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
+            logger.error(text, self._node.known_as, CLOSE_SECONDS)
+
+    def write(self, write: Write) -> None:
+        """Begins a write."""
+        if self.writer is not None:
+            self.writer.submit(write)
+        elif self.store is not None:
+            self.store.write([write])
+            self._durable(write.token)
+
+    @property
+    def damage(self) -> str:
+        """What the scrubber has found in the log; empty if nothing."""
+        return self.store.damage if isinstance(self.store, FileStore) else ""
+
+    @property
+    def verdict(self) -> str:
+        """See `FileStore.verdict`."""
+        return self.store.verdict if isinstance(self.store, FileStore) else ""
+
+    async def keep_verdict(self, index: Index, verdict: str) -> None:
+        """See `FileStore.keep_verdict`. A failure ends Raft, like that of any write."""
+        if isinstance(self.store, FileStore):
+            try:
+                await run_in_thread(self.store.keep_verdict, index, verdict)
+            except StorageError as error:
+                self._node.failure.happen(error)
+
+    def require_open(self) -> Store:
+        """The store. Raises StorageError if it is closed."""
+        if self.store is None:
+            raise StorageError("the store is closed")
+        return self.store
+
+    async def entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
+        """See `Store.read_entries`. A disk is read in a thread of its own."""
+        store = self.require_open()
+        if isinstance(store, MemoryStore):  # only one thread may use it
+            return store.read_entries(first, bytes_max)
+        return await run_in_thread(store.read_entries, first, bytes_max)
+
+    async def load(self, load: LoadEntries) -> None:
+        """Gives the core the entries that it asks for.
+
+        If they cannot be read, Raft ends here, as after a failed write, and another member can lead.
+        """
+        try:
+            entries = await self.entries(load.first, load.bytes_max)
+        except StorageError as error:
+            if self._loop.raft is not None:
+                self._node.failure.happen(error)
+        else:
+            self._loop.post(EntriesLoaded(load.first, entries))

@@ -1,0 +1,195 @@
+"""`HttpPort`: the probes, the metrics and the page of one node. All of it is read-only.
+
+It runs in the node's event loop, so a blocked loop fails the probes. It answers one GET on each connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import heapq
+import json
+from collections import deque
+from http import HTTPStatus
+from importlib import resources
+from typing import Any, Final, NamedTuple
+
+from casty.base import platform
+from casty.base.logs import logger_of
+from casty.cluster.admin import status
+from casty.cluster.parts import Parts
+from casty.monitoring.metrics import class_label, measure, of_node
+from casty.monitoring.report import conclusions, rows, several_clusters
+from casty.monitoring.survey import survey
+from casty.network.address import Address, parse_address
+
+logger = logger_of(__name__)
+
+CONNECTIONS_MAX: Final = 64
+"""One more ends the oldest, so that idle connections cannot keep a probe out."""
+REQUEST_SECONDS: Final = 15.0
+HEAD_BYTES_MAX: Final = 32 << 10
+PAUSE_FACTOR: Final = 4
+PAUSE_SECONDS_MAX: Final = 1.0
+"""After a costly answer, its path pauses PAUSE_FACTOR times as long as it took, but at most so long."""
+EVENTS_MAX: Final = 30
+BUSY_MAX: Final = 10
+POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+
+
+class Answer(NamedTuple):
+    status: HTTPStatus
+    body: bytes
+    kind: str = "text/plain; charset=utf-8"
+
+    def encode(self, *, has_body: bool) -> bytes:
+        head = (
+            f"HTTP/1.1 {self.status.value} {self.status.phrase}\r\nContent-Type: {self.kind}\r\n"
+            f"Content-Length: {len(self.body)}\r\nContent-Security-Policy: {POLICY}\r\nAllow: GET, HEAD\r\n"
+            "Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nConnection: close\r\n\r\n"
+        )
+        return head.encode() + (self.body if has_body else b"")
+
+
+def _text(status: HTTPStatus, text: str) -> Answer:
+    return Answer(status, f"{text}\n".encode(errors="replace"))
+
+
+def _json(value: object) -> Answer:
+    return Answer(HTTPStatus.OK, json.dumps(value, default=bytes.hex).encode(), "application/json")
+
+
+def http_address(text: str) -> Address:
+    """Parses `HOST:PORT`, or `PORT` for the loopback address. Port 0 means a free one. Raises ValueError."""
+    whole = f"127.0.0.1:{text}" if text.isdecimal() else text
+    return parse_address(f"{whole[:-1]}1")._replace(port=0) if whole.endswith(":0") else parse_address(whole)
+
+
+class HttpPort:
+    """Serves one node until `close`."""
+
+    def __init__(self, parts: Parts) -> None:
+        self._parts = parts
+        self._server: asyncio.Server | None = None
+        self._requests: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self._events: deque[dict[str, object]] = deque(maxlen=EVENTS_MAX)
+        self._shared: dict[str, asyncio.Task[Answer]] = {}
+        self._paused_until: dict[str, float] = {}
+
+    async def open(self, address: Address) -> Address:
+        """Listens, and returns the real address. Raises OSError."""
+        try:
+            self._server = await asyncio.start_server(self._serve, *address, limit=HEAD_BYTES_MAX)
+        except OSError as error:
+            raise OSError(error.errno, f"cannot serve HTTP on {address}: {error.strerror}") from error
+        measure(self._parts.node.registry, self._parts)
+        self._tasks.append(asyncio.create_task(self._note_events()))
+        return address._replace(port=self._server.sockets[0].getsockname()[1])
+
+    async def close(self) -> None:
+        """Ends the port and all its requests."""
+        if self._server is not None:
+            self._server.close()
+        tasks: list[asyncio.Task[Any]] = [*self._tasks, *self._requests, *self._shared.values()]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _note_events(self) -> None:
+        await self._parts.node.start_finished.wait()
+        if self._parts.node.is_running:
+            async for event in self._parts.cluster_events.iterate():
+                now = platform.current().time()
+                self._events.append({"time": now, "event": type(event).__name__, **dataclasses.asdict(event)})
+
+    def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if len(self._requests) >= CONNECTIONS_MAX:
+            oldest = next(iter(self._requests))
+            oldest.cancel()
+            self._end(oldest)
+        task = asyncio.create_task(self._respond(reader, writer))
+        self._requests[task] = writer
+        task.add_done_callback(self._end)
+
+    def _end(self, task: asyncio.Task[Any]) -> None:
+        if (writer := self._requests.pop(task, None)) is not None:
+            writer.transport.abort()
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):  # TimeoutError is an OSError
+            async with asyncio.timeout(REQUEST_SECONDS):
+                method, target, *_ = [*(await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split(" "), ""]
+                try:
+                    answer = await self._answer(method, target.partition("?")[0])
+                except Exception:
+                    logger.exception("the HTTP port has failed to answer %r", target[:100])
+                    answer = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of the node says why")
+                writer.write(answer.encode(has_body=method != "HEAD"))
+                writer.close()
+                await writer.wait_closed()
+
+    async def _answer(self, method: str, path: str) -> Answer:
+        if method not in ("GET", "HEAD"):
+            return _text(HTTPStatus.METHOD_NOT_ALLOWED, "this port is read-only: use GET")
+        health = self._parts.probe.health()
+        match path:
+            case "/livez" | "/readyz" if health.is_live if path == "/livez" else health.is_ready:
+                return _text(HTTPStatus.OK, "ok")
+            case "/metrics" | "/status" | "/cluster" if path != "/cluster" or self._parts.node.is_running:
+                if path not in self._shared or self._shared[path].done():
+                    self._shared[path] = asyncio.create_task(self._costly(path))
+                return await asyncio.shield(self._shared[path])
+            case "/livez" | "/readyz" | "/cluster":
+                return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
+            case "/":
+                page = resources.files(__package__).joinpath("page.html").read_bytes()
+                return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
+            case _:
+                return _text(HTTPStatus.NOT_FOUND, "the paths are / /livez /readyz /metrics /status /cluster")
+
+    async def _costly(self, path: str) -> Answer:
+        """One answer for all requests that wait. It visits every actor, so a flood would delay heartbeats."""
+        now = asyncio.get_running_loop().time
+        await asyncio.sleep(self._paused_until.get(path, 0) - now())
+        began = now()
+        try:
+            if path == "/metrics":
+                return self._metrics()
+            return _json(self._status() if path == "/status" else await self._cluster())
+        finally:
+            self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
+
+    def _metrics(self) -> Answer:
+        try:
+            from casty.monitoring.exposition import text_of  # it needs an extra
+        except ImportError as error:
+            return _text(HTTPStatus.NOT_IMPLEMENTED, str(error))
+        return Answer(HTTPStatus.OK, text_of(of_node(self._parts)), "text/plain; version=0.0.4; charset=utf-8")
+
+    def _status(self) -> dict[str, object]:
+        parts, sample = self._parts, of_node(self._parts)
+        cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
+        return {
+            "health": dataclasses.asdict(parts.probe.health()),
+            **(status(parts.raft_host) if parts.node.is_running else {}),
+            "time": platform.current().time(),
+            "events": list(self._events),
+            "actors": {name: value for name, value in sample.items() if name.startswith("actor")},
+            "mailboxes": [
+                {"actor": cell.ref.address, "class": class_label(cell.kind), "messages": cell.queued}
+                for cell in heapq.nlargest(BUSY_MAX, cells, key=lambda cell: cell.queued)
+            ],
+        }
+
+    async def _cluster(self) -> dict[str, object]:
+        """What `casty status` prints."""
+        report = await survey(self._parts)
+        several = several_clusters(report)
+        return {
+            "exit_status": report.exit_status,
+            "table": rows(report),
+            "troubles": sorted(report.troubles),
+            "conclusions": [several] if several else [text.strip() for text in conclusions(report, "")],
+        }

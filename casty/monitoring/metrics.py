@@ -1,0 +1,181 @@
+"""The metrics: their names, their meaning, and where their values come from. No library is needed here.
+
+Names and units follow the conventions of Prometheus. A label is never the key or the name of an actor.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import Any, Final, Literal, NamedTuple
+
+from casty.base.histogram import Histogram
+from casty.cluster.admin import members_of, status
+from casty.cluster.parts import Parts
+from casty.raft.events import Role
+from casty.raft.notices import Campaigning, Following, Leading
+from casty.replicated import layout
+from casty.runtime.meter import Meter
+from casty.runtime.registry import Registry
+
+
+class Metric(NamedTuple):
+    """One family of samples. Its full name begins with `casty_`."""
+
+    kind: Literal["gauge", "counter", "histogram"]
+    help: str
+    labels: tuple[str, ...] = ()
+
+
+_CLASS: Final = ("actor_class",)
+_OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
+
+METRICS: Final = {
+    "node_info": Metric("gauge", "Always 1; the labels name this node.", ("node", "cluster", "version")),
+    "node_ready": Metric("gauge", "1 if this node is ready, as /readyz says."),
+    "node_impaired": Metric("gauge", "1 if this member cannot apply the log, or its state is wrong."),
+    "raft_role": Metric("gauge", "1 for the role that this member has, else 0.", ("role",)),
+    "raft_term": Metric("gauge", "The current term."),
+    "raft_has_leader": Metric("gauge", "1 if this member knows a leader."),
+    "raft_commit_index": Metric("gauge", "The last entry that this member knows to be committed."),
+    "raft_applied_index": Metric("gauge", "The last entry that this member has applied."),
+    "raft_peer_lag_entries": Metric("gauge", "Committed entries that a peer lacks; on the leader.", ("peer",)),
+    "raft_peer_connected": Metric("gauge", "1 if this member is connected with that one.", ("peer",)),
+    "raft_elections_total": Metric("counter", "Elections that this member has begun."),
+    "raft_leader_changes_total": Metric("counter", "Terms in which this member has known a leader."),
+    "log_size_bytes": Metric("gauge", "The size of the log on disk."),
+    "snapshot_size_bytes": Metric("gauge", "The size of the latest snapshot."),
+    "snapshot_failures_total": Metric("counter", "Snapshots that could not be taken or saved."),
+    "disk_free_bytes": Metric("gauge", "Free space on the disk of the data directory."),
+    "disk_size_bytes": Metric("gauge", "The size of that disk."),
+    "disk_reserve_bytes": Metric("gauge", "Commands are refused if a majority has less free space."),
+    "disk_low": Metric("gauge", "1 if the free space comes near the reserve."),
+    "clock_skew_seconds": Metric("gauge", "How far this clock is ahead of those of the voters."),
+    "certificate_expiry_timestamp_seconds": Metric("gauge", "When a certificate expires.", ("certificate",)),
+    "sessions": Metric("gauge", "Open sessions of clients and members."),
+    "leases": Metric("gauge", "Leases that are held."),
+    "outbox_messages": Metric("gauge", "Messages of replicated actors that wait for delivery."),
+    "outbox_age_seconds": Metric("gauge", "The age of the oldest of them."),
+    "outbox_dead_letters": Metric("gauge", "Messages of the outbox that have failed and wait for an operator."),
+    "dead_letters_total": Metric("counter", "Sent messages that no actor has handled."),
+    "refusals_total": Metric("counter", "Requests that this node has refused.", ("reason",)),
+    "fsync_pending_seconds": Metric("gauge", "How long the present write of the log has taken so far."),
+    "fsync_duration_seconds": Metric("histogram", "One write of the log, with its fsync."),
+    "commit_duration_seconds": Metric("histogram", "From appending an entry to its result; on the leader."),
+    "loop_lag_seconds": Metric("histogram", "How late a timer of the event loop runs."),
+    "actors": Metric("gauge", "Actors that live here; replicated actors that are stored.", _CLASS),
+    "actor_messages_total": Metric("counter", "Messages that actors have handled on this node.", _CLASS),
+    "actor_failures_total": Metric(
+        "counter", "Exceptions of receive and of the hooks between messages.", _CLASS
+    ),
+    "actor_restarts_total": Metric("counter", "Restarts by a supervision strategy.", _CLASS),
+    "actor_mailbox_messages": Metric("gauge", "Messages that wait in mailboxes.", _CLASS),
+    "actor_receive_seconds_total": Metric("counter", "Time in receive, including its awaits.", _CLASS),
+}
+
+REFUSALS: Final = ("disk_full", "mailbox_full", "overloaded", "role")
+"""These begin at 0, so that a rate shows the first refusal."""
+
+type Value = float | Histogram | Mapping[str, float] | Mapping[tuple[str, ...], float]
+"""A metric with labels has a number for each value of them."""
+
+type Sample = dict[str, Value]
+"""The values of the metrics that apply to a system."""
+
+
+def measure(registry: Registry, parts: Parts | None) -> None:
+    """Switches on the measurements that cost time. A second call does nothing."""
+    if registry.meter is None:
+        registry.meter = Meter()
+        if parts is not None:
+            parts.replicas.executor.meter = registry.meter
+            parts.raft_host.proposals.durations = Histogram()
+
+
+def class_label(kind: type) -> str:
+    return f"{kind.__module__}.{kind.__qualname__}"
+
+
+def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
+    """The metrics of any system. `stored` counts the replicated actors. Call `measure` first."""
+    assert registry.meter is not None, "`measure` was called"
+    cells = registry.cells()
+    busy = [cell for cell in cells if cell.task is not None or cell.inbox is not None]
+    counts, queued = Counter([cell.kind for cell in cells]) + Counter(stored), Counter[type]()
+    for cell in busy:
+        queued[cell.kind] += cell.queued
+    totals, by_class = registry.meter.read(busy), defaultdict[str, dict[str, float]](dict)
+    for kind in {*counts, *totals, *stored}:
+        if not kind.__module__.startswith(_OWN_PACKAGES):
+            label, total = class_label(kind), totals[kind]
+            for name, value in {
+                "actors": counts[kind],
+                "actor_messages_total": total.messages,
+                "actor_failures_total": total.failures,
+                "actor_restarts_total": total.restarts,
+                "actor_mailbox_messages": queued[kind],
+                "actor_receive_seconds_total": total.seconds,
+            }.items():
+                by_class[name][label] = by_class[name].get(label, 0) + value
+    refusals = dict.fromkeys(REFUSALS, 0) | registry.refused
+    return {**by_class, "dead_letters_total": registry.dead_letters.count, "refusals_total": refusals}
+
+
+def of_node(parts: Parts) -> Sample:
+    """All metrics of a node. Call `measure` first, and this in the node's event loop."""
+    node, host, data = parts.node, parts.raft_host, parts.raft_host.applier.machines.actors.data
+    stored = Counter[type]()
+    for name, entity_type in parts.replicas.executor.entity_types.items():
+        key = layout.actor_key(name)
+        stored[entity_type.kind] += data.count(key + b"/") + (data.get(key) is not None)
+    sample = of_actors(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
+    if not node.is_running:
+        return sample
+    now = status(host)
+    labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
+    sample["node_info"] = {labels: 1}
+    sample["loop_lag_seconds"] = parts.loop_lag
+    sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
+    return sample | _of_member(parts, now) | _of_disk(parts, now)
+
+
+def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
+    host = parts.raft_host
+    if host.raft is None:
+        return {}
+    peers = [each for each in members_of(host.raft, parts.node, parts.mesh) if each.node_id != now["node"]]
+    return {
+        "node_impaired": bool(now["impaired"]),
+        "raft_role": {str(role): role is host.raft.role for role in Role},
+        "raft_term": now["term"],
+        "raft_has_leader": now["leader"] is not None,
+        "raft_commit_index": now["commit"],
+        "raft_applied_index": now["applied"],
+        "raft_peer_lag_entries": {peer.node_id: peer.lag for peer in peers if peer.lag is not None},
+        "raft_peer_connected": {peer.node_id: peer.is_connected for peer in peers},
+        "raft_elections_total": host.notices[Campaigning],
+        "raft_leader_changes_total": host.notices[Leading] + host.notices[Following],
+        "snapshot_failures_total": host.applier.snapshotter.failures,
+        "clock_skew_seconds": now["skew"],
+        "sessions": len(host.applier.machines.sessions),
+        "leases": len(host.applier.machines.leases.grants),
+        "outbox_messages": now["outbox"]["waiting"],
+        "outbox_age_seconds": now["outbox"]["age"],
+        "outbox_dead_letters": now["outbox"]["dead"],
+        "commit_duration_seconds": host.proposals.durations or Histogram(),
+    }
+
+
+def _of_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
+    if not (space := now.get("space")):
+        return {}
+    return {
+        "log_size_bytes": space["log"],
+        "snapshot_size_bytes": space["snapshot"],
+        "disk_free_bytes": space["free"],
+        "disk_size_bytes": space["total"],
+        "disk_reserve_bytes": space["reserve"],
+        "disk_low": space["is_low"],
+        "fsync_pending_seconds": now["writing"],
+        "fsync_duration_seconds": parts.raft_host.log_store.durations,
+    }

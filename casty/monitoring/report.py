@@ -1,0 +1,490 @@
+"""`Report`: the state of a cluster as its nodes describe it, what follows from it, and what to do. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from itertools import chain, starmap
+from typing import Any, Final, NamedTuple
+
+from casty.base.text import in_units
+from casty.log.disk_watch import SLOW_SECONDS
+from casty.raft.quorum import majority
+
+type Status = dict[str, Any]
+"""The answer of one node (`casty.cluster.admin.status`)."""
+
+WRITE_SECONDS: Final = 1.0
+"""A disk hangs if one write has taken so long."""
+STUCK_SECONDS: Final = 5.0
+"""A member that has applied nothing for so long does not catch up."""
+SKEW_SECONDS: Final = 2.0
+"""A clock that is off by more is reported."""
+OUTBOX_SECONDS: Final = 60.0
+"""The outbox needs attention if a message has waited so long."""
+
+
+class State(StrEnum):
+    """The state of a member, as an operator sees it."""
+
+    OK = "ok"
+    BEHIND = "is catching up"
+    CUT_OFF = "is cut off"
+    AWAY = "does not answer"
+    FAILED = "has failed"
+    LOST = "lost its data"
+    TWICE = "runs twice"
+    FULL = "has a full disk"
+    HANGS = "waits for its disk"
+    IMPAIRED = "is impaired"
+    LACKS = "lacks a state machine"
+    DIFFERS = "has another state"
+    STUCK = "is stuck"
+    DAMAGED = "has a damaged log"
+    UNSAVED = "fails to take snapshots"
+    LOW = "is low on disk space"
+    SLOW = "has a slow disk"
+    SKEWED = "has a wrong clock"
+    EXPIRING = "needs a new certificate"
+
+
+GONE: Final = frozenset({State.AWAY, State.FAILED, State.LOST})
+"""The states of members whose data may be lost."""
+
+
+class Listed(NamedTuple):
+    """A server that the configuration in force names."""
+
+    node_id: str
+    role: str
+    store: bytes
+    address: str | None
+    is_connected: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """The cluster at one moment."""
+
+    nodes: dict[str, Status | None]
+    """The answer of each node; None for a member that does not answer."""
+    committed: int = 0
+    """The log index up to which every member should have applied the log by now."""
+    relays: Mapping[str, str] = field(default_factory=dict[str, str])
+    """For each node that did not answer the command itself, the node that has asked it instead."""
+    twins: Sequence[tuple[str, str]] = ()
+    """The processes that the command itself has refused, like `twins` in an answer."""
+
+    @property
+    def clusters(self) -> dict[bytes, list[Status]]:
+        """The answers by cluster id. If there are several ids, the rest of this report means nothing."""
+        clusters: dict[bytes, list[Status]] = {}
+        for status in self.nodes.values():
+            if status is not None and status.get("cluster_id"):
+                clusters.setdefault(status["cluster_id"], []).append(status)
+        return clusters
+
+    @property
+    def newest(self) -> Status | None:
+        """The answer of the leader, or else of the node that knows most; None if no node has a log."""
+        views = [status for status in self.nodes.values() if status and status["members"]]
+        ranks = [(view.get("term", 0), view["role"] == "leader", view["leader"] is not None) for view in views]
+        return views[ranks.index(max(ranks))] if views else None
+
+    @property
+    def known_leader(self) -> str | None:
+        """The node that leads, as the others say. It may not answer, or be one without `$cluster`."""
+        return self.newest["leader"] if self.newest is not None else None
+
+    @property
+    def leader(self) -> str | None:
+        """The node that leads; None if it does not answer, or says that it no longer leads."""
+        leader = self.known_leader or ""
+        status, member = self.nodes.get(leader), self.members.get(leader)
+        if status is None or status["role"] == "leader":
+            return leader if status is not None else None
+        is_twin = member and member.is_connected and (status["store"] != member.store or self.twins_of(leader))
+        return leader if is_twin else None  # the answer is that of another process
+
+    @property
+    def listed(self) -> tuple[Listed, ...]:
+        """All servers of the configuration. During a change, one node id may have an old and a new server."""
+        return tuple(starmap(Listed, self.newest["members"])) if self.newest is not None else ()
+
+    @property
+    def members(self) -> dict[str, Listed]:
+        """The members by node id, without those that another server with their id replaces."""
+        members: dict[str, Listed] = {}
+        for member in self.listed:  # the voters come first
+            members.setdefault(member.node_id, member)
+        return members
+
+    @property
+    def others(self) -> list[str]:
+        """The nodes that answer, and are no members."""
+        return [node_id for node_id, status in self.nodes.items() if status and node_id not in self.members]
+
+    @property
+    def is_changing(self) -> bool:
+        return any(member.role in ("newcomer", "incoming", "outgoing") for member in self.listed)
+
+    def lag(self, node_id: str) -> int:
+        """How many committed entries the node has not applied."""
+        status = self.nodes[node_id] or {}
+        return max(0, self.committed - status.get("applied", self.committed))
+
+    def lacking(self, node_id: str, what: str) -> list[str]:
+        """The names of the "machines" or "classes" that other members have, and this one has not."""
+        given = {each: (self.nodes[each] or {}).get(what, ()) for each in self.members}
+        return sorted({name for names in given.values() for name in names}.difference(given[node_id]))
+
+    @property
+    def outbox(self) -> dict[str, Any] | None:
+        """The figures of the outbox, and whether it needs attention; None if no node tells them."""
+        if (outbox := (self.newest or {}).get("outbox")) is None:
+            return None
+        return {**outbox, "needs_attention": outbox["dead"] > 0 or outbox["age"] >= OUTBOX_SECONDS}
+
+    def twins_of(self, node_id: str) -> list[str]:
+        """The addresses of the processes that some node has refused, because another one has this node id."""
+        seen = chain(self.twins, *(status.get("twins", ()) for status in self.nodes.values() if status))
+        return [address for who, address in seen if who == node_id]
+
+    def flaws(self, member: Listed) -> list[State]:
+        """All that is wrong with a member, the worst first."""
+        status = self.nodes[member.node_id]
+        if status is None:
+            return [State.AWAY]
+        if status["failure"] is not None:
+            return [State.FAILED]
+        if status["store"] != member.store:
+            return [State.TWICE if member.is_connected else State.LOST]
+        if self.twins_of(member.node_id):
+            return [State.TWICE]  # the answer may be that of either process
+        causes = {
+            State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
+            State.CUT_OFF: self._is_cut_off(member, status),
+            State.LACKS: any(
+                what in status and self.lacking(member.node_id, what) for what in ("machines", "classes")
+            ),
+            State.IMPAIRED: status.get("impaired"),
+        }
+        is_late = self.lag(member.node_id) and not any(causes.values())
+        space: dict[str, Any] = status.get("space") or {}
+        found = (
+            {State.FULL: space.get("is_full")}
+            | causes
+            | {
+                State.DIFFERS: status.get("difference") and not status.get("impaired"),
+                State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
+                State.DAMAGED: status.get("damage"),
+                State.UNSAVED: status.get("snapshot_failure"),
+                State.LOW: space.get("is_low") and not space.get("is_full"),
+                State.SLOW: (status.get("fsync") or 0) >= SLOW_SECONDS and not causes[State.HANGS],
+                State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
+                State.EXPIRING: status.get("expiring"),
+            }
+        )
+        return [state for state, is_so in found.items() if is_so]
+
+    def _is_cut_off(self, member: Listed, status: Status) -> bool:
+        """Whether it does not hear the leader. Without one: whether the network keeps it from a majority."""
+        if self.leader is not None:
+            return not member.is_connected or status["leader"] != self.leader
+        voters = [each for each in starmap(Listed, status["members"]) if each.role in ("voter", "incoming")]
+        reached = sum(each.is_connected for each in voters)
+        running = sum(bool((self.nodes.get(each.node_id) or {}).get("members")) for each in voters)
+        return reached < majority(len(voters)) <= running
+
+    def state(self, member: Listed) -> State:
+        return next(iter(self.flaws(member)), State.OK)
+
+    def counts(self, member: Listed) -> bool:
+        """Whether a member helps to commit a command now. For that it needs the log, but no state."""
+        status, flaws = self.nodes[member.node_id] or {}, self.flaws(member)
+        if State.TWICE in flaws:
+            return member.is_connected
+        has_log = status.get("last", self.committed) >= self.committed
+        return has_log and not {*GONE, State.CUT_OFF, State.HANGS}.intersection(flaws)
+
+    def _applies(self, member: Listed) -> bool:
+        return not {State.IMPAIRED, State.STUCK}.intersection(self.flaws(member))
+
+    @property
+    def may_settle(self) -> bool:
+        """Whether something is wrong that a healthy cluster has for a moment, too."""
+        writing = max((status.get("writing", 0) for status in self.nodes.values() if status), default=0)
+        if writing > WRITE_SECONDS / 10 or any(map(self.lag, self.members)):
+            return True
+        return self.spare >= 0 if self.leader is None else State.CUT_OFF in self.troubles.values()
+
+    @property
+    def troubles(self) -> dict[str, State]:
+        """The members with which something is wrong, and the worst of it."""
+        states = {node_id: self.state(member) for node_id, member in self.members.items()}
+        return {node_id: state for node_id, state in states.items() if state is not State.OK}
+
+    @property
+    def voters(self) -> tuple[int, int, int]:
+        """How many voters work, how many there are, and how many are needed.
+
+        A joint change needs a majority of the new and of the old voters (MEMBERS-3), so the weaker list counts.
+        """
+        return min(map(self._voters_with, ("incoming", "outgoing")), key=lambda each: each[0] - each[2])
+
+    def _voters_with(self, role: str) -> tuple[int, int, int]:
+        voters = [member for member in self.listed if member.role in ("voter", role)]
+        return sum(map(self.counts, voters)), len(voters), majority(len(voters))
+
+    @property
+    def spare(self) -> int:
+        """How many more voters may fail; negative if too many have failed already.
+
+        A majority must be left, and one voter that can apply commands.
+        """
+        working, _, needed = self.voters
+        voters = (member for member in self.listed if member.role in ("voter", "incoming", "outgoing"))
+        return min(working - needed, sum(self.counts(each) and self._applies(each) for each in voters) - 1)
+
+    @property
+    def obstacle(self) -> str | None:
+        """Why a command would get no result now; None if it would get one."""
+        if self.spare < 0:
+            return "it accepts no commands"
+        if self.leader is None:
+            is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
+            return "its leader does not answer" if is_silent else "they are electing a leader"
+        if refusing := (self.nodes[self.leader] or {}).get("refusing"):
+            return f"it accepts no commands, because {refusing}"
+        leader = self.members.get(self.leader)
+        return "its leader applies no commands" if leader and State.STUCK in self.flaws(leader) else None
+
+    @property
+    def exit_status(self) -> int:
+        """0 if all is well, 1 if something is wrong with a member or the members are being changed, 2 if the
+        cluster accepts no commands, or if there are several."""
+        if self.obstacle is not None or len(self.clusters) > 1:
+            return 2
+        return int(self.is_changing or bool(self.troubles))
+
+    def summary(self) -> dict[str, Any]:
+        """What `casty status --json` prints."""
+        troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
+        conclusion = {"leader": self.leader, "spare": self.spare, "troubles": troubles, "outbox": self.outbox}
+        if len(self.clusters) > 1:
+            conclusion = dict.fromkeys(conclusion)
+        return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
+
+
+# ------------------------------------------------------------------------------------------------- the table
+
+NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
+HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
+RED, END = "\x1b[31m", "\x1b[0m"
+INDEXES = ("commit", "applied", "snapshot")
+LONG = 10**12
+"""Only the log of a restored cluster has such indexes, because it begins at the time of the restore."""
+
+
+def rows(report: Report) -> list[tuple[str, ...]]:
+    """The header, and the cells of each node."""
+    return [HEADER, *(_row(report, node_id) for node_id in sorted([*report.members, *report.others]))]
+
+
+def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
+    """A line for each node. Those of members that do not work are red."""
+    cells = rows(report)
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
+        line = _aligned(row, widths)
+        yield f"{RED}{line}{END}" if is_coloured and row[0] in report.troubles else line
+
+
+def _row(report: Report, node_id: str) -> tuple[str, ...]:
+    status, member = report.nodes[node_id], report.members.get(node_id)
+    role, state, lag = "no member" if report.members else "-", "-", None
+    if member is not None:
+        role, state, lag = member.role, str(report.state(member)), report.lag(node_id)
+        if status is None:
+            return node_id, role, state, *["-"] * (len(NUMBERS) + 2), member.address or "-"
+    assert status is not None, "only members are known without an answer"
+    commit, applied, snapshot = (_index(report, status.get(name)) for name in INDEXES)
+    shown = (
+        _number(status.get("term")),
+        commit,
+        applied,
+        "all" if (lag or 0) >= LONG else _number(lag),
+        snapshot,
+    )
+    disk = "yes" if status["disk"] else "memory"
+    if space := status.get("space"):
+        disk = f"{1 - space['free'] / space['total']:.0%}"
+    role = "leader" if node_id == report.leader else role
+    return node_id, role, state, *shown, disk, status.get("version", "-"), status["address"]
+
+
+def _number(number: int | None) -> str:
+    return f"{number:,}" if number is not None else "-"
+
+
+def _index(report: Report, index: int | None) -> str:
+    """A long index is shown without its first digits, if all long ones in the table have the same."""
+    indexes = (status.get(name, 0) for status in report.nodes.values() if status for name in INDEXES)
+    starts = {each // 10**9 for each in indexes if each >= LONG}
+    if index is None or index < LONG or len(starts) > 1:
+        return _number(index)
+    return f"…{index % 10**9:011,}"
+
+
+def _aligned(row: Sequence[str], widths: Sequence[int]) -> str:
+    cells = zip(HEADER, row, widths, strict=True)
+    return "  ".join(
+        cell.rjust(width) if name in NUMBERS else cell.ljust(width) for name, cell, width in cells
+    ).rstrip()
+
+
+# --------------------------------------------------------------------------------------------- what it means
+
+
+def conclusions(report: Report, options: str) -> Iterator[str]:
+    """Whether the cluster works, and what to do. `options` complete the commands that this proposes."""
+    if not report.members:
+        diagnoses = dict.fromkeys(status["outlook"] for status in report.nodes.values() if status)
+        yield from (_sentence(diagnosis) for diagnosis in diagnoses or ["no node answers"])
+        return
+    if report.is_changing:
+        yield "The members are being changed."
+    working, total, needed = report.voters
+    conclusion = report.obstacle or f"{report.spare or 'none'} may fail"
+    yield f"The cluster has {working} of {total} voters and needs {needed}: {conclusion}."
+    others = iter(report.others)
+    for node_id, member in report.members.items():
+        for state in report.flaws(member):
+            advice = _finding(report, node_id, state) or _advice(report, node_id, state, others, options)
+            yield f"\n{node_id} {state}. {advice}"
+    yield from (f"\n{note}" for note in _notes(report))
+    if (outbox := report.outbox) is not None and outbox["needs_attention"]:
+        yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
+    elif outbox is not None and outbox["waiting"]:
+        yield f"\n{outbox_summary(outbox)}"
+    if report.spare >= 0:
+        for node_id in others:
+            yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
+        return
+    states = [report.state(member) for member in report.listed if member.role not in ("learner", "newcomer")]
+    if states.count(State.AWAY) >= needed:
+        yield "\nIf those nodes run, check the network: they may accept commands behind the cut."
+    if sum(state not in GONE for state in states) < needed:
+        yield "\nIf a majority of the disks is lost for good: casty recover --help"
+
+
+def _notes(report: Report) -> Iterator[str]:
+    """What an operator should know, although the cluster needs nothing."""
+    for node_id, via in report.relays.items():
+        if status := report.nodes.get(node_id):
+            yield f"This command cannot reach {node_id} at {status['address']}, so {via} has asked it."
+    ahead = max(status.get("log_ahead", 0) for status in report.nodes.values() if status)
+    if ahead > SKEW_SECONDS:
+        yield f"The time of the log is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
+
+
+def outbox_summary(outbox: Mapping[str, Any]) -> str:
+    """The size of the outbox, the age of its oldest message, and the number of dead letters."""
+    age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["waiting"] else ""
+    waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
+    return f"The outbox has {waiting}{age} and {dead}."
+
+
+def counted(number: int, thing: str) -> str:
+    """For example "1 row" or "2 rows"."""
+    return f"{number:,} {thing}{'' if number == 1 else 's'}"
+
+
+def several_clusters(report: Report) -> str | None:
+    """Which nodes belong to which cluster, and what to do; None if they all belong to one."""
+    if len(report.clusters) < 2:
+        return None
+    lines = [f"The nodes belong to {len(report.clusters)} clusters of the same name:"]
+    for cluster_id, answers in report.clusters.items():
+        nodes = ", ".join(f"{status['node']} ({status['address']})" for status in answers)
+        commit = max(status["commit"] for status in answers)
+        leads = "has a leader" if any(status["role"] == "leader" for status in answers) else "has no leader"
+        lines.append(f"  {cluster_id.hex()[:8]} {leads}, and is at entry {commit:,}: {nodes}")
+    advice = "Check the seeds. After a recovery, stop the nodes that still have their old directories."
+    return "\n".join([*lines, advice])
+
+
+def _sentence(diagnosis: str) -> str:
+    """The diagnosis of a node, with each reason on a line of its own."""
+    first, *reasons = diagnosis.split("; ")
+    return "\n  ".join([f"{first[0].upper()}{first[1:]}.", *reasons])
+
+
+def _finding(report: Report, node_id: str, state: State) -> str | None:
+    """What is wrong with a member that runs, and what to do; None for the states that `_advice` knows."""
+    status, lag = report.nodes[node_id] or {}, report.lag(node_id)
+    match state:
+        case State.BEHIND:
+            return f"Its lag is {lag:,}. Wait until that is 0." if lag < LONG else "Wait until its lag is 0."
+        case State.CUT_OFF:
+            return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
+        case State.TWICE:
+            address = report.members[node_id].address
+            twins = " and ".join(sorted({status["address"], *report.twins_of(node_id)} - {address}))
+            which = f"the one at {twins}" if twins else "the other one, which announces the same address"
+            return f"The member is at {address}. Stop {which}."
+        case State.HANGS:
+            return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
+        case State.FULL | State.LOW:
+            free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
+            return f"It has {free} free, and its reserve is {reserve}. Free space, or grow the disk."
+        case State.SLOW:
+            return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
+        case State.LACKS:
+            machines = [
+                repr(name) if name else "the apply callback" for name in report.lacking(node_id, "machines")
+            ]
+            classes = [f"the replicated actors {name!r}" for name in report.lacking(node_id, "classes")]
+            names = ", ".join(machines + classes)
+            return f"Other members have {names}. Start the same version of your program on all members."
+        case State.IMPAIRED:
+            return f"{_sentence(status['impaired'])} It stores the log, but serves no reads."
+        case State.DIFFERS:
+            how = "Find the cause first. Then start the wrong one of the two again with an empty directory."
+            return f"{_sentence(status['difference'])} {how}"
+        case State.STUCK:
+            return (
+                f"It has applied nothing for {status['stuck']:,.0f} s. Check what its state machines wait for."
+            )
+        case State.DAMAGED:
+            return f"{status['damage']}. It cannot restart with it. Give it an empty directory, and replace it."
+        case State.UNSAVED:
+            how = "Its log grows. Remove the cause; its next snapshot, or a restart, then ends this report."
+            return f"The last one raised {status['snapshot_failure']}.\n  {how}"
+        case State.SKEWED:
+            way = "ahead of" if status["skew"] > 0 else "behind"
+            return f"It is {abs(status['skew']):,.1f} s {way} the other voters. Set it."
+        case State.EXPIRING:
+            return f"It {status['expiring']}. Replace the files; it needs no restart: casty certificates --help"
+        case _:
+            return None
+
+
+def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:
+    """What to do about a member that is gone. One of the `others` may take its place."""
+    status, replace = report.nodes[node_id] or {}, f"casty members replace {node_id}"
+    why = f"{status['failure']}. " if state is State.FAILED else ""
+    match state:
+        case State.LOST if status["replaces"]:
+            return "It gets everything from the others, and soon its vote."
+        case State.LOST if report.spare >= 0:
+            return f"It gets everything from the others. Give it its vote back:\n  {replace}{options}"
+        case State.LOST:
+            return "It can get everything from the others if they elect a leader again."
+        case _ if report.spare < 0:
+            return f"{why}Start it again."
+        case _:
+            new = next(others, None)
+            how = f"{why}Start it again, or put {new or 'a new node'} in its place"
+            return f"{how}:\n  {replace} {new or 'NEW'}{options}"

@@ -1,0 +1,250 @@
+"""Connects to a host by the first of its addresses that answers (after RFC 8305).
+
+A name may have many addresses, and each may fail in another way: it refuses, drops packets, hangs in TLS, or
+never sends a hello. So the next attempt begins shortly after the last one, the first success wins, and
+addresses that failed are tried last the next time.
+
+asyncio's own `happy_eyeballs_delay` is not enough. It looks names up in the loop's few threads, which a process
+waits for at exit, and a TLS handshake that hangs blocks all other addresses.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from functools import partial
+from ipaddress import ip_address
+from itertools import chain, count, zip_longest
+from typing import Any, cast
+
+from casty.base.threads import run_in_thread
+from casty.network.address import Address
+
+NEXT_AFTER = 0.25
+"""Seconds until the next address is tried as well (RFC 8305 section 5)."""
+
+PLACES_MAX = 4
+"""Limit of addresses of one host in one attempt. The others follow when these have failed."""
+
+REMEMBERED_MAX = 1024
+"""Limit of hosts whose failed addresses are remembered, and of finished DNS lookups that were not used."""
+
+
+class Dialler:
+    """Connects to hosts, and remembers which of their addresses failed."""
+
+    def __init__(self) -> None:
+        self._lookups: dict[Address, asyncio.Future[list[Any]]] = {}
+        """DNS lookups by host: running ones, and those that ended after the attempt that began them."""
+        self._useless: OrderedDict[Address, dict[str, int]] = OrderedDict()
+        """Failed addresses by host. A higher number means a later failure."""
+        self._order = count(1)
+
+    async def connect(
+        self, address: Address, seconds: float, context: ssl.SSLContext | None
+    ) -> asyncio.Transport:
+        """A new connection, after the TLS handshake if `context` is given. It reads nothing before `hand_over`.
+
+        Raises OSError (including ssl.SSLError and TimeoutError), and ValueError for an invalid host name.
+        """
+        stage = f"looking up {address.host}"
+        try:
+            async with asyncio.timeout(seconds):
+                found = await self._resolved(address)
+                places = self._in_order(address, found)
+                stage = f"connecting to {', '.join(place.host for place in places)}"
+                attempts = [partial(self._attempt, address, place, context) for place in places]
+                return await first_of(attempts, NEXT_AFTER, _abort)
+        except TimeoutError:
+            raise TimeoutError(f"{stage} took longer than {seconds:g} s") from None
+
+    def was_useless(self, address: Address, host: str) -> None:
+        """Notes that the connection to this address failed: it leads to no node that this one can talk to."""
+        hosts = self._useless.setdefault(address, {})
+        hosts[host] = next(self._order)
+        self._useless.move_to_end(address)
+        if len(self._useless) > REMEMBERED_MAX:
+            self._useless.popitem(last=False)
+
+    async def _attempt(
+        self, address: Address, place: Address, context: ssl.SSLContext | None
+    ) -> asyncio.Transport:
+        name = address.host if context is not None else None
+        loop = asyncio.get_running_loop()
+        try:
+            transport, _ = await loop.create_connection(_Silent, *place, ssl=context, server_hostname=name)
+        except BaseException:
+            self.was_useless(address, place.host)
+            raise
+        return transport
+
+    # --------------------------------------------------------------------------------------------- addresses
+
+    async def _resolved(self, address: Address) -> list[Address]:
+        """The addresses of a host.
+
+        DNS lookups run in threads of their own. Each may take long, and invented names must neither use up the
+        loop's few threads nor delay the end of the process (spec PEER-5). If an attempt ends before its lookup,
+        the next one uses the result. So a name that hangs has one thread, and a slow name is reached in the
+        end.
+        """
+        try:
+            ip_address(address.host)
+        except ValueError:
+            pass
+        else:
+            return [address]
+        lookup = self._lookups.get(address)
+        if lookup is None:
+            self._drop_old_lookups()
+            look_up = partial(socket.getaddrinfo, *address, type=socket.SOCK_STREAM)
+            try:
+                lookup = run_in_thread(look_up)
+            except RuntimeError:  # no thread can start while the interpreter exits, but a client still sends
+                return [Address(str(place[0]), address.port) for *_, place in look_up()]
+            lookup.add_done_callback(_see)
+            self._lookups[address] = lookup
+        try:
+            found = await asyncio.shield(lookup)
+        finally:
+            if lookup.done() and self._lookups.get(address) is lookup:
+                del self._lookups[address]
+        return [Address(str(place[0]), address.port) for *_, place in found]
+
+    def _drop_old_lookups(self) -> None:
+        if len(self._lookups) >= REMEMBERED_MAX:
+            for address in [address for address, lookup in self._lookups.items() if lookup.done()]:
+                del self._lookups[address]
+
+    def _in_order(self, address: Address, places: Sequence[Address]) -> list[Address]:
+        """The addresses to try now: IPv4 and IPv6 alternate, and failed ones come last."""
+        useless = self._useless.get(address, {})
+        for host in useless.keys() - {place.host for place in places}:
+            del useless[host]  # DNS no longer lists it
+        return sorted(interleaved(places), key=lambda place: useless.get(place.host, 0))[:PLACES_MAX]
+
+
+def failure_of(address: Address, error: Exception) -> str:
+    """Why `Dialler.connect` has failed, for people."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"{address} cannot be a peer: its certificate is not trusted: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS with {address} fails: {error}; check that the node there uses TLS"
+    return f"{address} cannot be reached: {_reason(error)}"
+
+
+def _reason(error: Exception) -> str:
+    """The system's error text. asyncio replaces it by the arguments of the call."""
+    said = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
+    if isinstance(error, OSError) and error.errno and said.startswith("Connect call failed"):
+        return os.strerror(error.errno)
+    return said or type(error).__name__
+
+
+def _abort(transport: asyncio.Transport) -> None:
+    transport.abort()  # `asyncio.Transport.abort` itself is abstract
+
+
+def interleaved(places: Sequence[Address]) -> list[Address]:
+    """The same addresses, with IPv4 and IPv6 alternating (RFC 8305 section 4)."""
+    families: dict[bool, list[Address]] = {}
+    for place in dict.fromkeys(places):
+        families.setdefault(":" in place.host, []).append(place)
+    return [place for place in chain.from_iterable(zip_longest(*families.values())) if place is not None]
+
+
+async def first_of[T](
+    attempts: Iterable[Callable[[], Coroutine[Any, Any, T]]], delay: float, discard: Callable[[T], object]
+) -> T:
+    """The result of the attempt that succeeds first.
+
+    Each attempt begins `delay` seconds after the one before, or when one has failed. After a success the others
+    are cancelled. If one of them succeeds at the same moment, `discard` gets its result. If all fail, the most
+    informative error is raised: a TLS error, else the first.
+    """
+    waiting = list(reversed(list(attempts)))
+    running: list[asyncio.Task[T]] = []
+    errors: list[OSError] = []
+    won: list[T] = []
+    try:
+        while waiting or running:
+            if waiting:
+                running.append(asyncio.create_task(waiting.pop()()))
+            await asyncio.wait(running, timeout=delay if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            while not won and any(task.done() for task in running):
+                task = next(task for task in running if task.done())
+                running.remove(task)
+                try:
+                    won.append(task.result())
+                except OSError as error:
+                    errors.append(error)
+            if won:
+                return won[0]
+    finally:
+        for task in running:
+            task.add_done_callback(partial(_discard_result, discard))
+            task.cancel()
+        try:
+            if running:
+                await asyncio.wait(running)
+        except asyncio.CancelledError:
+            for result in won:
+                discard(result)
+            raise
+    raise min(errors, key=_says_less, default=OSError("the name has no address"))
+
+
+def _discard_result[T](discard: Callable[[T], object], attempt: asyncio.Task[T]) -> None:
+    """Discards the result of an attempt that succeeded although it was cancelled."""
+    if not attempt.cancelled() and attempt.exception() is None:
+        discard(attempt.result())
+
+
+def _says_less(error: OSError) -> int:
+    ranks = (ssl.SSLCertVerificationError, ssl.SSLError)
+    return next((rank for rank, kind in enumerate(ranks) if isinstance(error, kind)), len(ranks))
+
+
+def hand_over(transport: asyncio.Transport, protocol: asyncio.BufferedProtocol) -> None:
+    """Gives a connection of `Dialler.connect` to its protocol. Raises OSError if the connection has ended."""
+    if transport.is_closing():
+        raise ConnectionResetError("the connection was closed at once")
+    early = cast("_Silent", transport.get_protocol()).early
+    transport.set_protocol(protocol)
+    protocol.connection_made(transport)
+    while early:
+        room = memoryview(protocol.get_buffer(-1))
+        size = min(len(room), len(early))
+        room[:size] = early[:size]
+        protocol.buffer_updated(size)
+        early = early[size:]
+    if not transport.is_closing():
+        transport.resume_reading()
+
+
+class _Silent(asyncio.Protocol):
+    """The protocol of a connection until one of several attempts has won. It writes nothing, and reads no more
+    than it must: uvloop begins to read after `connection_made`, whatever that has said."""
+
+    def __init__(self) -> None:
+        self.early = b""
+        """What was read, for the next protocol."""
+        self._transport: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        self.early += data
+        assert self._transport is not None, "a connection is made before it is read"
+        self._transport.pause_reading()
+
+
+def _see(lookup: asyncio.Future[list[Any]]) -> None:
+    if not lookup.cancelled():
+        lookup.exception()  # marks it as seen: its attempt may have ended

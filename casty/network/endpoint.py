@@ -1,0 +1,119 @@
+"""`Endpoint`: what a node and a light client have in common. The code for calls to the leader needs no more."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from contextvars import copy_context
+from typing import Any, NamedTuple
+
+from casty.base.containers import OrderedSet
+from casty.base.deadlines import Deadlines
+from casty.base.exceptions import for_log
+from casty.base.log_limiter import LogLimiter
+from casty.base.logs import current_node, logger_of
+from casty.base.timer import Timer
+from casty.dead_letters import DeadLetters
+from casty.raft.types import Boot, NodeId, StoreId
+from casty.runtime.tracing import Tracing
+from casty.wire.messages import MessageCodec
+
+logger = logger_of(__name__)
+
+TICK_SECONDS = 1.0
+"""`Endpoint.tick` runs this often. It drives pings, lease expiry and the other periodic checks."""
+
+
+class Identity(NamedTuple):
+    """What every hello of this node says. Lane, address and cluster id are added when the hello is sent."""
+
+    node_id: NodeId
+    store_id: StoreId
+    boot_id: bytes
+    cluster: str
+    expected_size: int
+    member: bool
+    boots: tuple[Boot, ...] = ()
+    """The latest boots of its data directory, newest first; empty if it has none."""
+
+
+class Endpoint(ABC):
+    """The identity, event loop, codec and tasks of one node or light client."""
+
+    loop: asyncio.AbstractEventLoop
+    """Set at the start, like `identity`."""
+    identity: Identity
+    known_as: NodeId | None = None
+
+    def __init__(self, wire: MessageCodec, dead_letters: DeadLetters, tracing: Tracing | None) -> None:
+        self.wire = wire
+        self.dead_letters = dead_letters
+        self.tracing = tracing
+        self.deadlines = Deadlines()
+        self.log_limiter = LogLimiter(self.log_name)
+        self.is_started = False
+        self.is_ending = False
+        """It is closing its connections and makes no new ones."""
+        self._tasks: OrderedSet[asyncio.Task[Any]] = OrderedSet()
+        self._on_tick: list[Callable[[], None]] = []
+        self._tick_timer = Timer(self.tick)
+
+    def log_name(self) -> str | None:
+        """The field `node` of its log records."""
+        return self.known_as
+
+    @abstractmethod
+    def check_loop(self) -> None:
+        """Raises RuntimeError outside its event loop."""
+
+    @abstractmethod
+    def require_not_over(self, call: str) -> None:
+        """Raises the error that has ended it, and RuntimeError outside its event loop."""
+
+    async def require_running(self, call: str) -> None:
+        """Like `require_not_over`, and raises RuntimeError before the start."""
+        try:
+            self.require_not_over(call)
+            if not self.is_started:
+                msg = f"{call} needs a started node: call it in its `async with` block or during serve()"
+                raise RuntimeError(msg)
+        except Exception:
+            await asyncio.sleep(0)  # a loop of retries must let others run
+            raise
+
+    def on_tick(self, callback: Callable[[], None]) -> None:
+        """Calls the function once a second, from the start of this node to its end, in the order of these
+        calls."""
+        self._on_tick.append(callback)
+
+    def tick(self) -> None:
+        """Calls the functions of `on_tick` now, and again every second."""
+        for callback in self._on_tick:
+            callback()
+        self._tick_timer.set(self.loop, self.loop.time() + TICK_SECONDS)
+
+    def stop_ticking(self) -> None:
+        self._tick_timer.cancel()
+        self.deadlines.cancel()
+
+    def create_task(self, work: Coroutine[Any, Any, object], *, eager: bool = False) -> asyncio.Task[Any]:
+        """Runs a coroutine in a task that ends with this node. With `eager`, it begins in this call."""
+        context = copy_context()
+        context.run(current_node.set, self.log_name)
+        task = asyncio.Task(work, loop=self.loop, context=context, eager_start=eager)
+        self._tasks.add(task)
+        task.add_done_callback(self._forget_task)
+        return task
+
+    def _forget_task(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            logger.error("a task of this node failed", exc_info=for_log(error), extra={"node": self.known_as})
+
+    async def end_tasks(self) -> None:
+        """Cancels the tasks of this node, and waits until they have ended."""
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)

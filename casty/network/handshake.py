@@ -1,0 +1,398 @@
+"""The hello handshake: which peers this node accepts, and why it or they refuse (spec HELLO-*)."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Callable, Iterable
+from typing import Protocol
+
+from casty.base._protocol import PROTOCOL_VERSION
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import HandshakeError, ProtocolError
+from casty.network.address import Address, parse_address
+from casty.network.connection import Connection
+from casty.network.endpoint import Identity
+from casty.network.node import Node
+from casty.network.options import JOIN_ONLY
+from casty.network.roles import MEMBER
+from casty.network.routes import Routes
+from casty.network.tls import TLS, certificate_names
+from casty.raft.types import ClusterId, NodeId
+from casty.wire.frames import Frame
+from casty.wire.messages import ErrorFrame, Hello, Ping
+
+logger = logger_of(__name__)
+
+ID_CONFLICT_SECONDS = 1.0
+"""How long the owner of a node id has to answer a ping when another process claims the id (spec HELLO-7)."""
+
+DECIDED = frozenset(
+    {
+        "VERSION_MISMATCH",
+        "CLUSTER_MISMATCH",
+        "SIZE_MISMATCH",
+        "NODE_ID_IN_USE",
+        "CERTIFICATE_MISMATCH",
+        "STALE_DATA",
+    }
+)
+"""Codes of refusals that stay until an operator changes the options of one of the nodes."""
+
+TEXT_MAX = 300
+"""Characters of a peer's text that are quoted in an error of this node."""
+
+STALE_MAX = 64
+"""Limit of peers whose STALE_DATA reports are remembered: the length of the longest member list."""
+
+TROUBLES_MAX = 16
+"""Limit of hosts whose connection problems are remembered."""
+
+FAULT_CHARS_MAX = 500
+"""Limit for the text of an ERROR: it must fit into a frame that only has room for a hello."""
+
+
+def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> ProtocolError | None:
+    """Why this node refuses the sender of that hello; None if it accepts it (spec HELLO-4 to HELLO-6).
+
+    Both nodes log the text, so it never says "this node".
+    """
+    if hello.version != PROTOCOL_VERSION:
+        text = (
+            f"node {hello.node_id} speaks version {hello.version} of the protocol, "
+            f"node {me.node_id} version {PROTOCOL_VERSION}"
+        )
+        return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
+    if hello.expected_size == 0:
+        text = f"node {hello.node_id} expects a cluster of 0 members"
+        return ProtocolError("BAD_PAYLOAD", "HELLO-5", text)
+    try:
+        parse_address(hello.address)
+    except ValueError as error:
+        return ProtocolError("BAD_PAYLOAD", "HELLO-5", f"the address of node {hello.node_id}: {error}")
+    if hello.cluster != me.cluster:
+        text = f"node {hello.node_id} belongs to cluster {hello.cluster!r}, node {me.node_id} to {me.cluster!r}"
+        return ProtocolError("CLUSTER_MISMATCH", "HELLO-4", text)
+    if (mismatch := cluster_mismatch(hello.node_id, hello.cluster_id, cluster_id, "HELLO-4")) is not None:
+        return mismatch
+    if hello.boot_id == me.boot_id:
+        return ProtocolError("SELF_CONNECTION", "HELLO-6", f"node {me.node_id} dialled itself")
+    if hello.node_id == me.node_id and not hello.light:
+        text = f"both nodes have the node id {me.node_id}"
+        return ProtocolError("NODE_ID_IN_USE", "HELLO-6", text)
+    is_formation = hello.cluster_id is None and cluster_id is None
+    if is_formation and hello.member and me.member and hello.expected_size != me.expected_size:
+        text = (
+            f"node {hello.node_id} expects a cluster of {hello.expected_size}, "
+            f"node {me.node_id} one of {me.expected_size}: give all the same expected_cluster_size"
+        )
+        if JOIN_ONLY in (hello.expected_size, me.expected_size):
+            joining, other = hello.node_id, me.node_id
+            if me.expected_size == JOIN_ONLY:
+                joining, other = other, joining
+            text = f"node {joining} only joins a cluster, and node {other} is in none yet"
+        return ProtocolError("SIZE_MISMATCH", "HELLO-4", text)
+    return None
+
+
+def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> None:
+    """Raises ProtocolError if the peer's certificate does not allow its hello (spec HELLO-9, HELLO-14)."""
+    if tls is None:
+        return
+    caller = connection.identify()
+    if hello.member and caller.role < MEMBER:
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", f"a member {caller.lacks(MEMBER)}")
+    if tls.check_node_id:
+        names = certificate_names(connection.certificate)
+        if hello.node_id not in names and (hello.member or hello.node_id.rpartition(":")[0] not in names):
+            text = f"the certificate names {', '.join(sorted(names)) or 'no node'}, not {hello.node_id}"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-9", text)
+
+
+def cluster_mismatch(
+    node_id: NodeId, theirs: ClusterId | None, mine: ClusterId | None, rule: str
+) -> ProtocolError | None:
+    """The error for a node that belongs to another cluster of the same name; None if its id shows nothing."""
+    if theirs is None or mine is None or theirs == mine:
+        return None
+    text = f"node {node_id} belongs to the cluster with id {theirs.hex()}, its peer to {mine.hex()}"
+    return ProtocolError("CLUSTER_MISMATCH", rule, text)
+
+
+class ClusterView(Protocol):
+    """What the handshake needs to know about the cluster."""
+
+    @property
+    def cluster_id(self) -> ClusterId | None: ...
+    @property
+    def leader_id(self) -> NodeId | None: ...
+    @property
+    def member_ids(self) -> list[NodeId]: ...
+    @property
+    def readable_commands(self) -> bytes | None:
+        """The commands that this node can read (spec PEER-16)."""
+        ...
+
+    def complete(self, hello: Hello) -> Hello:
+        """This node's hello, with the optional fields about its cluster and its clock."""
+        ...
+
+    def check_cluster(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if this node is a client of another cluster than the sender (spec CLIENT-1)."""
+
+    def is_preferred(self, hello: Hello, incumbent: Connection) -> bool:
+        """Whether the cluster needs the sender more than a connected process with its node id (spec
+        HELLO-12)."""
+        ...
+
+    @property
+    def revision(self) -> int | None: ...
+    def rejection_of_data(self, hello: Hello) -> str | None:
+        """Why the sender's data directory is an older copy; None if nothing shows that (spec HELLO-11)."""
+        ...
+
+
+class Handshakes:
+    """Reads the first frame of each connection, and decides which of two processes owns a node id.
+
+    `accept` is called for each accepted hello, `refuse` ends a connection, and `found_own` gets an address that
+    this node dialled and that turned out to be its own.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        routes: Routes,
+        cluster: ClusterView,
+        tls: TLS | None,
+        *,
+        accept: Callable[[Connection, Hello], None],
+        refuse: Callable[[Connection, ProtocolError], None],
+        found_own: Callable[[Address], None],
+    ) -> None:
+        self._node = node
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._routes = routes
+        self._cluster = cluster
+        self._tls = tls
+        self._accept = accept
+        self._refuse = refuse
+        self._found_own = found_own
+
+    def hello(self, lane: str, *, light: bool = False) -> bytes:
+        me = self._node.identity
+        return self._node.wire.encode(
+            self._cluster.complete(
+                Hello(
+                    node_id=me.node_id,
+                    cluster=me.cluster,
+                    cluster_id=self._cluster.cluster_id,
+                    store_id=me.store_id,
+                    boot_id=me.boot_id,
+                    lane=lane,
+                    address=str(self._node.advertise),
+                    expected_size=me.expected_size,
+                    member=me.member,
+                    revision=self._cluster.revision,
+                    boots=me.boots,
+                    light=light,
+                )
+            )
+        )
+
+    def read(self, connection: Connection, frame: Frame) -> None:
+        """Reads the first frame of a connection, which must be a hello (spec HELLO-1 to HELLO-8).
+
+        Raises ProtocolError if the hello is refused.
+        """
+        hello = self._node.wire.decode_hello(frame)
+        rejection = check_hello(hello, self._node.identity, self._cluster.cluster_id)
+        if rejection is None or rejection.code == "NODE_ID_IN_USE":  # a client must not pass for a twin
+            check_certificate(self._tls, connection, hello)
+            self._check_claim(connection, hello)
+        if rejection is not None:
+            if rejection.code == "SELF_CONNECTION":
+                self._found_self(connection)
+            if rejection.code == "NODE_ID_IN_USE":
+                self._routes.note_twin(connection, hello, self._node.loop.time())
+            raise rejection
+        if hello.light and connection.dial is None:
+            self._accept(connection, hello)
+            return
+        hello = hello._replace(light=False)
+        self._cluster.check_cluster(connection, hello)
+        self._admit(connection, hello)
+
+    def _check_claim(self, connection: Connection, hello: Hello) -> None:
+        """Raises ProtocolError if the hello has the ids of a node with a higher role (spec HELLO-14)."""
+        if connection.role is MEMBER or (hello.light and connection.dial is None):
+            return
+        me = self._node.identity
+        is_taken = hello.node_id in self._cluster.member_ids or (me.member and hello.node_id == me.node_id)
+        higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
+        if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
+            text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
+
+    def _found_self(self, connection: Connection) -> None:
+        """Finds the dialled address that is this node's own, by the other end of the connection."""
+        for pending in self._routes.pending:
+            if pending.dial is not None and pending.is_other_end_of(connection):
+                self._found_own(pending.dial.address)
+
+    def _admit(self, connection: Connection, hello: Hello) -> None:
+        for other in self._routes.of(hello.node_id):
+            if other.role < connection.role:  # spec HELLO-14
+                other.disown()
+        incumbents = [other for other in self._routes.of(hello.node_id) if other.boot_id != hello.boot_id]
+        if not all(self._cluster.is_preferred(hello, incumbent) for incumbent in incumbents):
+            self._begin_id_conflict(connection, hello, incumbents)
+        elif (rejection := self._cluster.rejection_of_data(hello)) is not None:
+            self._refuse(connection, ProtocolError("STALE_DATA", "HELLO-11", rejection))
+        else:
+            self._replace(incumbents, hello)
+            self._accept(connection, hello)
+
+    def _replace(self, incumbents: Iterable[Connection], hello: Hello) -> None:
+        """Closes the connections of other processes with this node id, because the cluster needs the sender."""
+        text = (
+            f"the server that the cluster knows as {hello.node_id} is here, and this process has another "
+            "store: stop it, or give it another node id"
+        )
+        for incumbent in incumbents:
+            incumbent.send(self._node.wire.encode(ErrorFrame("NODE_ID_IN_USE", "HELLO-12", text)))
+            incumbent.retire()
+            said = f"closing the connections with another process that has the node id {hello.node_id}: {text}"
+            self._log.warning(said, key=("replaced", hello.node_id), peer=hello.node_id)
+
+    def _begin_id_conflict(self, connection: Connection, hello: Hello, incumbents: list[Connection]) -> None:
+        """Pings the other process with this node id. It keeps the id if it is alive (spec HELLO-7)."""
+        connection.hold()
+        self._routes.in_id_conflict.add(connection)
+        # The clock of uvloop counts milliseconds, so the answer may have the same time as the ping.
+        since = math.nextafter(self._node.loop.time(), -math.inf)
+        for incumbent in incumbents:
+            incumbent.heard_at = min(incumbent.heard_at, since)
+            incumbent.send(self._node.wire.encode(Ping(id=0, pong=False)))
+        self._node.loop.call_later(
+            ID_CONFLICT_SECONDS, self._resolve_id_conflict, connection, hello, incumbents, since
+        )
+
+    def _resolve_id_conflict(
+        self, connection: Connection, hello: Hello, incumbents: list[Connection], since: float
+    ) -> None:
+        self._routes.in_id_conflict.discard(connection)
+        if connection.is_over:
+            return
+        if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
+            self._routes.note_twin(connection, hello, self._node.loop.time())
+            text = f"another running node has the node id {hello.node_id}"
+            self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
+            return
+        try:
+            self._check_claim(connection, hello)  # a member may have come meanwhile
+        except ProtocolError as error:
+            self._refuse(connection, error)
+            return
+        for incumbent in incumbents:
+            incumbent.disown()
+        self._admit(connection, hello)  # by now a third process may have the id
+        if connection.is_open:
+            connection.release()
+
+
+class Refusals:
+    """The reasons why nodes refuse to talk to this one, or this one to them.
+
+    It holds the last answer of each seed; a refusal by either side counts. For other hosts it holds the last
+    connection problem, which may be temporary. And it holds the peers, seeds or not, that report that this
+    node's data is an older copy: one such peer is enough for an error.
+
+    A node that only joins a cluster (`join_only`) waits for seeds that are in none yet.
+    """
+
+    def __init__(self, seeds: Iterable[Address], *, join_only: bool = False) -> None:
+        self._decided = DECIDED - {"SIZE_MISMATCH"} if join_only else DECIDED
+        self._why: dict[Address, str | None] = dict.fromkeys(seeds)
+        self._troubles: dict[object, str] = {}
+        self._stale: dict[str, str] = {}
+
+    def note(self, seed: Address, code: str, text: str) -> bool:
+        """Notes that this node and a seed refuse each other. Returns whether that is new."""
+        before = self._why.get(seed)
+        if seed in self._why and code in self._decided:
+            self._why[seed] = _quoted(text)
+        elif code == "SELF_CONNECTION":
+            self._why.pop(seed, None)  # it is this node's own address
+        return self._why.get(seed) != before
+
+    def forget(self, seed: Address) -> None:
+        """Forgets the refusal, because the connection is accepted now."""
+        if seed in self._why:
+            self._why[seed] = None
+        self._troubles.pop(seed, None)
+
+    def trouble(self, where: object, text: str) -> None:
+        """Notes why the node at this address or host cannot be reached for now."""
+        self._troubles.pop(where, None)
+        if len(self._troubles) >= TROUBLES_MAX:
+            del self._troubles[next(iter(self._troubles))]
+        self._troubles[where] = text[:TEXT_MAX].encode("unicode_escape").decode()
+
+    def troubles(self) -> list[str]:
+        """A clause for each problem, except for seeds whose refusal is among the `reasons`."""
+        refusing = {seed for seed, why in self._why.items() if why}
+        return [text for where, text in self._troubles.items() if where not in refusing]
+
+    def note_stale(self, who: str, text: str) -> str | None:
+        """Notes that a peer reports this node's data as an older copy. Returns the text for the log; None if it
+        is not new."""
+        before = self._stale.get(who)
+        if before is None and len(self._stale) >= STALE_MAX:
+            return None
+        self._stale[who] = said = _quoted(text)
+        return None if said == before else _stale(who, said)
+
+    @property
+    def stale(self) -> str | None:
+        """Why a peer says that this node's data is an older copy; None if none does."""
+        return next(iter(self._stale.values()), None)
+
+    def forget_stale(self, *whos: str) -> None:
+        """Forgets the reports of a peer that now accepts this node's data."""
+        for who in whos:
+            self._stale.pop(who, None)
+
+    def reasons(self) -> list[str]:
+        """A clause for each current refusal."""
+        stale = [_stale(who, said) for who, said in self._stale.items()]
+        refused = [(seed, why) for seed, why in self._why.items() if why]
+        return stale + [f"{seed} and this node refuse each other: {why}" for seed, why in refused]
+
+    def fatal_error(self) -> HandshakeError | None:
+        """The error if all seeds and this node refuse each other, or if a peer reports this node's data as an
+        older copy; else None."""
+        are_all = bool(self._why) and all(self._why.values())
+        return HandshakeError("; ".join(self.reasons())) if are_all or self._stale else None
+
+
+def _quoted(text: str) -> str:
+    return text[:TEXT_MAX].encode("unicode_escape").decode()
+
+
+def _stale(who: str, said: str) -> str:
+    return f"{who} refuses this node's data: {said}"
+
+
+def level_of(code: str) -> int:
+    """The log level for a connection that ends with this error. SELF_CONNECTION is normal: all nodes may have
+    the same seeds, including their own address."""
+    return logging.DEBUG if code == "SELF_CONNECTION" else logging.WARNING
+
+
+def shown_error(said: ErrorFrame) -> str:
+    """The text of a peer's ERROR, shortened and escaped for the log."""
+    text = said.text[:FAULT_CHARS_MAX].encode("unicode_escape").decode()
+    code, rule = (part[:40].encode("unicode_escape").decode() for part in (said.code, said.rule))
+    return f"{text} [{code}, {rule}]"

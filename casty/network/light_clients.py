@@ -1,0 +1,62 @@
+"""`LightClients`: the connections of light clients to this node (spec CLIENT-3).
+
+They are no part of the mesh. This node never dials them, tells no other node of them, and takes only requests
+from them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from casty.base import _protocol as p
+from casty.base.containers import OrderedSet
+from casty.network.connection import Connection
+from casty.network.node import Node
+from casty.wire.messages import Hello, Peers, Ping
+
+FRAME_TYPES: Final = frozenset({p.REQUESTS, p.ASK_REQ, p.PING, p.ERROR})
+
+PING_SECONDS = 10.0
+DEAD_SECONDS = 20.0
+"""A client is pinged when it is silent for so long, and dropped when it does not answer for so long."""
+
+
+class LightClients:
+    """`view` returns what the clients must know: the members and the leader."""
+
+    def __init__(self, node: Node, view: Callable[[], Peers]) -> None:
+        self.connections: OrderedSet[Connection] = OrderedSet()
+        self._node = node
+        self._view = view
+        self._announced: Peers | None = None
+        node.on_tick(self._tick)
+
+    def accept(self, connection: Connection, hello: Hello, answer: bytes) -> None:
+        """Opens the connection. `answer` is the hello of this node."""
+        self.announce()
+        connection.open(hello, self._node.options.max_frame_size)
+        connection.send(answer)
+        self._announced = self._view()
+        connection.send(self._node.wire.encode(self._announced))
+        self.connections.add(connection)
+
+    def announce(self) -> None:
+        """Tells all clients if the members or the leader have changed."""
+        if self.connections and (view := self._view()) != self._announced:
+            self._announced, frame = view, self._node.wire.encode(view)
+            for connection in self.connections:
+                connection.send(frame)
+
+    def _tick(self) -> None:
+        self.announce()
+        now = self._node.loop.time()
+        for connection in self.connections:
+            if connection.out.is_paused:
+                connection.out.check_progress()
+            if connection.pinged_at is None:
+                if now - connection.heard_at >= PING_SECONDS:
+                    connection.pinged_at = now
+                    connection.send(self._node.wire.encode(Ping(id=0, pong=False)))
+            elif now - connection.pinged_at >= DEAD_SECONDS:
+                connection.abort()

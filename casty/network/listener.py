@@ -1,0 +1,210 @@
+"""The listening sockets of a node. They accept connections while there is room for more.
+
+asyncio's own server logs a traceback and starts a retry for each waiting connection when no file descriptor is
+left. This one keeps descriptors free for the disk and for dialling, and logs one line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import resource
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Any
+
+from casty.base import descriptors, platform
+from casty.base.containers import OrderedSet
+from casty.base.logs import logger_of
+from casty.base.threads import run_in_thread
+from casty.network.address import Address
+from casty.network.connection import Connection
+
+logger = logger_of(__name__)
+
+BACKLOG = 128
+"""Length of the kernel's queue of new connections, and limit of those accepted in one loop iteration."""
+
+RETRY_SECONDS = 0.5
+"""How long nothing is accepted after the last file descriptor is used."""
+
+RESERVE_MIN = 16
+"""Minimum of file descriptors kept free for the log, snapshots and dialling. An eighth of all, if that is
+more."""
+
+
+class Listener:
+    """Listens on an address, and makes a `Connection` of each new socket while `has_room` allows it."""
+
+    def __init__(
+        self,
+        make: Callable[[], Connection],
+        has_room: Callable[[], bool],
+        *,
+        tls: Callable[[], ssl.SSLContext] | None,
+        tls_seconds: float,
+        note: Callable[[tuple[str, str], str], None],
+    ) -> None:
+        """`note` writes a log line: it gets the subject, which may recur, and the text."""
+        self.arriving: set[Connection] = set()
+        """Connections that are not made yet, for example because TLS takes long. Their owner removes
+        them."""
+        self._make = make
+        self._has_room = has_room
+        self._tls = tls
+        self._tls_seconds = tls_seconds if tls is not None else None
+        self._loop = asyncio.get_running_loop()
+        self._sockets: list[socket.socket] = []
+        self._retries: set[asyncio.TimerHandle] = set()
+        self._joining: OrderedSet[asyncio.Task[None]] = OrderedSet()
+        self._note = note
+
+    async def listen(self, address: Address) -> Address:
+        """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
+        host, port = address
+        try:
+            found = await run_in_thread(
+                socket.getaddrinfo, host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+            )
+        except (OSError, UnicodeError) as error:
+            raise _cannot_listen(address, error) from None
+        missing = None
+        for family, _, _, _, place in found:
+            try:
+                listening = _bound(family, (place[0], port, *place[2:]))
+            except OSError as error:
+                if error.errno not in _NOT_HERE:
+                    await self.close()
+                    raise
+                missing = error
+            else:
+                self._sockets.append(listening)
+                port = listening.getsockname()[1]  # the same for all addresses of the host
+        if missing is not None and not self._sockets:
+            raise missing
+        return Address(host, port)
+
+    def start(self) -> None:
+        """Begins to accept. Raises OSError if another process has begun to listen on the address."""
+        for listening in self._sockets:
+            try:
+                listening.listen(BACKLOG)
+            except OSError as error:
+                raise _cannot_listen(Address(*listening.getsockname()[:2]), error) from None
+            self._loop.add_reader(listening, self._accept, listening)
+
+    async def close(self) -> None:
+        """Stops accepting. On return, each socket that was being accepted has a `Connection` or is closed."""
+        for retry in self._retries:
+            retry.cancel()
+        for listening in self._sockets:
+            self._loop.remove_reader(listening)
+            listening.close()
+        self._sockets.clear()
+        for joining in self._joining:
+            joining.cancel()
+        if self._joining:
+            await asyncio.wait(self._joining)
+
+    # ------------------------------------------------------------------------------------------- accepting
+
+    def _accept(self, listening: socket.socket) -> None:
+        for _ in range(BACKLOG):
+            try:
+                with descriptors.opening:
+                    sock, place = listening.accept()
+                    descriptors.claim(sock.fileno())
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:  # no descriptor or memory left: the connection waits in the kernel
+                self._warn(f"accepts nothing for now: {error}")
+                self._pause(listening)
+                return
+            self._take(sock, str(place[0]))
+
+    def _take(self, sock: socket.socket, host: str) -> None:
+        if not self._has_room():
+            sock.close()
+        elif (used := sock.fileno()) >= (most := _descriptors_for_connections()):
+            sock.close()
+            self._warn(
+                f"closes new connections: {used} descriptors are open, of {most} that connections may use"
+            )
+        else:
+            sock.setblocking(False)
+            task = asyncio.Task(self._join(sock, host), loop=self._loop, eager_start=True)
+            if not task.done():
+                self._joining.add(task)
+                task.add_done_callback(self._joining.discard)
+
+    async def _join(self, sock: socket.socket, host: str) -> None:
+        connection = self._make()
+        self.arriving.add(connection)
+        try:
+            await self._loop.connect_accepted_socket(
+                lambda: connection,
+                sock,
+                ssl=self._tls() if self._tls is not None else None,
+                ssl_handshake_timeout=self._tls_seconds,
+            )
+        except OSError as error:  # of TLS, too
+            if isinstance(error, ssl.SSLError):
+                self._note(("handshake", host), f"the TLS handshake of {host} fails: {error}")
+            logger.debug("a connection was not made: %r", error, extra={"peer": host})
+        finally:
+            self.arriving.discard(connection)
+
+    # ------------------------------------------------------------------------------------ no descriptor left
+
+    def _pause(self, listening: socket.socket) -> None:
+        self._loop.remove_reader(listening)
+
+        def resume() -> None:
+            self._retries.discard(retry)
+            self._loop.add_reader(listening, self._accept, listening)
+
+        retry = self._loop.call_later(RETRY_SECONDS, resume)
+        self._retries.add(retry)
+
+    def _warn(self, what: str) -> None:
+        self._note(("descriptors", ""), f"this node {what}; see the limit of open files (ulimit -n)")
+
+
+_NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
+"""Errors for an address of another machine, and for IPv6 if it is disabled."""
+
+
+def _bound(family: int, place: tuple[Any, ...]) -> socket.socket:
+    where = Address(str(place[0]), int(place[1]))
+    try:
+        with descriptors.opening:
+            listening = platform.current().socket(family)
+            descriptors.claim(listening.fileno())
+    except OSError as error:
+        raise _cannot_listen(where, error) from None
+    try:
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        listening.setblocking(False)
+        listening.bind(place)
+    except OSError as error:
+        listening.close()
+        raise _cannot_listen(where, error) from None
+    return listening
+
+
+def _cannot_listen(address: Address, error: OSError | UnicodeError) -> OSError:
+    if isinstance(error, UnicodeError):
+        return OSError(f"cannot listen on {address}: invalid host name: {error}")
+    return OSError(error.errno, f"cannot listen on {address}: {(error.strerror or str(error)).lower()}")
+
+
+def _descriptors_for_connections() -> float:
+    """The limit for descriptors of connections. The system uses the lowest free number, so a number tells how
+    many are open."""
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit == resource.RLIM_INFINITY:
+        return float("inf")
+    return limit - max(RESERVE_MIN, limit // 8)

@@ -1,0 +1,162 @@
+"""`NodeOptions`: the checked options of a node, and the options of Raft and random numbers that follow."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import cached_property
+from ipaddress import ip_address
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from casty.base import _protocol as p
+from casty.base import platform
+from casty.base.arguments import checked_count, checked_flag, checked_seconds, checked_text
+from casty.base.node_ids import is_node_id
+from casty.network.address import Address
+from casty.raft.options import Options
+from casty.raft.types import NodeId
+
+FRAME_BYTES_MIN = 64 << 10
+"""The smallest allowed frame size limit: an entry, an answer or an error's text must fit."""
+
+FRAME_BYTES_MAX = 1 << 30
+"""The largest allowed frame size limit. A frame is decoded in one step on the event loop."""
+
+INTERVAL_SECONDS_MIN = 0.001
+"""The core counts in whole milliseconds."""
+
+ANNOUNCE_MS = 2
+"""A busy leader sends new entries within this time. They carry the commit index, so that it needs no request of
+its own, which costs each node as much as the entries do."""
+
+INTERVAL_SECONDS_MAX = 3600.0
+"""An hour. A longer election timeout is probably in the wrong unit."""
+
+CLUSTER_BYTES_MAX = 255
+"""A hello has at most 4096 bytes (spec limit hello_bytes_max), and an error may quote the name."""
+
+
+JOIN_ONLY = p.MEMBERS_MAX + 1
+"""The expected size of a node that only joins a cluster. No cluster forms with so many members, and nodes that
+form one refuse this size (spec HELLO-4)."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class NodeOptions:
+    """The options of one node; `DistributedActorSystem` describes them. Times are in seconds.
+
+    Raises TypeError and ValueError for invalid options, and for options that contradict each other.
+    """
+
+    listen: Address
+    advertise: Address | None
+    seeds: tuple[Address, ...]
+    directory: Path | None
+    node_id: str | None
+    cluster: str
+    member: bool
+    expected_cluster_size: int
+    join_only: bool
+    max_frame_size: int
+    heartbeat_interval: float
+    election_timeout: float
+    snapshot_every: int | None
+    kept_entries: int
+    replace_lost_disks: bool
+    scrub_rate: int | None
+    random_seed: int | None
+    skip_entries: tuple[str, ...]
+
+    def __post_init__(self) -> None:
+        if self.node_id is not None:
+            checked_node_id(checked_text("node_id", self.node_id))
+        checked_cluster_name(checked_text("cluster", self.cluster))
+        for name in ("member", "join_only", "replace_lost_disks"):
+            checked_flag(name, getattr(self, name))
+        for name in ("heartbeat_interval", "election_timeout"):
+            checked_seconds(name, getattr(self, name), least=INTERVAL_SECONDS_MIN, most=INTERVAL_SECONDS_MAX)
+        checked_count("expected_cluster_size", self.expected_cluster_size, least=1, most=p.MEMBERS_MAX)
+        checked_count(
+            "max_frame_size", self.max_frame_size, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes"
+        )
+        checked_count("kept_entries", self.kept_entries, least=0)
+        if self.snapshot_every is not None:
+            checked_count("snapshot_every", self.snapshot_every, least=1)
+        if self.scrub_rate is not None:
+            checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
+        if self.random_seed is not None:
+            checked_count("random_seed", self.random_seed, least=None)
+        _ = self.raft  # the core checks how its options fit together
+
+    @cached_property
+    def raft(self) -> Options:
+        """The options of the Raft core."""
+        return Options(
+            expected_size=JOIN_ONLY if self.join_only else self.expected_cluster_size,
+            election_ms=round(self.election_timeout * 1000),
+            heartbeat_ms=round(self.heartbeat_interval * 1000),
+            announce_ms=ANNOUNCE_MS,
+            kept_entries=self.kept_entries,
+            replace_lost_disks=self.replace_lost_disks or self.directory is None,
+            batch_bytes_max=min(p.BATCH_BYTES_MAX, self.max_frame_size // 2),
+            chunk_bytes_max=min(p.CHUNK_BYTES_MAX, self.max_frame_size // 2),
+        )
+
+
+def listen_address(host: str, port: int) -> Address:
+    """The address to listen on. An empty host means all interfaces. Raises TypeError and ValueError."""
+    checked_count("port", port, least=0, most=65535)
+    return Address(checked_text("host", host).removeprefix("[").removesuffix("]") or "0.0.0.0", port)
+
+
+EVERY_MEMBER: Final = ":"
+"""The id of no node. It stands for the node in a ref to a replicated actor (spec REPLICA-13)."""
+
+
+def checked_node_id(text: str) -> NodeId:
+    """The same text as a node id. Raises ValueError if it is invalid (spec HELLO-5)."""
+    if not is_node_id(text) or text == EVERY_MEMBER:
+        limit = p.NODE_ID_BYTES_MAX
+        msg = f"a node id is 1 to {limit} of the characters A-Z a-z 0-9 . _ : -, not {text!r:.100}"
+        raise ValueError(msg)
+    return NodeId(text)
+
+
+def checked_cluster_name(text: str) -> str:
+    """The same text. Raises ValueError if it is no valid cluster name (spec HELLO-3)."""
+    if not text or not text.isprintable() or len(text.encode()) > CLUSTER_BYTES_MAX:
+        msg = f"a cluster's name is 1 to {CLUSTER_BYTES_MAX} bytes of printable characters, not {text!r:.100}"
+        raise ValueError(msg)
+    return text
+
+
+def default_node_id(address: Address, machine: str) -> NodeId:
+    """A node id made of the address. The machine's name replaces a wildcard host."""
+    host = machine if address.is_wildcard else address.host
+    return NodeId(re.sub(r"[^A-Za-z0-9._:-]", "-", f"{host}:{address.port}")[-p.NODE_ID_BYTES_MAX :])
+
+
+def is_loopback(host: str) -> bool:
+    """Whether only this machine can connect to the host."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def random_from(seed: int | None, node_id: str, purpose: str) -> Random:
+    """Random numbers for one purpose of one node. They are repeatable if `seed` is given, and differ for each
+    node and purpose."""
+    if seed is None:  # a system call for each number would be slow: a follower needs one for each request
+        return _Seeded(platform.current().random.randbytes(32))
+    return _Seeded(f"{seed} {node_id} {purpose}")
+
+
+class _Seeded(Random):
+    """The same numbers for the same seed. Bytes are always real random ones, because identities must never
+    repeat."""
+
+    def randbytes(self, n: int) -> bytes:
+        return platform.current().random.randbytes(n)

@@ -1,0 +1,492 @@
+"""Messages and asks between nodes, and the refs to actors on other nodes.
+
+Messages from one sender leave in the order of its calls, each at most once (spec MSG-2). An ask ends when its
+answer comes, or when the connection is lost on which the answer would have come. The timeout ends only an ask
+that gets neither.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine
+from typing import Any
+
+from casty.actor import ActorRef, Progress, Terminated
+from casty.base import _protocol as p
+from casty.base.exceptions import ENDS_PROGRAM, raise_from_loop, text_of
+from casty.base.futures import fail, resolve
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.base.open_requests import OpenRequests
+from casty.base.timer import Timer
+from casty.dead_letters import DeadLetter
+from casty.errors import (
+    ActorNotFoundError,
+    AskTimeoutError,
+    CastyError,
+    MessageTooLargeError,
+    NodeUnreachableError,
+    ResultLostError,
+    SerializationError,
+    SystemStoppedError,
+)
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.network.roles import MEMBER, OF_MEMBERS
+from casty.raft.types import NodeId
+from casty.remote.ask_errors import code_of, error_of, named
+from casty.remote.lookup import Lookups
+from casty.remote.tracing import RemoteContext
+from casty.remote.watches import ACTOR, RemoteWatches
+from casty.wire.messages import (
+    ActorMessage,
+    AskRequest,
+    AskResponse,
+    Undecodable,
+)
+
+logger = logger_of(__name__)
+
+REACH_SECONDS = 2.0
+"""How long a message or an ask waits for the first connection to a known node."""
+
+TEXT_MAX = 10_000
+"""Characters of an error's text that an ASK_RES holds: enough for a traceback."""
+
+TYPE_NAME_MAX = 255
+
+
+class RemoteRef[M](ActorRef[M]):
+    """A ref to an actor on another node. It holds only node id and address, so it survives lost connections and
+    restarts."""
+
+    __slots__ = ("_messaging", "_node_id")
+
+    def __init__(self, messaging: RemoteMessaging, node_id: NodeId, address: str) -> None:
+        self._messaging = messaging
+        self._node_id = node_id
+        self.address = address
+
+    @property
+    def node_id(self) -> NodeId:
+        return self._node_id
+
+    @property
+    def _incarnation(self) -> object:
+        node = self._messaging.node
+        return node.registry.find(self.address) if self._node_id == node.known_as else object()
+
+    async def send(self, msg: M) -> None:
+        await self._messaging.send_remote(self._node_id, self.address, msg)
+
+    def _ask(self, msg: M, timeout: float | None) -> Coroutine[Any, Any, Any]:
+        return self._messaging.ask_remote(self._node_id, self.address, msg, timeout)
+
+    async def terminated(self) -> Terminated:
+        event = await self._watch(None)
+        assert event is not None, "only the call of a watcher ends early"
+        return event
+
+    async def _watch(self, watcher: object) -> Terminated | None:
+        messaging = self._messaging
+        messaging.node.registry.check_loop()
+        if self._node_id == messaging.node.known_as and messaging.node.registry.find(self.address) is not None:
+            return await messaging.ref(self._node_id, self.address).terminated()
+        return await messaging.watches.terminated(self, self._node_id, watcher)
+
+
+class TracedRemoteRef[M](RemoteRef[M]):
+    """A remote ref that sends and asks inside the interceptor."""
+
+    __slots__ = ()
+
+    async def send(self, msg: M) -> None:
+        with self._messaging.node.registry.around("send", self, msg):
+            await super().send(msg)
+
+    async def _ask(self, msg: M, timeout: float | None) -> Any:
+        with self._messaging.node.registry.around("ask", self, msg):
+            return await super()._ask(msg, timeout)
+
+
+class OutgoingAsk:
+    """An ask from this node to another one."""
+
+    __slots__ = ("address", "answer", "connection", "context", "deadline", "message", "number", "sent")
+
+    def __init__(
+        self,
+        connection: Connection,
+        address: str,
+        message: Any,
+        deadline: float | None,
+        answer: asyncio.Future[Any],
+        context: bytes,
+    ) -> None:
+        self.connection = connection
+        self.context = context
+        """The frame that leaves before the ask; may be empty."""
+        self.address = address
+        self.message = message
+        self.deadline = deadline
+        self.answer = answer
+        self.number = 0
+        self.sent = 0
+        """The connection's count of queued bytes after this ask was queued."""
+
+
+class RemoteAsker:
+    """The asker on another node that waits for the answer to one ask (spec MSG-3)."""
+
+    __slots__ = ("_answered", "_deadline", "_node", "actor", "connection", "message_type", "number", "progress")
+
+    def __init__(
+        self,
+        node: Node,
+        connection: Connection,
+        number: int,
+        actor: str,
+        message_type: type,
+        deadline: float | None,
+    ) -> None:
+        self._node = node
+        self.connection = connection
+        self.number = number
+        self.actor = actor
+        self.message_type = message_type
+        self.progress: Progress = "still queued"
+        self._deadline = deadline
+        self._answered = False
+
+    def done(self) -> bool:
+        return (
+            self._answered
+            or self.connection.out.is_closed
+            or (self._deadline is not None and self._node.loop.time() >= self._deadline)
+        )
+
+    def reply(self, value: object) -> None:
+        self._answered = True
+        wire = self._node.wire
+        try:
+            frame = wire.encode_reply(self.number, value)
+        except BaseException as problem:  # the value's class may run its own code while it is encoded
+            frame = wire.encode(self._unsendable(value, problem))
+            if isinstance(problem, ENDS_PROGRAM):
+                raise_from_loop(problem)
+        self.connection.out.send(frame, flush=self.connection.is_single)
+
+    def fail(self, error: CastyError) -> None:
+        self._answered = True
+        self.connection.send(self._node.wire.encode(_failure(self.number, *code_of(error))))
+
+    def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
+        """The error response for a reply that cannot be sent (spec MSG-8). The log names the actor."""
+        is_expected = isinstance(problem, (SerializationError, MessageTooLargeError))
+        what = text_of(problem) if is_expected else f"it raised {text_of(problem, repr)}"
+        asked, kind, asker = self.message_type.__qualname__, type(value).__qualname__, self.connection.node_id
+        who = f"actor {self.actor} on node {self._node.known_as} replied to {asked} of node {asker}"
+        about = ("reply", asker, self.actor, type(problem))
+        text = f"{who} with a {kind} that cannot be sent: {what}"
+        LimitedLogger(logger, self._node.log_limiter).error(text, key=about, actor=self.actor, peer=asker)
+        code = "REPLY_TOO_LARGE" if isinstance(problem, MessageTooLargeError) else "BAD_REPLY"
+        error_type = type(problem).__name__ if is_expected else "SerializationError"
+        return _failure(self.number, code, error_type, f"the reply cannot be sent: {what}")
+
+
+class RemoteMessaging(MeshObserver):
+    """Owns the asks that this node has open on other nodes, and handles messages and asks from them."""
+
+    def __init__(self, node: Node, mesh: Mesh) -> None:
+        self.node = node
+        self.mesh = mesh
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self.asks: OpenRequests[asyncio.Future[Any]] = OpenRequests()
+        self.chosen: dict[NodeId, Connection] = {}
+        """The connection that `Routes.to` chose for each node. While it is open, the choice stays the same."""
+        self.lookups = Lookups(node, mesh)
+        self.watches = RemoteWatches(node, self.ask_remote)
+        self.reach_waiters: list[asyncio.Future[None]] = []
+        """Callers that wait for a first connection. All check again when an attempt to connect has ended."""
+        self.reaching: dict[NodeId, int] = {}
+        """The number of callers that wait for the first connection to each node."""
+        self._ask_timer = Timer(self._give_up_overdue)
+        mesh.observers.append(self)
+        mesh.handlers |= {
+            p.ACTOR_MSG: self._on_actor_message,
+            p.ASK_REQ: self._on_ask_request,
+            p.ASK_RES: self._on_ask_response,
+            p.CONTEXT: lambda connection, message: None,
+        }
+        tracing = node.registry.tracing
+        self.context = RemoteContext(node, mesh, tracing) if tracing is not None else None
+        """Sends and reads the context variables of messages."""
+
+    def ref(self, node_id: NodeId, address: str) -> ActorRef[Any]:
+        """The ref for an actor: a local one if the actor is on this node (spec VALUE-5)."""
+        if node_id == self.node.known_as:
+            cell = self.node.registry.find(address)
+            if cell is not None:
+                return cell.ref
+        if self.context is not None:
+            return TracedRemoteRef(self, node_id, address)
+        return RemoteRef(self, node_id, address)
+
+    # ------------------------------------------------------------------------------------------- going out
+
+    async def send_remote(self, node_id: NodeId, address: str, message: Any) -> None:
+        """Sends a message. Waits while the other node reads slowly.
+
+        Messages leave in the order of the calls (spec MSG-2). A message that cannot be sent becomes a dead
+        letter. Raises SerializationError, MessageTooLargeError, and RuntimeError outside the node's event loop.
+        """
+        self.node.registry.check_loop()
+        frame = self.node.wire.encode(ActorMessage(address, message))
+        if node_id == self.node.known_as:
+            self.node.registry.deliver(address, (message, None))
+            return
+        if self.context is not None:
+            frame = self.context.frame(node_id) + frame
+        connection = self.connection_to(node_id)
+        if connection is None or self.reaching:
+            connection = await self._reached(node_id, REACH_SECONDS)
+        if connection is None:
+            self._dead_letter(message, address, node_id, f"node {node_id} is not connected")
+        elif connection.out.is_busy:
+            try:
+                await connection.out.wait_writable(lambda: connection.send(frame))
+            except NodeUnreachableError as error:
+                self._dead_letter(message, address, node_id, str(error))
+        else:
+            connection.send(frame)
+            if connection.out.has_queued_enough:
+                await asyncio.sleep(0)
+
+    def _dead_letter(self, message: Any, address: str, node_id: NodeId, why: str) -> None:
+        self.node.registry.dead_letters.add(DeadLetter(message, address, node_id, why))
+
+    async def ask_remote(self, node_id: NodeId, address: str, message: Any, timeout: float | None) -> Any:
+        """Asks an actor on another node. Raises the errors of `ActorRef.ask`."""
+        if not self.node.is_started or asyncio.get_running_loop() is not self.node.loop:
+            self.node.registry.check_loop()
+        if node_id == self.node.known_as:
+            return await self._ask_here(address, message, timeout)
+        if not self.node.is_started:
+            raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
+        deadline = None if timeout is None else self.node.loop.time() + timeout
+        connection = self.chosen.get(node_id)
+        if connection is None or not connection.is_open:
+            connection = self.connection_to(node_id)
+        if connection is None or self.reaching:
+            seconds = REACH_SECONDS if timeout is None else min(timeout, REACH_SECONDS)
+            connection = await self._reached(node_id, seconds)
+        if connection is None:
+            await asyncio.sleep(0)  # a loop of retries must let others run
+            raise self._not_asked(node_id, address, message, f"node {node_id} is not connected")
+        if connection.role < MEMBER and address in OF_MEMBERS:
+            await asyncio.sleep(0)
+            raise ActorNotFoundError(f"there is no actor {address} on node {node_id}, which is no member")
+        context = self.context.frame(node_id) if self.context is not None else b""
+        ask = OutgoingAsk(connection, address, message, deadline, self.node.loop.create_future(), context)
+        if connection.out.is_busy:
+            await self._wait_to_ask(node_id, ask, timeout)
+        else:
+            self._send_ask(ask, timeout)
+        try:
+            return await ask.answer
+        except AskTimeoutError:
+            kind, progress = type(message).__qualname__, self._progress(connection, ask.sent)
+            text = f"actor {address} on node {node_id} gave no answer to {kind} in {timeout:g} s: {progress}"
+            raise AskTimeoutError(text) from None
+        except CastyError as error:
+            self.asks.close(connection, ask.number)
+            raise named(error, node_id, address, type(message).__qualname__) from error.__cause__
+        except BaseException:
+            self.asks.close(connection, ask.number)
+            raise
+
+    def _send_ask(self, ask: OutgoingAsk, seconds: float | None) -> None:
+        """Sends an ask that may still take so long. Frees its number if the message cannot be encoded."""
+        connection, deadline, asks = ask.connection, ask.deadline, self.asks
+        ask.number = number = asks.open(connection, ask.answer, deadline)
+        timeout_ms = None if seconds is None else int(seconds * 1000)
+        try:
+            frame = self.node.wire.encode_ask(ask.address, number, timeout_ms, ask.message)
+        except BaseException:
+            asks.close(connection, number)
+            raise
+        # A single ask leaves at once. Several leave together, with one write.
+        connection.send(ask.context + frame if ask.context else frame, flush=len(asks.waiting) == 1)
+        ask.sent = connection.out.queued_bytes
+        if deadline is not None and deadline < self._ask_timer.when:
+            self._ask_timer.set(self.node.loop, deadline)
+
+    async def _wait_to_ask(self, node_id: NodeId, ask: OutgoingAsk, timeout: float | None) -> None:
+        """Sends an ask after the senders before it. The time that it waits counts towards its own timeout."""
+        try:
+            async with asyncio.timeout_at(ask.deadline):
+                await ask.connection.out.wait_writable(lambda: self._send_ask(ask, self._seconds_left(ask)))
+        except TimeoutError:
+            if not ask.number:
+                what = f"actor {ask.address} was not asked within {timeout:g} s"
+                kind = type(ask.message).__qualname__
+                raise AskTimeoutError(f"node {node_id} reads too slowly; {what} (message {kind})") from None
+        except NodeUnreachableError as error:
+            raise self._not_asked(node_id, ask.address, ask.message, str(error)) from None
+        except asyncio.CancelledError:
+            self.asks.close(ask.connection, ask.number)
+            raise
+
+    def _seconds_left(self, ask: OutgoingAsk) -> float | None:
+        return None if ask.deadline is None else max(0.0, ask.deadline - self.node.loop.time())
+
+    def _not_asked(self, node_id: NodeId, address: str, message: Any, why: str) -> CastyError:
+        what = f"actor {address} was not asked (message {type(message).__qualname__})"
+        if self.node.is_ending:
+            return SystemStoppedError(f"this node has shut down; node {node_id}: {what}")
+        return NodeUnreachableError(f"{why}; {what}")
+
+    def _progress(self, connection: Connection, sent: int) -> str:
+        """How far an ask has come, as far as this node knows. `sent` is the connection's count of queued bytes
+        after the ask."""
+        if connection.is_over:
+            return "the connection is being closed"
+        if not connection.out.has_left(sent):
+            return f"not sent: {connection.out.backlog:,} bytes wait until node {connection.node_id} reads"
+        silent = self.node.loop.time() - connection.heard_at
+        return f"sent; node {connection.node_id} was last heard from {silent:.1f} s ago"
+
+    def _give_up_overdue(self) -> None:
+        """Ends the asks whose deadline has passed. One timer serves all asks."""
+        for ask in self.asks.overdue(self.node.loop.time()):
+            fail(ask, AskTimeoutError("its deadline has passed"))
+        self._ask_timer.set(self.node.loop, self.asks.next_deadline())
+
+    async def _ask_here(self, address: str, message: Any, timeout: float | None) -> Any:
+        """Asks an actor of this node through a remote ref, which may be older than the actor."""
+        cell = self.node.registry.find(address)
+        if cell is None:
+            text = f"there is no actor {address} on node {self.node.known_as}, which is this one"
+            raise ActorNotFoundError(f"{text} (message {type(message).__qualname__})")
+        return await cell.ref.ask(message, timeout=timeout)
+
+    def reaches(self, node_id: NodeId) -> bool:
+        """Whether that node can be asked now."""
+        return self.connection_to(node_id) is not None
+
+    def connection_to(self, node_id: NodeId) -> Connection | None:
+        """The open connection for messages to that node; None if there is none."""
+        connection = self.chosen.get(node_id)
+        if connection is None or not connection.is_open:
+            connection = self.mesh.routes.to(node_id, "actor")
+            if connection is not None:
+                self.chosen[node_id] = connection
+        return connection
+
+    def _is_being_reached(self, node_id: NodeId) -> bool:
+        if self.connection_to(node_id) is not None or self.node.is_ending or not self.mesh.routes.all():
+            return False
+        return self.mesh.address_book.is_being_reached(node_id)
+
+    async def _reached(self, node_id: NodeId, seconds: float) -> Connection | None:
+        """The connection to that node; None if there is none. If the first attempt to dial the node is under
+        way, waits for it.
+
+        This lets an actor answer through a ref from a node that has just connected and is not dialled back yet.
+        A caller that comes while others wait continues after them, to keep the order of messages.
+        """
+        if node_id not in self.reaching and not self._is_being_reached(node_id):
+            return self.connection_to(node_id)
+        self.reaching[node_id] = self.reaching.get(node_id, 0) + 1
+        try:
+            if not self._is_being_reached(node_id):
+                await asyncio.sleep(0)  # the callers before this one are already awake and go first
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while self._is_being_reached(node_id):
+                        waiter: asyncio.Future[None] = self.node.loop.create_future()
+                        self.reach_waiters.append(waiter)
+                        await waiter
+        finally:
+            self.reaching[node_id] -= 1
+            if not self.reaching[node_id]:
+                del self.reaching[node_id]
+        return self.connection_to(node_id)
+
+    def _look_again(self) -> None:
+        """Wakes the callers that wait for a connection, because an attempt has ended."""
+        waiters, self.reach_waiters[:] = self.reach_waiters[:], []
+        for waiter in waiters:
+            resolve(waiter, None)
+
+    def _on_ask_response(self, connection: Connection, message: AskResponse) -> None:
+        number, value, code, _, _ = message
+        ask = self.asks.close(connection, number)
+        if ask is None or ask.done():
+            return
+        if isinstance(value, Undecodable):
+            text = f"the reply of node {connection.node_id} cannot be decoded: {value.error}"
+            fail(ask, ResultLostError(f"the message was handled, but {text}"))
+        elif code is None:
+            ask.set_result(value)
+        else:
+            fail(ask, error_of(message, connection.node_id))
+
+    def end(self, error: CastyError) -> None:
+        """Ends all open asks and lookups with this error."""
+        for ask in self.asks.drain():
+            fail(ask, error)
+        self.lookups.end(error)
+        self._look_again()
+        self._ask_timer.cancel()
+
+    # ------------------------------------------------------------------------------- peers that come and go
+
+    def route_opened(self, connection: Connection, lane: str) -> None:
+        self._look_again()
+
+    def dial_failed(self) -> None:
+        self._look_again()
+
+    def connection_ended(self, connection: Connection) -> None:
+        """Fails the asks whose answers would have come on this connection (spec MSG-9)."""
+        if self.chosen.get(connection.node_id) is connection:
+            del self.chosen[connection.node_id]
+        for ask in self.asks.lost(connection):
+            text = f"the connection with node {connection.node_id} was lost; the message may have been handled"
+            fail(ask, NodeUnreachableError(text))
+        self._look_again()
+
+    # ------------------------------------------------------------------------------------------- coming in
+
+    def _on_actor_message(self, connection: Connection, message: ActorMessage) -> None:
+        if isinstance(message.message, Undecodable):
+            error = message.message.error
+            text = f"a message of node {connection.node_id} for actor {message.actor} was dropped: {error}"
+            if connection.is_new(f"message: {error}"):
+                key = ("dropped", connection.node_id, str(error))
+                self._log.error(text, key=key, actor=message.actor, peer=connection.peer)
+            else:
+                logger.debug("%s", text, extra={"actor": message.actor, "peer": connection.peer})
+            letter = DeadLetter(None, message.actor, self.node.known_as, str(error))
+            self.node.registry.dead_letters.add(letter)
+            return
+        self.node.registry.deliver(message.actor, (message.message, None))
+
+    def _on_ask_request(self, connection: Connection, message: AskRequest) -> None:
+        actor, number, timeout_ms, content = message
+        deadline = None if timeout_ms is None else connection.heard_at + timeout_ms / 1000
+        asker = RemoteAsker(self.node, connection, number, actor, type(content), deadline)
+        if isinstance(content, Undecodable):
+            asker.fail(content.error)
+        else:
+            # Asks that arrived together are handled together: the actor runs after the last one is delivered.
+            # But a watch begins at once, because the next message may end its actor.
+            self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch or actor == ACTOR)
+
+
+def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:
+    """The response for a failed ask, short enough for any frame."""
+    return AskResponse(number, code=code, error_type=kind[:TYPE_NAME_MAX], text=text[:TEXT_MAX])

@@ -1,0 +1,81 @@
+"""`RemoteContext`: the context variables of messages between nodes (spec MSG-13).
+
+They travel in a frame of their own, directly before the message. What cannot be sent or read is logged and left
+out: a trace must never cost a message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
+from casty.errors import SerializationError
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.runtime.tracing import Tracing
+from casty.wire.messages import SenderContext
+
+logger = logger_of(__name__)
+
+
+class RemoteContext(MeshObserver):
+    """Creates and reads the frames."""
+
+    def __init__(self, node: Node, mesh: Mesh, tracing: Tracing) -> None:
+        """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
+        self._node = node
+        self._tracing = tracing
+        self._log = LimitedLogger(logger, node.log_limiter)
+        self._values: dict[Connection, dict[object, object]] = {}
+        """For the next message of each connection."""
+        handlers = mesh.handlers
+        handlers[p.CONTEXT] = self._on_context
+        for kind in (p.ACTOR_MSG, p.ASK_REQ):
+            handlers[kind] = partial(self._handle, handlers[kind])
+        mesh.observers.append(self)
+
+    def frame(self, node_id: str) -> bytes:
+        """The frame for a message of the caller to that node. Empty if there is nothing to send."""
+        headers = self._tracing.headers()
+        if not headers:
+            return b""
+        encode = self._node.wire.values.encode
+        try:
+            values = encode(headers)
+        except SerializationError:
+            headers = dict(headers)
+            for name, value in list(headers.items()):
+                try:
+                    encode(value)
+                except SerializationError as error:
+                    self._left_out("to", node_id, str(error), f"the context variable {name}")
+                    del headers[name]
+            values = encode(headers)
+        if len(values) > p.CONTEXT_BYTES_MAX:
+            return self._left_out("to", node_id, f"{len(values):,} bytes; the limit is {p.CONTEXT_BYTES_MAX:,}")
+        return self._node.wire.encode(SenderContext(values))
+
+    def _on_context(self, connection: Connection, message: SenderContext) -> None:
+        try:
+            values = self._node.wire.values.decode(message.values)
+        except SerializationError as error:
+            self._left_out("from", connection.node_id, str(error))
+        else:
+            if isinstance(values, dict):
+                self._values[connection] = values
+
+    def _left_out(self, way: str, peer: str, why: str, what: str = "the context") -> bytes:
+        text = f"{what} of a message {way} node {peer} was left out: {why}"
+        self._log.error(text, key=("context", what, way, peer), peer=peer)
+        return b""
+
+    def _handle(self, handler: Callable[[Connection, Any], None], connection: Connection, message: Any) -> None:
+        self._tracing.run_with(self._values.pop(connection, {}), partial(handler, connection, message))
+
+    def connection_ended(self, connection: Connection) -> None:
+        self._values.pop(connection, None)

@@ -1,0 +1,151 @@
+"""`ValueReader`: decodes user values from msgpack bytes, with all checks of the specification."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from casty.base import _protocol as p
+from casty.base.node_ids import is_node_id
+from casty.base.text import shown
+from casty.errors import SerializationError, UnknownTypeError
+from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
+from casty.values.extensions import DECODERS, BodyError, array_of
+from casty.values.packing import (
+    TIMESTAMP,
+    UnusualKeyError,
+    broken_rule,
+    check_value,
+    is_array,
+    is_map,
+    unpack,
+    unpack_checked,
+    unpack_small,
+)
+from casty.values.stored import build_stored, has_migrate
+
+
+class ValueReader:
+    """Decodes values. `find` returns the codec of a class by its name on the wire.
+
+    `exact` and `has_marks` are for commands, and `stored` is for replicated actors; see `ValueCodec`.
+    """
+
+    def __init__(
+        self,
+        find: Callable[[str], DataclassCodec | EnumCodec],
+        make_ref: Callable[[str, str], object] | None,
+        *,
+        exact: bool,
+        has_marks: bool = False,
+        stored: bool = False,
+    ) -> None:
+        self._find = find
+        self._make_ref = make_ref
+        self._exact = exact
+        self._has_marks = has_marks
+        self._stored = stored
+        self._decoders: Mapping[int, Callable[[Any], object]] = {
+            **DECODERS,
+            p.EXT_DATACLASS: self._decode_dataclass,
+            p.EXT_ENUM: self._decode_enum,
+            p.EXT_REF: self._decode_ref,
+        }
+
+    def decode(self, data: bytes) -> object:
+        """The value. Raises `UnknownTypeError` for a type that `find` rejects, else `SerializationError`."""
+        try:
+            # Most values are small. For them, this does the same as the rest in half the time.
+            if len(data) <= p.DEPTH_MAX and not (0xFF in data and TIMESTAMP.search(data)):
+                try:
+                    return unpack_small(data, ext_hook=self._decode_extension)
+                except ValueError:  # it has unusual keys, or is invalid
+                    return unpack_checked(data, self._decode_extension_checked)
+            check_value(data)
+            try:
+                return unpack(data, self._decode_extension)
+            except UnusualKeyError:
+                return unpack_checked(data, self._decode_extension_checked)
+        except SerializationError:
+            raise
+        except Exception as error:
+            raise SerializationError(f"the value cannot be decoded: {broken_rule(error)[1]}") from error
+
+    def _decode_extension(self, code: int, body: bytes, *, checked: bool = False) -> object:
+        make = self._decoders.get(code)
+        if make is None:
+            raise SerializationError(f"extension code {code} is not in the table")
+        try:
+            if code in p.EXT_RAW:
+                return make(body)
+            if checked:
+                return make(unpack_checked(body, self._decode_extension_checked))
+            return make(unpack(body, self._decode_extension))
+        except (SerializationError, UnusualKeyError):
+            raise
+        except Exception as error:
+            raise SerializationError(
+                f"a {p.EXT_NAMES[code]} cannot be decoded: {broken_rule(error)[1]}"
+            ) from error
+
+    def _decode_extension_checked(self, code: int, body: bytes) -> object:
+        return self._decode_extension(code, body, checked=True)
+
+    def _decode_dataclass(self, body: Any) -> object:
+        # Does the same as `array_of` in a third of the time, because every message is decoded here.
+        if not (is_array(body) and len(body) == 2 and type(body[0]) is str and is_map(body[1])):
+            raise BodyError("its body is not an array of a type and its fields")
+        try:
+            codec = self._find(body[0])
+        except UnknownTypeError as error:
+            fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
+            raise UnknownTypeError(f"{error}{fields}") from None
+        if isinstance(codec, DataclassCodec):
+            if self._stored:
+                return self._decode_stored(codec, body[1])
+            if self._has_marks:
+                self._unmark(codec, body[1])
+            return codec.build(body[1], exact=self._exact)
+        raise BodyError(f"{codec.name} is an enum")
+
+    def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
+        """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
+        unknown: dict[str, bytes] = {}
+        for key in [key for key in fields if type(key) is str and key.endswith(OPTIONAL)]:
+            data = fields.pop(key)
+            if type(data) is not bytes or len(data) > p.OPTIONAL_BYTES_MAX:
+                raise BodyError(f"{shown(key)} is {shown(data)}; expected at most {p.OPTIONAL_BYTES_MAX} bytes")
+            if key[:-1] in codec.names:
+                fields[key[:-1]] = self.decode(data)
+            else:
+                unknown[key[:-1]] = data
+        return unknown
+
+    def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        unknown = self._unmark(codec, fields)
+        if unknown and has_migrate(codec.cls):
+            for key, data in unknown.items():
+                with suppress(SerializationError):  # its type may have been removed with the field
+                    fields[key] = self.decode(data)
+        return build_stored(codec, fields, unknown)
+
+    def _decode_enum(self, body: object) -> object:
+        name, value = array_of(body, str, object)
+        codec = self._find(name)
+        if isinstance(codec, EnumCodec):
+            return codec.member(value)
+        raise BodyError(f"{codec.name} is a dataclass")
+
+    def _decode_ref(self, body: object) -> object:
+        node_id, address = checked_ref(*array_of(body, str, str))
+        if self._make_ref is None:
+            raise BodyError("refs are not supported here")
+        return self._make_ref(node_id, address)
+
+
+def checked_ref(node_id: str, address: str) -> tuple[str, str]:
+    """The parts of a ref. Raises `BodyError` if one is not valid (VALUE-7)."""
+    if not is_node_id(node_id) or not address:
+        raise BodyError(f"{shown(node_id)} and {shown(address)} are not a node id and an actor's address")
+    return node_id, address

@@ -1,0 +1,92 @@
+"""Decides whether a value surely survives encoding and decoding, or must be tried first (VALUE-8).
+
+The msgpack library packs lists, dicts and scalars without calling our encoders. This module checks the types in
+them, one list or dict at a time, which is much faster than packing. Our encoders check all other values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Container, Iterable
+from collections.abc import Set as AbstractSet
+from types import FunctionType, NoneType
+from typing import Any, Final
+
+from casty.errors import SerializationError
+from casty.values.dataclass_codec import is_sendable_class
+from casty.values.extensions import ENCODERS
+from casty.values.keys import TEXTS, check_keys, has_generated, parts_of
+
+PLAIN: Final = frozenset({NoneType, bool, int, float, str, bytes})
+"""Types with a msgpack format of their own. Their values always survive."""
+_NONE: Final[frozenset[type]] = frozenset()
+_BUILTIN: Final = PLAIN | ENCODERS.keys() | {tuple, frozenset}
+"""Types whose equality is known, so that `check_keys` is enough for keys of these types."""
+
+
+def kinds_to_try(values: Iterable[Any], asked: Container[type]) -> AbstractSet[type]:
+    """The types among the keys in these values that make a trial necessary.
+
+    `asked` are the types that have encoders. The values must not contain themselves. Raises `ValueError` or
+    `SerializationError` for a value that no node accepts.
+    """
+    found: AbstractSet[type] = _NONE
+    todo = [values]
+    for items in todo:  # the loop appends to it
+        for value in items:
+            kind: object = type(value)  # pyright: ignore[reportUnknownVariableType] (a call would cost time)
+            if kind is dict:
+                if not TEXTS.issuperset(map(type, value)):
+                    found |= key_kinds_to_try(value)
+                inside = value.values()
+            elif kind is list:
+                inside = value
+            else:
+                if kind not in PLAIN and kind not in asked:
+                    _reject_unsupported(value, buffers=bytearray in asked)
+                continue
+            if not PLAIN.issuperset(map(type, inside)):
+                todo.append(inside)
+    return found
+
+
+def key_kinds_to_try(keys: Collection[object]) -> AbstractSet[type]:
+    """As `kinds_to_try`, for the keys of one dict or the elements of one set."""
+    if TEXTS.issuperset(map(type, keys)):
+        return _NONE
+    check_keys(keys)
+    if PLAIN.issuperset(map(type, keys)):
+        return _NONE
+    return {type(part) for key in keys for part in parts_of(key)} - _BUILTIN
+
+
+def reject_own_equality(kinds: Iterable[type]) -> None:
+    """Raises `SerializationError` for key classes with their own `__eq__` or `__hash__`.
+
+    Their result may differ between members, or after a restart. Then the members would have different maps and
+    sets.
+    """
+    for kind in kinds:
+        if is_sendable_class(kind) and any(_is_own(kind, name) for name in ("__eq__", "__hash__")):
+            raise SerializationError(
+                f"{kind.__module__}.{kind.__qualname__} has its own __eq__ or __hash__, so other members may "
+                "find other keys or elements equal; use a list"
+            )
+
+
+def _is_own(kind: type, name: str) -> bool:
+    method: object = getattr(kind, name, None)
+    if not isinstance(method, FunctionType) or has_generated(kind, name):
+        return False
+    return str(method.__module__).partition(".")[0] not in ("enum", "pydantic")
+
+
+def _reject_unsupported(value: Any, *, buffers: bool) -> None:
+    """Raises for other types that the library packs. Only buffers of bytes are allowed (VALUE-1)."""
+    kind = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if kind is not memoryview or not buffers:
+        advice = ": use bytes" if kind in (bytearray, memoryview) else ""
+        raise SerializationError(f"cannot send a value of type {kind.__module__}.{kind.__qualname__}{advice}")
+    if value != bytes(value):
+        raise SerializationError(
+            f"cannot send a memoryview of items {value.format!r}: it would arrive as bytes, so send those"
+        )

@@ -1,0 +1,351 @@
+"""`TypeRegistry`: the dataclasses and enums that a node sends and accepts, with their names on the wire.
+
+A name from the network never causes an import. It is compared with the registered classes and, if its package
+is trusted, with the dataclasses and enums that this process has already loaded (VALUE-2). Named tuples and
+pydantic models count as dataclasses here; see `records`.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import EnumType
+from types import ModuleType, get_original_bases
+from typing import Any, get_args
+
+from casty.base.text import shown
+from casty.errors import SerializationError, UnknownTypeError
+from casty.values.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
+from casty.values.extensions import COLLECTIONS, ENCODERS
+from casty.values.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
+from casty.values.records import is_named_tuple, is_validated
+from casty.values.round_trip import PLAIN
+from casty.values.type_hints import classes_in
+
+_MAIN = "__main__"
+_MAINS = (_MAIN, "__mp_main__")
+"""The names of the program's main module: in the main process, and in processes that `multiprocessing` starts
+with spawn or forkserver."""
+
+_BUILT_IN = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset, bytearray, memoryview, object}
+"""Types that cannot be registered with `encode` and `decode`."""
+
+_ADVICE = (
+    "import its module before messages of it arrive, and register it with system.register_type(...) or name "
+    "its package in trusted_modules; if it was renamed, register the class by this old name"
+)
+ADVICE_ON_SCRIPTS = (
+    f"a program that runs as a script calls its own module {_MAIN}; start it with `python -m MODULE`, or "
+    "define the class in a module that all programs import"
+)
+"""For a class that has one name in a script, and another one where that is imported."""
+
+
+class TypeRegistry:
+    """The types of one actor system.
+
+    If `trusted_modules` is None, it trusts the top-level packages of all types that are registered, used by
+    spawned actors or sent from here, and of the apply callback. Otherwise it trusts exactly the given packages
+    and modules.
+    """
+
+    def __init__(self, trusted_modules: Iterable[str] | None = None) -> None:
+        if isinstance(trusted_modules, str):  # a str is an iterable of letters, too
+            raise TypeError(f"trusted_modules must be a collection of names, not {trusted_modules!r}")
+        self._trusted = None if trusted_modules is None else tuple(map(_name_to_import, trusted_modules))
+        self._packages: set[str] = set()
+        self._sent: set[str] = set()
+        """Packages that are trusted only because one of their types was sent."""
+        self._admitted: dict[str, type] = {}
+        """Types that are registered or used in a spawned actor's messages, by all their names."""
+        self._common: set[type] = set()
+        """Types that are registered or used by the apply callback, which all members with the same setup
+        accept."""
+        self._common_packages: set[str] = set()
+        self._loaded_at_setup: frozenset[str] | None = None
+        """The modules that were loaded when the apply callback was set; None before."""
+        self._codecs: dict[type, DataclassCodec | EnumCodec] = {}
+        self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
+        self._converted: dict[type, ConvertedCodec] = {}
+        """The classes that are registered with `encode` and `decode`."""
+
+    def register[T](
+        self,
+        cls: type[T],
+        name: str | None = None,
+        *,
+        encode: Callable[[T], object] | None = None,
+        decode: Callable[[Any], T] | None = None,
+    ) -> None:
+        """Accepts the class. `name` is its new name on the wire.
+
+        With `encode` and `decode`, it is sent as the value that `encode` returns. Without them, its package is
+        trusted.
+
+        Raises `TypeError` if the class needs the two functions and lacks one, or if it is built in. Raises
+        `ValueError` if another class has the name, if a local class has none, or if the class gets the
+        functions after it was sent or registered without them.
+        """
+        self._check_conversion(cls, encode, decode)
+        if name is None and is_local(cls):
+            raise ValueError(f"{cls.__qualname__} is local to a function, so it can be registered by name only")
+        known = self._admitted.get(name or wire_name(cls), cls)
+        if wire_name(known) != wire_name(cls):
+            raise ValueError(f"{name!r} is registered for {known!r}, so it cannot be for {cls!r}")
+        if encode is not None and decode is not None:
+            converted = self._converted.setdefault(cls, ConvertedCodec(cls, "", encode, decode))
+            converted.encode, converted.decode = encode, decode  # encoders have cached the codec
+            self._codecs[cls] = converted
+        codec = self._codecs.get(cls) or self._codecs.setdefault(cls, _new_codec(cls, ""))
+        codec.name = name or wire_name(cls)
+        self._admit(cls, codec.name)
+        if not is_local(cls):
+            self._admit(cls, wire_name(cls))
+        self._admit_replies(cls)
+        self._common.add(cls)
+        if cls not in self._converted:
+            self._common_packages.add(_package(wire_name(cls)))
+
+    def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
+        if encode is None and decode is None:
+            if not is_sendable_class(cls) and not (isinstance(cls, type) and cls in self._converted):
+                raise TypeError(
+                    f"without encode and decode, only dataclasses and enums can be registered, not {cls!r}"
+                )
+        elif not (callable(encode) and callable(decode)):
+            raise TypeError("encode and decode must both be functions")
+        elif not isinstance(cls, type) or cls in _BUILT_IN:
+            raise TypeError(f"{cls!r} cannot be registered with encode and decode")
+        elif cls in self._codecs and cls not in self._converted:
+            raise ValueError(
+                f"{cls!r} is already sent by its fields; give encode and decode before its first use"
+            )
+
+    def sent_as(self, cls: type) -> type | None:
+        """The class whose codec sends instances of `cls`: itself, a base that has `encode`, or None."""
+        if is_sendable_class(cls):
+            return cls
+        return next((base for base in cls.__mro__ if base in self._converted), None)
+
+    def admit(self, *hints: object) -> None:
+        """Accepts a spawned actor's message types, and the dataclasses and enums in the hints of their fields.
+
+        A hint is anything that `Actor[...]` allows: a class, a union, an alias, a generic.
+        """
+        for cls in classes_in(hints):
+            if not is_local(cls):
+                self._admit(cls, wire_name(cls))
+
+    def trust(self, cls: type) -> None:
+        """Trusts the package of a class that this node's own code uses. No effect with `trusted_modules`."""
+        self._packages.add(_package(wire_name(cls)))
+
+    def admit_commands(self, code: object, *hints: object) -> None:
+        """Accepts the types in the apply callback's hints, and trusts the package of its code.
+
+        `code` is the callback. Each member calls this before it decodes commands, also after a restart. So all
+        members accept the types that are accepted and loaded now. Types that a node accepts later, for its own
+        actors, may be unknown to other members.
+        """
+        while isinstance(code, functools.partial):
+            code = code.func
+        module: object = getattr(code, "__module__", None)
+        if isinstance(module, str):
+            self._packages.add(_package(_name_to_import(module)))
+            self._common_packages.add(_package(_name_to_import(module)))
+        self._common |= {cls for cls in classes_in(hints) if not is_local(cls)}
+        self._loaded_at_setup = frozenset(sys.modules)
+        self.admit(*hints)
+
+    def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
+        """The codec to send a class. Raises `SerializationError` if it cannot be sent."""
+        codec = self._codecs.get(cls)
+        if codec is None:
+            codec = self._codecs[cls] = _new_codec(cls, self._name_to_send(cls))
+            self._sent.add(_package(wire_name(cls)))
+            self._admit_replies(cls)
+        return codec
+
+    def is_common(self, cls: type) -> bool:
+        """Whether all members with the same setup accept the class, independent of their actors."""
+        if cls in self._common:
+            return True
+        was_loaded = self._loaded_at_setup is None or cls.__module__ in self._loaded_at_setup
+        return was_loaded and self._is_trusted(wire_name(cls), self._common_packages)
+
+    def common_types(self) -> dict[str, type]:
+        """All classes for which `is_common` is true, by the names under which they may arrive.
+
+        Those of Casty itself are left out, because no application uses them in commands. A class with `encode`
+        is listed as `Converted`, which has its shape on the wire.
+        """
+        found = {name: cls for name, cls in self._admitted.items() if cls in self._common}
+        packages = self._common_packages - {"casty"}
+        for name in self._loaded_at_setup or ():
+            module = sys.modules.get(name)
+            size = len(_namespace(module))
+            if size and self._is_trusted(f"{_name_to_import(name)}:", packages):
+                found |= _types_of(module, name, size)
+        return {name: Converted if cls in self._converted else cls for name, cls in found.items()}
+
+    def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
+        codec = self._codecs_by_name.get(name)
+        if codec is None:
+            cls = self._find(name)
+            codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
+        return codec
+
+    def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
+        """The codec that a receiver would use for a value sent from here by that name."""
+        codecs = (codec for codec in reversed(self._codecs.values()) if codec.name == name)
+        return next(codecs, None) or self.codec_named(name)
+
+    def _admit(self, cls: type, name: str) -> None:
+        self._admitted[name] = cls
+        self._codecs_by_name.pop(name, None)
+        if cls not in self._converted:  # its package is often a library, whose other classes are not wanted
+            self.trust(cls)
+
+    def _admit_replies(self, cls: type) -> None:
+        """Accepts the types in the arguments of the class's bases, such as the R of `Request[R]`."""
+        for reply in classes_in(
+            hint for base in cls.__mro__ for old in get_original_bases(base) for hint in get_args(old)
+        ):
+            if not is_local(reply):
+                self._admitted.setdefault(wire_name(reply), reply)
+
+    def _name_to_send(self, cls: type) -> str:
+        """`module:qualname`. Raises `SerializationError` if other nodes cannot find the class by it."""
+        name = wire_name(cls)
+        if is_local(cls):
+            raise SerializationError(
+                f"{name} is local to a function, so no other node can find it; "
+                "define it in a module or register it by name"
+            )
+        if self._admitted.get(name) is not cls and _loaded(name) is not cls:
+            raise SerializationError(
+                f"{cls!r} is not found by its name, {name}; register it by a name of its own"
+            )
+        return name
+
+    def _find(self, name: str) -> type:
+        cls = self._admitted.get(name)
+        if cls is None and self._is_trusted(name, self._packages | self._sent):
+            cls = _loaded(name)
+        if cls is None:
+            in_script = f"{_MAIN}:{name.partition(':')[2]}"
+            is_of_script = (_loaded(in_script) is None) == (name == in_script)
+            advice = ADVICE_ON_SCRIPTS if is_of_script else _ADVICE
+            raise UnknownTypeError(f"type {shown(name)} is not admitted here: {advice}")
+        return cls
+
+    def _is_trusted(self, name: str, packages: set[str]) -> bool:
+        if self._trusted is None:
+            return _package(name) in packages
+        module = name.partition(":")[0]
+        return any(module == trusted or module.startswith(f"{trusted}.") for trusted in self._trusted)
+
+
+class CommonTypes:
+    """The types that all members with the same setup accept, for commands, which each of them must decode."""
+
+    def __init__(self, types: TypeRegistry) -> None:
+        self._types = types
+
+    def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
+        """As `TypeRegistry.codec_named`."""
+        return self._types.codec_named(name)
+
+    def sent_as(self, cls: type) -> type | None:
+        """As `TypeRegistry.sent_as`."""
+        return self._types.sent_as(cls)
+
+    codec_sent_as = codec_named
+    """The same, because this node must decode its own commands after a restart."""
+
+    def codec_for(self, cls: type) -> DataclassCodec | EnumCodec:
+        """As `TypeRegistry.codec_for`. Raises `SerializationError` if other members may not accept the
+        class."""
+        if not is_local(cls) and not self._types.is_common(cls):
+            raise SerializationError(
+                f"other members may not know {wire_name(cls)}, nor this node after a restart: annotate the "
+                "parameter of the apply callback with it, or call system.register_type(...) on all nodes "
+                "before set_apply_callback(...) or replicate(...)"
+            )
+        return self._types.codec_for(cls)
+
+
+def wire_name(cls: type) -> str:
+    """`module:qualname`, in all processes of a program the same. The main module has its own name if the
+    program was started with `python -m`, else `__main__`."""
+    return f"{_name_to_import(cls.__module__)}:{cls.__qualname__}"
+
+
+def is_local(cls: type) -> bool:
+    """Whether the class was defined inside a function, so that it cannot be found by name."""
+    return "<locals>" in cls.__qualname__
+
+
+def _new_codec(cls: type, name: str) -> DataclassCodec | EnumCodec:
+    if isinstance(cls, EnumType):
+        return EnumCodec(cls, name)
+    if is_validated(cls):
+        return PydanticCodec(cls, name)
+    return NamedTupleCodec(cls, name) if is_named_tuple(cls) else DataclassCodec(cls, name)
+
+
+def _package(name: str) -> str:
+    return name.partition(":")[0].partition(".")[0]
+
+
+def _name_to_import(module: str) -> str:
+    if module not in _MAINS:
+        return module
+    spec = getattr(sys.modules.get(module), "__spec__", None)
+    return _MAIN if spec is None else spec.name
+
+
+def _loaded(name: str) -> type | None:
+    """The loaded dataclass or enum with that name, or None. Reads only namespaces, so that no code runs."""
+    module_name, _, qualname = name.partition(":")
+    places = [main for main in _MAINS if _name_to_import(main) == module_name]
+    for module in map(sys.modules.get, (*places, module_name)):
+        found: object = module
+        for part in qualname.split("."):
+            found = _namespace(found).get(part)
+        if is_sendable_class(found) and wire_name(found) == name:
+            return found
+    return None
+
+
+@functools.cache
+def _types_of(module: object, name: str, _size: int) -> dict[str, type]:
+    """The dataclasses and enums that a module defines, by their names on the wire.
+
+    A program can have thousands of modules, so each is searched once. `_size` is the number of its names, which
+    grows while the module is imported.
+    """
+    return {wire_name(cls): cls for cls in _classes_in(module, name)}
+
+
+def _classes_in(thing: object, module: str, place: str = "") -> Iterator[type]:
+    """The dataclasses and enums that this module defines, also those inside classes. No code runs."""
+    names = tuple(_namespace(thing).items())
+    classes = [(name, found) for name, found in names if issubclass(type(found), type)]  # fast, for big modules
+    for name, found in classes:
+        if _namespace(found).get("__module__") == module and getattr(found, "__qualname__", "") == place + name:
+            if is_sendable_class(found):
+                yield found
+            yield from _classes_in(found, module, f"{place}{name}.")
+
+
+def _namespace(thing: object) -> Mapping[str, object]:
+    """The names in a module or class. Avoids `__getattr__`, which imports code in lazy modules."""
+    if issubclass(type(thing), ModuleType):
+        names: Mapping[str, object] = object.__getattribute__(thing, "__dict__")
+        return names
+    if issubclass(type(thing), type):
+        return vars(thing)
+    return {}

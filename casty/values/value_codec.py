@@ -1,0 +1,396 @@
+"""`ValueCodec`: encodes user values as msgpack and decodes them to equal values of the same type (VALUE-1).
+
+The msgpack library packs plain values itself. For all others it calls a function of this module, which returns
+an extension value. Its body is packed by a second packer (`_Level`), because the first one is not reentrant.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime, time
+from itertools import chain
+from types import MappingProxyType
+from typing import Any, Final, Protocol
+
+from casty.base import _protocol as p
+from casty.base.text import clipped, shown, text_of
+from casty.errors import SerializationError
+from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
+from casty.values.extensions import COLLECTIONS, ENCODERS
+from casty.values.fault_path import Parts, find_fault
+from casty.values.keys import TEXTS
+from casty.values.packing import (
+    Extension,
+    NestingError,
+    array_of_packed,
+    broken_rule,
+    check_value,
+    extension,
+    new_packer,
+)
+from casty.values.reader import ValueReader, checked_ref
+from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
+from casty.values.types import TypeRegistry
+from casty.values.zones import is_named_zone
+
+type Pack = Callable[[object], bytes]
+type Encode = Callable[[Any, _Level], Extension]
+"""Returns the extension value for values of one type. The level packs its body and checks the values in it."""
+type RefParts = tuple[str, str]
+"""A ref on the wire: the actor's node and its address there."""
+
+
+class Types(Protocol):
+    """Provides the codecs of dataclasses and enums. See `TypeRegistry`."""
+
+    def sent_as(self, cls: type, /) -> type | None: ...
+    def codec_for(self, cls: type, /) -> DataclassCodec | EnumCodec: ...
+    def codec_named(self, name: str, /) -> DataclassCodec | EnumCodec: ...
+    def codec_sent_as(self, name: str, /) -> DataclassCodec | EnumCodec: ...
+
+
+class ValueCodec:
+    """Encodes and decodes the values of one actor system. Only one thread at a time may use it.
+
+    `ref_parts` returns the parts of a ref, and None for any other value; `make_ref` creates a ref from the
+    parts. `replicated` is for commands, which every member must decode to the same value: unknown fields,
+    defaults that differ each time, and named time zones are errors. `buffers` allows bytearray and memoryview,
+    which arrive as bytes. `marks_defaults` is for commands, too: a field that has its default is optional, so
+    that a version without this field can read the command (COMMIT-8).
+
+    `stored` is for the states and messages of replicated actors, instead of the other three options. It marks
+    defaults and refuses buffers. Decoding never changes a value and never drops one that had no mark; see
+    `build_stored`.
+    """
+
+    def __init__(
+        self,
+        registry: Types,
+        *,
+        ref_parts: Callable[[object], RefParts | None] | None = None,
+        make_ref: Callable[[str, str], object] | None = None,
+        replicated: bool = False,
+        buffers: bool = True,
+        marks_defaults: bool = False,
+        stored: bool = False,
+    ) -> None:
+        self._registry = registry
+        self._ref_parts = ref_parts
+        self._replicated = replicated
+        self._stored = stored
+        self._marks_defaults = marks_defaults or stored
+        self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
+        if stored or not buffers:
+            del self._encoders[bytearray]
+        if replicated:
+            self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
+        self.decode = ValueReader(
+            registry.codec_named, make_ref, exact=replicated, has_marks=marks_defaults, stored=stored
+        ).decode
+        """Returns the value of msgpack bytes; see `ValueReader.decode`."""
+        self._trial = ValueReader(
+            registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
+        )
+        self._level: _Level | None = _Level(self._encoders, self._add_encoder)
+
+    def encode(self, value: object, payload: dict[str, object] | None = None) -> bytes:
+        """The value's msgpack bytes. Raises `SerializationError` with the path to the part that cannot be sent.
+
+        It raises for every value that a receiver would reject, except for types that the receiver does not
+        accept, and for every value that would arrive changed. If the types leave that open, the value is
+        decoded and encoded again to find out (VALUE-8).
+
+        With `payload`, a map that has the value in one of its fields, it encodes that map.
+        """
+        # The packers are not reentrant. So a nested call, from a property or a finalizer, finds None and
+        # creates others.
+        level = self._level or _Level(self._encoders, self._add_encoder)
+        self._level = None
+        try:
+            level.needs_trial = False
+            if level.key_kinds:
+                level.key_kinds = set()
+            data = level.pack(value if payload is None else payload)
+            if type(value) not in PLAIN and not _is_plain(value):
+                self._check_round_trip(level, value, data)
+                check_value(data)
+            return data
+        except Exception as error:
+            raise SerializationError(self._explain(value, error)) from error
+        finally:
+            self._level = level
+
+    def _check_round_trip(self, level: _Level, value: object, data: bytes) -> None:
+        """Raises if a receiver could not decode the packed value, or would get a different one."""
+        if type(value) not in self._encoders:
+            level.check_values((value,))
+        if self._replicated and level.key_kinds:
+            reject_own_equality(level.key_kinds)
+        if level.needs_trial or level.key_kinds:
+            try:
+                decoded = self._trial.decode(data)
+            except SerializationError as error:
+                raise SerializationError(f"no node could decode it: {error}") from error
+            if level.pack(decoded) != data:
+                text = clipped(text_of(decoded, repr))
+                raise SerializationError(f"it would arrive as another value: its class turns it into {text}")
+
+    def _encode_part(self, part: object) -> None:
+        """Encodes a part of a value alone, to find out whether it raises."""
+        level = _Level(self._encoders, self._add_encoder)
+        data = level.pack(part)
+        self._check_round_trip(level, part, data)
+        check_value(data)
+
+    # Each class has an encoder function, which is added when its first value is encoded.
+
+    def _add_encoder(self, value: object) -> Encode:
+        cls = type(value)
+        if self._ref_parts is not None and self._ref_parts(value) is not None:
+            encode = _ref_encoder(self._ref_parts)
+        elif (sent := self._registry.sent_as(cls)) is not None:
+            codec = self._registry.codec_for(sent)
+            defaults = codec.constants if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
+            encode = (
+                _member_encoder(codec)
+                if isinstance(codec, EnumCodec)
+                else _record_encoder(codec, defaults, stored=self._stored)
+            )
+        else:
+            raise SerializationError(f"cannot send a value of type {_type_name(cls)}{_advice(cls)}")
+        self._encoders[cls] = encode
+        return encode
+
+    def _explain(self, value: object, error: Exception) -> str:
+        fault = find_fault(value, self._parts_of, self._encode_part)
+        return fault or f"{_type_name(type(value))} cannot be sent: {broken_rule(error)[1]}"
+
+    def _parts_of(self, value: object) -> Parts | None:
+        """The parts of a value, for `find_fault`; None if it has none."""
+        cls = type(value)
+        if cls in (list, tuple, set, frozenset, deque):
+            items: Any = value
+            return Parts(_LEVELS.get(cls, 2), ((f"[{at}]", item) for at, item in enumerate(items)))
+        if cls in (dict, defaultdict, Counter):
+            pairs: Any = value
+            keys = ((f"[key {_shown_key(key)}]", key) for key in pairs)
+            items = ((f"[{_shown_key(key)}]", item) for key, item in pairs.items())
+            return Parts(_LEVELS.get(cls, 2), chain(keys, items))
+        if cls in _BUILTIN_ENCODERS or (sent := self._registry.sent_as(cls)) is None:
+            return None
+        codec = self._registry.codec_for(sent)
+        if isinstance(codec, EnumCodec):
+            return Parts(2, [(".value", codec.value_of(value))])
+        return Parts(3, ((f".{name}", field) for name, field in codec.fields_of(value).items()))
+
+
+def copy_value(value: Any, *, keep: type | tuple[type, ...] = ()) -> Any:
+    """A copy of the value, as another node would receive it. Raises `SerializationError` if it cannot be sent.
+
+    Instances of `keep`, such as refs, are not copied.
+    """
+    kept: dict[int, object] = {}
+
+    def part_of(value: object) -> RefParts | None:
+        if not isinstance(value, keep):
+            return None
+        kept[id(value)] = value
+        return "here", str(id(value))
+
+    codec = ValueCodec(TypeRegistry(), ref_parts=part_of, make_ref=lambda node_id, at: kept[int(at)])
+    return codec.decode(codec.encode(value))
+
+
+class _Level:
+    """A packer for one level of nested extension values. Each level has one: packers are not reentrant."""
+
+    __slots__ = ("_add", "_deeper", "_depth", "_encoders", "_outermost", "key_kinds", "needs_trial", "pack")
+
+    def __init__(
+        self,
+        encoders: dict[type, Encode],
+        add: Callable[[object], Encode],
+        depth: int = 0,
+        outermost: _Level | None = None,
+    ) -> None:
+        self.pack: Pack = new_packer(self._extension)
+        self.needs_trial = False
+        """Set on the outermost level: whether a value was found that may arrive changed."""
+        self.key_kinds: set[type] = set()
+        """Set on the outermost level: types of keys and elements that may arrive changed."""
+        self._encoders = encoders
+        self._add = add
+        self._depth = depth
+        self._outermost = outermost or self
+        self._deeper: _Level | None = None
+
+    def check_values(self, values: Collection[object]) -> None:
+        """Records types among packed values that may arrive changed. Raises for values that no node accepts."""
+        self._outermost.key_kinds |= kinds_to_try(values, self._encoders)
+
+    def check_elements(self, keys: Collection[object]) -> None:
+        """Like `check_values`, for the elements of a set."""
+        self._outermost.key_kinds |= key_kinds_to_try(keys)
+
+    def require_trial(self) -> None:
+        """Records that the value must be decoded and encoded again."""
+        self._outermost.needs_trial = True
+
+    def _extension(self, value: object) -> Extension:
+        encode = self._encoders.get(type(value)) or self._add(value)
+        return encode(value, self._deeper or self._new_level())
+
+    def _new_level(self) -> _Level:
+        if self._depth > p.DEPTH_MAX // 2:  # each nested extension value needs at least two levels
+            raise NestingError
+        self._deeper = _Level(self._encoders, self._add, self._depth + 1, self._outermost)
+        return self._deeper
+
+
+def _builtin_encoder(code: int, body_of: Callable[[Any], Any]) -> Encode:
+    if code in p.EXT_RAW:
+        return lambda value, level: extension(code, body_of(value))
+    return lambda value, level: extension(code, level.pack(body_of(value)))
+
+
+def _tuple_encoder(code: int) -> Encode:
+    def encode(value: tuple[Any, ...], level: _Level) -> Extension:
+        body = level.pack(list(value))
+        if not PLAIN.issuperset(map(type, value)):
+            level.check_values(value)
+        return extension(code, body)
+
+    return encode
+
+
+def _collection_encoder(code: int, body_of: Callable[[Any], object]) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        body = body_of(value)
+        data = level.pack(body)
+        level.check_values((body,))
+        return extension(code, data)
+
+    return encode
+
+
+def _set_encoder(code: int) -> Encode:
+    """The elements are sorted by their bytes, so that equal sets are equal bytes in every process."""
+
+    def encode(value: set[Any] | frozenset[Any], level: _Level) -> Extension:
+        body = array_of_packed(sorted(map(level.pack, value)))
+        level.check_elements(value)
+        return extension(code, body)
+
+    return encode
+
+
+def _member_encoder(codec: EnumCodec) -> Encode:
+    def encode(member: object, level: _Level) -> Extension:
+        value = codec.value_of(member)
+        body = level.pack([codec.name, value])
+        if not codec.round_trips(member):
+            level.check_values((value,))
+            level.require_trial()
+        return extension(p.EXT_ENUM, body)
+
+    return encode
+
+
+def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, stored: bool) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        fields = codec.fields_of(value)
+        if stored:
+            codec.reject_other_attributes(value, fields)
+        body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
+        if not PLAIN.issuperset(map(type, fields.values())):
+            level.check_values(fields.values())
+        if not codec.round_trips:
+            level.require_trial()
+        return extension(p.EXT_DATACLASS, body)
+
+    return encode
+
+
+def _marked(fields: dict[str, object], defaults: Mapping[str, object], pack: Pack) -> dict[str, object]:
+    """The fields, with a mark on those that have their default. Their values are packed, so that a reader that
+    does not know the field need not know its type."""
+    marked: dict[str, object] = {}
+    for name, value in fields.items():
+        is_default = name in defaults and type(value) is type(defaults[name]) and value == defaults[name]
+        if is_default and len(data := pack(value)) <= p.OPTIONAL_BYTES_MAX:
+            marked[name + OPTIONAL] = data
+        else:
+            marked[name] = value
+    return marked
+
+
+def _ref_encoder(ref_parts: Callable[[object], RefParts | None]) -> Encode:
+    def encode(value: object, level: _Level) -> Extension:
+        parts = ref_parts(value)
+        if parts is None:
+            raise SerializationError(f"cannot send {value!r}, because no other node could reach it")
+        return extension(p.EXT_REF, level.pack(list(checked_ref(*parts))))
+
+    return encode
+
+
+def _without_zone(encode: Encode) -> Encode:
+    """Like `encode`, but rejects times in a named time zone, because the zone data of nodes may differ."""
+
+    def encode_alike(value: datetime | time, level: _Level) -> Extension:
+        if is_named_zone(value.tzinfo):
+            raise SerializationError(
+                f"a command cannot contain {value} in the zone {value.tzinfo}: the time zone data of nodes may "
+                "differ; use a fixed offset, and add the zone's name as a str"
+            )
+        return encode(value, level)
+
+    return encode_alike
+
+
+_BUILTIN_ENCODERS: Final[Mapping[type, Encode]] = MappingProxyType(
+    {
+        **{kind: _builtin_encoder(code, body_of) for kind, (code, body_of) in ENCODERS.items()},
+        **{kind: _collection_encoder(code, body_of) for kind, (code, body_of) in COLLECTIONS.items()},
+        tuple: _tuple_encoder(p.EXT_TUPLE),
+        set: _set_encoder(p.EXT_SET),
+        frozenset: _set_encoder(p.EXT_FROZENSET),
+        bytearray: lambda value, level: value,  # never called: the library packs it
+    }
+)
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether it is a scalar, a list of scalars, or a dict of scalars with str or bytes keys, as most are.
+
+    These always survive, and cannot be nested too deep.
+    """
+    kind: object = type(value)  # pyright: ignore[reportUnknownVariableType]
+    if kind is dict:
+        return TEXTS.issuperset(map(type, value)) and PLAIN.issuperset(map(type, value.values()))
+    return kind in PLAIN or (kind is list and PLAIN.issuperset(map(type, value)))
+
+
+def _shown_key(key: object) -> str:
+    return shown(key) if type(key) in _PACKED_AS_THEY_ARE else type(key).__name__
+
+
+def _type_name(cls: type) -> str:
+    return cls.__qualname__ if cls.__module__ == "builtins" else f"{cls.__module__}.{cls.__qualname__}"
+
+
+def _advice(cls: type) -> str:
+    """Advice on what to send instead."""
+    for base in cls.__mro__[1:]:
+        if base in _PACKED_AS_THEY_ARE or base in ENCODERS or base in COLLECTIONS:
+            return f": it would arrive as a plain {base.__name__}, so send that"
+    return (
+        "; plain values, dataclasses, enums and refs can be sent, and other classes after "
+        "register_type(cls, encode=..., decode=...)"
+    )
+
+
+_LEVELS: Final[Mapping[type, int]] = MappingProxyType({list: 1, dict: 1, deque: 3, defaultdict: 3})
+"""How many levels of nesting a collection adds. All others add two."""
+_PACKED_AS_THEY_ARE: Final = frozenset({dict, list, str, bytes, bytearray, int, float})

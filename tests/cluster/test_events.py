@@ -1,0 +1,110 @@
+"""`system.events()`: what changes in the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+
+from casty import (
+    Actor,
+    Context,
+    LeaderChanged,
+    MembersChanged,
+    NodeDown,
+    NodeLeaving,
+    NodeUp,
+    ReadinessChanged,
+)
+from casty.cluster.events import View, changes
+from tests.cluster.harness import BOUND, client, cluster, leader_of, others, pair, within
+from tests.support import until_it_waits
+
+
+def test_the_events_lead_from_one_view_to_the_next() -> None:
+    """Losses first, so that a reader never counts too many."""
+    two = MembersChanged(("a", "b"), ("c",))
+    before = View(frozenset("ab"), frozenset("a"), "a", is_ready=True)
+    now = View(frozenset("bc"), frozenset("b"), None, two)
+    assert list(changes(before, now)) == [
+        NodeDown("a"),
+        NodeUp("c"),
+        NodeLeaving("b"),
+        two,
+        LeaderChanged(None),
+        ReadinessChanged(is_ready=False),
+    ]
+    assert list(changes(now, now)) == []
+
+
+async def test_a_node_reports_its_view_and_then_each_change() -> None:
+    """Also a node that is no member. The iterator ends with its node."""
+    async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
+        leader = await leader_of(nodes)
+        follower = others(nodes, leader)[0]
+        seen: dict[str, set[object]] = {"member": set(), "client": set()}
+
+        async def read(name: str) -> None:
+            async for event in {"member": follower, "client": outside}[name].events():
+                seen[name].add(event)
+
+        reading = [asyncio.create_task(read(name)) for name in seen]
+
+        async def until_seen(*events: object) -> None:
+            while not all(events_of >= set(events) for events_of in seen.values()):
+                await asyncio.sleep(0.002)
+
+        last = next(each for each in nodes if each not in (leader, follower))
+        await within(until_seen(LeaderChanged(leader.node_id), NodeUp(str(last.node_id))))
+        assert MembersChanged(("n1", "n2", "n3")) in seen["member"]
+        await last.shutdown()
+        await within(until_seen(NodeDown(str(last.node_id))))
+        await outside.shutdown()
+        await within(reading[1])
+    await within(reading[0])
+
+
+async def test_a_node_tells_that_it_leaves_before_its_actors_end() -> None:
+    """PEER-17."""
+    finish = asyncio.Event()
+
+    class Busy(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            await finish.wait()
+            ctx.reply("done")
+
+    async with pair() as (a, b):
+        await b.spawn(Busy, name="busy")
+        answer = await until_it_waits((await a.lookup("busy", timeout=BOUND)).ask("work", timeout=BOUND))
+        events = a.events()
+        assert await within(anext(events)) == NodeUp("b")
+        ending = asyncio.create_task(b.shutdown())
+        assert await within(anext(events)) == NodeLeaving("b")
+        assert not answer.done()
+        finish.set()
+        assert await within(answer) == "done"
+        assert await within(anext(events)) == NodeDown("b")
+        await ending
+
+
+async def test_a_node_tells_whether_it_is_ready() -> None:
+    """[ACTOR-38]: once it has applied what was committed before it knew its leader; never without a leader."""
+    async with cluster() as nodes:
+        leader = await leader_of(nodes)
+        follower, other = others(nodes, leader)
+        apply = asyncio.Event()
+
+        async def until(wanted: object, *, never: object = None) -> None:
+            async for event in events:
+                assert event != never
+                if event == wanted:
+                    return
+
+        follower.set_apply_callback(lambda command: apply.wait())
+        assert await leader.append_command(1, timeout=BOUND)
+        events = follower.events()
+        await within(until(LeaderChanged(leader.node_id), never=ReadinessChanged(is_ready=True)))
+        ready = await until_it_waits(until(ReadinessChanged(is_ready=True)))
+        apply.set()
+        await within(ready)
+        await leader.shutdown()
+        await other.shutdown()
+        await within(until(ReadinessChanged(is_ready=False)))

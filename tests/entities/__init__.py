@@ -1,1 +1,0 @@
-"""Replicated actors without a cluster."""

@@ -1,0 +1,348 @@
+"""`Applier`: commands are applied in order."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+from typing import Any
+
+import pytest
+
+from casty.errors import ApplyError, CommitUncertainError, StorageError, SystemStoppedError
+from casty.log.applier import YIELD_EVERY
+from casty.raft.events import Committed
+from casty.raft.types import Entry, EntryKind, Index, Term
+from tests.cluster.harness import until, within
+from tests.log.appliers import bench
+from tests.support import UnspeakableError, run
+from tests.support.raising import ClosedError, OutcomeError
+from tests.support.steady_loop import block
+
+
+async def test_callbacks_may_be_plain_or_async_and_get_only_commands() -> None:
+    """COMMIT-3: in order and without no-ops, which last_applied counts."""
+    async with bench() as b:
+        seen: list[Any] = []
+        b.applier.set_apply_callback(seen.append)
+        b.commit(1, None, "a", None, "b")
+        await b.applied(4)
+        assert seen == ["a", "b"]
+    async with bench() as b:
+
+        async def slowly(command: Any) -> None:
+            await asyncio.sleep(0)
+            seen.append(command)
+
+        b.applier.set_apply_callback(slowly)
+        (c,) = b.commit(1, "c")
+        assert await within(c)
+        assert seen == ["a", "b", "c"]
+
+
+async def test_without_a_callback_committed_commands_succeed_and_are_kept() -> None:
+    """Architecture §7: a callback that is set later gets all of them."""
+    async with bench() as b:
+        first, second = b.commit(1, "a", "b")
+        assert first.result()
+        assert second.result()
+        assert b.applier.last_applied == 0
+        seen: list[Any] = []
+        b.applier.set_apply_callback(seen.append)
+        assert await within(b.commit(3, "c")[0])
+        assert seen == ["a", "b", "c"]
+
+
+async def test_entries_that_are_not_in_memory_are_read_from_the_store() -> None:
+    """COMMIT-3, STORE-23: in order, before those that come later."""
+    async with bench() as b:
+        seen: list[Any] = []
+        b.store(1, 3)
+        b.commit(4, "in memory")
+        b.applier.set_apply_callback(seen.append)
+        await b.applied(4)
+        assert seen == [1, 2, 3, "in memory"]
+
+
+async def test_entries_that_the_store_no_longer_has_are_in_the_next_snapshot() -> None:
+    """SNAP-6: nothing is applied between them and the snapshot."""
+    async with bench() as b:
+        seen: list[Any] = []
+        b.store(1, 3)
+        b.stored = b.stored[:1]
+        (lost,) = b.commit(4, "lost")
+        b.applier.set_snapshot_callbacks(bytes, seen.append)
+        b.restored(9, b"state")
+        b.commit(10, "later")
+        b.applier.set_apply_callback(seen.append)
+        await b.applied(10)
+        assert seen == [1, b"state", "later"]
+        assert lost.done()
+
+
+async def test_a_store_that_cannot_be_read_ends_raft() -> None:
+    """STORE-24: a later entry must not be applied before an earlier one."""
+    async with bench() as b:
+
+        async def fail(first: Index, bytes_max: int) -> tuple[Entry, ...]:
+            raise StorageError("entry 1 cannot be read")
+
+        b.applier._read = fail
+        b.store(1, 3)
+        b.applier.set_apply_callback(lambda command: None)
+        await until(lambda: b.fatal)
+        assert (str(b.fatal[0]), b.applier.last_applied) == ("entry 1 cannot be read", 0)
+
+
+async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """STORE-22: on a node whose state machine is slow, or not there yet, while others go on."""
+    monkeypatch.setattr("casty.log.applier.AHEAD_BYTES_MAX", 1000)
+    async with bench() as b:
+        seen: list[Any] = []
+        for index in range(1, 200):
+            b.follow(index)
+        assert b.applier._waiting_bytes < 1100
+        b.applier.set_apply_callback(seen.append)
+        await b.applied(199)
+        assert seen == list(range(1, 200))
+
+
+async def test_an_exception_without_a_readable_text_does_no_harm() -> None:
+    """Rule 57: it ends neither the runner nor Raft."""
+
+    def apply(command: Any) -> None:
+        if command == "a":
+            raise ClosedError
+
+    def create() -> bytes:
+        raise ClosedError
+
+    async with bench() as b:
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(create, lambda data: None)
+        first, second = b.commit(1, "a", "b")
+        with pytest.raises(ApplyError, match=r"raised .*ClosedError"):
+            await within(first)
+        assert await within(second)
+        with pytest.raises(RuntimeError, match="ClosedError"):
+            await within(b.applier.snapshotter.create())
+        assert await within(b.commit(3, "c")[0])
+
+
+ERRORS = [
+    ValueError("no"),
+    asyncio.CancelledError(),
+    UnspeakableError(),
+    GeneratorExit(),
+    OutcomeError(),
+    StopIteration(1),
+    BaseExceptionGroup("several", [KeyboardInterrupt()]),
+]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize("error", ERRORS, ids=type)
+async def test_every_exception_of_a_callback_is_reported(error: BaseException, is_async: bool) -> None:
+    """Rule 57: that of apply to the appender, that of create to its caller; one of restore ends Raft."""
+
+    async def later() -> None:
+        await asyncio.sleep(0)
+        raise error
+
+    def fail(*args: Any) -> Any:
+        if is_async:
+            return later()
+        raise error
+
+    async with bench() as b:
+        b.applier.set_apply_callback(lambda command: fail() if command == "bad" else None)
+        b.applier.set_snapshot_callbacks(fail, fail)
+        bad, good = b.commit(1, "bad", "good")
+        with pytest.raises(ApplyError, match="entry 1 is committed"):
+            await within(bad)
+        assert await within(good)
+        with pytest.raises(Exception) as failed:  # noqa: PT011 (it may be the callback's own)
+            await within(b.applier.snapshotter.create())
+        assert failed.value is error or isinstance(failed.value, RuntimeError)
+        assert await within(b.commit(3, "good")[0])
+        assert b.fatal == []
+        b.restored(9, b"state")
+        await until(lambda: b.fatal)
+        assert "the snapshot that ends at 9 cannot be restored" in str(b.fatal[0])
+
+
+@pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
+@pytest.mark.parametrize("where", ["apply", "create", "restore", "decode"])
+def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
+    fatal: type[BaseException], where: str
+) -> None:
+    """The exception leaves the loop. Nothing more is applied to the state, which may be half changed."""
+    waiting: list[asyncio.Future[bool]] = []
+
+    async def main() -> None:
+        async with bench() as b:
+            benches.append(b)
+
+            def fail(*args: Any) -> Any:
+                raise fatal
+
+            b.applier.set_apply_callback(fail if where == "apply" else lambda command: None)
+            b.applier.set_snapshot_callbacks(fail, fail)
+            if where == "create":
+                assert await within(b.commit(1, "a")[0])
+                waiting.append(b.applier.snapshotter.create())
+            elif where == "restore":
+                b.restored(9, b"state")
+            else:
+                b.applier._decode = fail if where == "decode" else pickle.loads
+                waiting.extend(b.commit(1, "a"))
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ends.append([future.exception() for future in waiting if future.done()])
+
+    ends: list[list[BaseException | None]] = []
+    benches: list[Any] = []
+    with pytest.raises(fatal):
+        run(main())
+    (ended,) = ends
+    assert all(isinstance(error, (CommitUncertainError, RuntimeError)) for error in ended)
+    assert len(ended) == (where in ("apply", "create"))
+    assert len(benches[0].fatal) == (where != "create")
+
+
+@pytest.mark.parametrize("error", [ValueError("no"), asyncio.CancelledError(), UnspeakableError()], ids=type)
+async def test_only_the_appender_gets_the_exception_of_the_callback(error: BaseException) -> None:
+    """Rule 57; a CancelledError of a callback does not end the runner."""
+    async with bench() as b:
+
+        def apply(command: Any) -> None:
+            if command == "bad":
+                raise error
+
+        b.applier.set_apply_callback(apply)
+        bad, good = b.commit(1, "bad", "good")
+        with pytest.raises(ApplyError, match="entry 1 is committed"):
+            await within(bad)
+        assert await within(good)
+        assert b.fatal == []
+
+
+COUNT = 11 * YIELD_EVERY
+"""So many commands that other tasks must run more than ten times meanwhile, however fast each is."""
+
+
+async def test_many_commands_let_other_tasks_run() -> None:
+    """MSG-6."""
+    async with bench() as b:
+        iterations: list[int] = []
+        b.applier.set_apply_callback(lambda command: None)
+        b.commit(1, *range(COUNT))
+        while b.applier.last_applied < COUNT:
+            iterations.append(b.applier.last_applied)
+            await asyncio.sleep(0)
+        assert len(iterations) > 10
+
+
+async def test_many_batches_of_one_command_let_other_tasks_run() -> None:
+    """MSG-6: for example commands that were committed before the callback was set."""
+    async with bench() as b:
+        iterations: list[int] = []
+        for index in range(1, COUNT + 1):
+            b.commit(index, "x")
+        b.applier.set_apply_callback(lambda command: None)
+        while b.applier.last_applied < COUNT:
+            iterations.append(b.applier.last_applied)
+            await asyncio.sleep(0)
+        assert len(iterations) > 10
+
+
+async def test_slow_commands_let_other_tasks_run() -> None:
+    """MSG-6: 64 blocking callbacks in a row would cause an election."""
+    async with bench() as b:
+        iterations: list[int] = []
+        b.applier.set_apply_callback(lambda command: block(0.02))
+        b.commit(1, *range(8))
+        while b.applier.last_applied < 8:
+            iterations.append(b.applier.last_applied)
+            await asyncio.sleep(0)
+        assert len(iterations) >= 8
+
+
+async def test_a_command_that_cannot_be_read_is_fatal_and_nothing_later_is_applied() -> None:
+    """COMMIT-3."""
+    async with bench() as b:
+        seen: list[Any] = []
+        b.applier.set_apply_callback(seen.append)
+        entry = Entry(Term(1), EntryKind.COMMAND, b"nonsense")
+        good = Entry(Term(1), EntryKind.COMMAND, pickle.dumps("a"))
+        b.applier.submit(Committed(Index(1), (good, entry, good), {}))
+        await until(lambda: b.fatal)
+        assert "entry 2 cannot be decoded on this node" in str(b.fatal[0])
+        b.commit(4, "later")
+        await asyncio.sleep(0)
+        assert (seen, b.applier.last_applied) == (["a"], 1)
+
+
+async def test_the_end_fails_all_waiting_callers() -> None:
+    """Rule 24: for a snapshot that has not begun, and for one that is being saved."""
+    async with bench() as b:
+        await b.ready_for_snapshots()
+        b.may_save.clear()
+        saving = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter._wanted is None)
+        waiting = b.applier.snapshotter.create()
+        b.applier.end(SystemStoppedError("over"))
+        b.applier.end(SystemStoppedError("twice"))
+        for future in (saving, waiting):
+            with pytest.raises(SystemStoppedError, match="over"):
+                await within(future)
+
+
+async def test_the_end_fails_the_caller_of_a_snapshot_while_a_command_is_applied() -> None:
+    """Rule 24: the callback may wait for something that never comes."""
+    is_applying = asyncio.Event()
+
+    async def apply(command: Any) -> None:
+        if command == "b":
+            is_applying.set()
+            await asyncio.Event().wait()
+
+    async with bench() as b:
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
+        b.commit(1, "a")
+        await b.applied(1)
+        b.may_save.clear()
+        saving = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter._wanted is None)
+        b.commit(2, "b")
+        await within(is_applying.wait())
+        b.applier.end(SystemStoppedError("over"))
+        with pytest.raises(SystemStoppedError, match="over"):
+            await within(saving)
+
+
+async def test_the_end_during_an_automatic_snapshot_is_not_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    """Rule 24: no caller waits for it, and the next start does not need it."""
+    async with bench(snapshot_every=1) as b:
+        b.may_save.clear()
+        await b.ready_for_snapshots()
+        await until(lambda: b.applier.snapshotter._saving)
+        b.applier.end(SystemStoppedError("over"))
+    await asyncio.sleep(0)
+    assert caplog.text == ""
+
+
+async def test_a_callback_that_would_wait_for_itself_gets_an_error() -> None:
+    """ACTOR-27: otherwise the state machine would stop for ever without an error."""
+    async with bench() as b:
+
+        async def apply(command: Any) -> None:
+            await asyncio.shield(b.applier.snapshotter.create())
+
+        b.applier.set_apply_callback(apply)
+        b.applier.set_snapshot_callbacks(bytes, lambda data: None)
+        (outcome,) = b.commit(1, "a")
+        with pytest.raises(ApplyError, match="which waits for the callback"):
+            await within(outcome)
+        assert await b.applier.snapshotter.create()

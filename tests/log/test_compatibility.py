@@ -1,0 +1,148 @@
+"""`Compatibility` and `Schema`, without nodes."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+from uuid import UUID, uuid4
+from zlib import crc32
+
+import pytest
+
+from casty.errors import NotExecutedError, SerializationError
+from casty.log.compatibility import Compatibility
+from casty.log.machines import StateMachines
+from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
+from casty.values.packing import pack
+from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import BYTES_MAX, Bits, Fields, Schema, Values
+
+N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))
+CLUSTER = Configuration(ClusterId(bytes(16)), (N2, N3))
+
+
+@dataclass
+class Pay:
+    amount: int
+    tags: list[str] = field(default_factory=list[str])
+    key: UUID = field(default_factory=uuid4)
+
+    class Kind(enum.StrEnum):
+        CARD = "card"
+        CASH = "cash"
+
+
+class Rights(enum.Flag):
+    READ = 1
+    WRITE = 4
+
+
+def apply(command: object) -> None:
+    """The apply callback of this module."""
+
+
+def registry() -> TypeRegistry:
+    types = TypeRegistry()
+    types.admit_commands(apply)
+    types.register(Rights, "rights")
+    return types
+
+
+def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[Any], object]]:
+    """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
+    types, machines = registry(), StateMachines()
+    machines.set_apply_callback(apply)
+    codec = ValueCodec(CommonTypes(types), replicated=True)
+    made = Compatibility(types, machines)
+    made.follow(CLUSTER)
+    for server in (N2, N3):
+        if server.node_id in schemas:
+            schema = schemas[server.node_id]
+            made.learn(server, schema.encode() if schema is not None else None)
+
+    def check(command: Any) -> object:
+        made.check_types(codec.encode(command))
+        return codec.decode(codec.encode(command))
+
+    return made, check
+
+
+def test_a_schema_has_the_types_that_commands_may_hold() -> None:
+    """PEER-16: those of the callback's package, nested ones too, and the registered ones by their names."""
+    schema = Schema.of([""], registry().common_types())
+    assert schema.types is not None
+    assert schema.types["rights"] == Bits(5)
+    assert schema.types[f"{__name__}:Pay"] == Fields(frozenset({"amount", "key"}), frozenset({"tags"}))
+    assert schema.types[f"{__name__}:Pay.Kind"] == Values(frozenset({"card", "cash"}))
+    assert "casty.raft.types:Configuration" not in schema.types
+    assert Schema.decode(schema.encode()) == schema
+
+
+def test_a_schema_that_is_too_long_is_sent_without_types() -> None:
+    """PEER-16: it must fit into a frame beside the peers."""
+    types = {f"{at:050}": Bits(0) for at in range(BYTES_MAX // 50)}
+    assert Schema.decode(Schema(frozenset({"a"}), types).encode()) == Schema(frozenset({"a"}), None)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"",
+        b"\xc1",
+        b"\x90",
+        b"\x93\x90\x80\x01",
+        b"\x92\x01\x80",
+        b"\x92\x90\x81\xa1a\x90",
+        pack([[], {"a": [[1, "b"], []]}]),
+    ],
+)
+def test_an_invalid_schema_is_refused(data: bytes) -> None:
+    """PEER-16: the other node gets BAD_PAYLOAD."""
+    with pytest.raises(ValueError, match="no list of state machines"):
+        Schema.decode(data)
+
+
+def test_a_member_that_says_nothing_stops_no_command() -> None:
+    """REQUEST-6: it was never heard of, is older, has no state machine yet, or does not tell its types."""
+    for schemas in ({}, {"n2": None}, {"n2": Schema(frozenset(), {})}, {"n3": Schema(frozenset({""}), None)}):
+        made, check = compatibility(**schemas)
+        assert check([Rights.READ, 1]) == [Rights.READ, 1]
+        assert made.old_members == [name for name, schema in schemas.items() if schema is None]
+
+
+def test_only_members_count() -> None:
+    """REQUEST-6: a server that was removed, or never added, may be of any version."""
+    made, check = compatibility(n2=Schema(frozenset({""}), {}))
+    with pytest.raises(SerializationError, match=r"this rights \(n2: no such type\)"):
+        check({Rights.READ: 1})
+    made.follow(CLUSTER._replace(voters=(N3,)))
+    check({Rights.READ: 1})
+
+
+def test_a_missing_state_machine_is_named() -> None:
+    """REQUEST-6."""
+    made, _ = compatibility(n2=Schema(frozenset({"x"}), None), n3=Schema(frozenset({"x", ""}), None))
+    made.check_machine("x")
+    made.check_machine("$sessions")
+    with pytest.raises(NotExecutedError, match=r"no apply callback on n2$"):
+        made.check_machine("")
+
+
+def test_servers_that_are_gone_are_forgotten() -> None:
+    """A peer may invent any number of servers. Members are kept while they are away."""
+    made, check = compatibility(n2=Schema(frozenset({""}), {}), n3=Schema(frozenset({""}), {}))
+    made.follow(CLUSTER._replace(voters=(N3,)))
+    made.keep([])
+    made.follow(CLUSTER)
+    with pytest.raises(SerializationError, match=r"\(n3: no such type\)"):
+        check(Rights.READ)
+
+
+def test_the_checksum_of_a_member_is_that_of_the_bytes_that_it_has_told() -> None:
+    """REPLICA-6, REPLICA-10: PEER-16 does not ask for sorted lists, and the member writes its own checksum."""
+    made, told = Compatibility(registry(), StateMachines()), pack([["b", "a"], None])
+    made.learn(N2, told)
+    assert (made.checksum_of(N2), made.checksum_of(N3)) == (crc32(told), 0)

@@ -1,0 +1,224 @@
+"""The explanations of a node that is not ready: they match the state of its cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty.log.log_lines import log_line
+from casty.log.readiness import diagnosis
+from casty.raft.notices import UnexpectedSize, WaitingToBeAdded
+from casty.raft.options import Options
+from casty.raft.types import ClusterId, Configuration, HardState, Recovered, ServerId, Term
+from tests.cluster.harness import append as append_command
+from tests.cluster.harness import client, cluster, durable, meshed, node, until, within
+from tests.network.test_tls import authority
+from tests.raft.harness import Server
+from tests.raft.servers import fresh, member
+from tests.raft.shorthand import N1, N2, N3, N4, THREE, append, log, server
+
+CLUSTER = Configuration(ClusterId(b"c" * 16), THREE)
+
+
+def said(
+    *here: ServerId,
+    me: ServerId = N1,
+    size: int = 3,
+    formed: Collection[ServerId] = (),
+    **known: Any,
+) -> str:
+    known = {"bound_to": None, "configuration": None, **known}
+    what, why = diagnosis(me, here, size, formed=formed, **known)
+    return f"{what}: {why}"
+
+
+def test_a_cluster_that_is_forming() -> None:
+    """The text names the connected members, those that are too many, and the list that this node has
+    accepted."""
+    assert said(N1) == "the cluster has not formed: 1 of 3 members is connected (n1)"
+    assert said(N1, N2, N3, N4) == (
+        "the cluster has not formed: 4 members are connected (n1, n2, n3, n4), and it forms with exactly 3: "
+        "stop those that do not belong, or give all the right expected_cluster_size"
+    )
+    assert said(N1, N4, bound_to=THREE) == (
+        "the cluster has not formed: 1 of its 3 members is connected (n1); it forms when all are: n1, n2, n3"
+    )
+
+
+def test_a_cluster_that_has_formed_without_this_node() -> None:
+    """The text does not tell the operator to stop members of that cluster."""
+    words = said(N4, *THREE, me=N4, formed=THREE)
+    assert words == (
+        "this node has not become a member: the cluster has formed, and this node is connected with n1, n2, "
+        "n3; it is new or has lost its data, and waits to be added: casty members add n4"
+    )
+
+
+def test_a_member_of_a_cluster_that_has_formed() -> None:
+    """A leader is missing, and perhaps a majority to elect one."""
+    known: dict[str, Any] = {"bound_to": THREE, "configuration": CLUSTER}
+    words = "this node knows no leader: it is a member of the cluster of n1, n2, n3; "
+    alone = f"{words}1 of them is connected (n1)"
+    assert said(N1, N4, **known) == f"{alone}, and 2 of 3 are needed to elect a leader"
+    assert said(N1, N3, **known) == f"{words}2 of them are connected (n1, n3)"
+
+
+def test_a_learner_and_a_removed_server() -> None:
+    """They have a log, but do not vote."""
+    other = N4
+    for configuration, what in ((CLUSTER._replace(learners=(other,)), "a learner"), (CLUSTER, "no member")):
+        words = said(other, N1, me=other, bound_to=THREE, configuration=configuration)
+        assert words == (
+            f"this node knows no leader: it is {what} of the cluster of n1, n2, n3; 1 of them is connected "
+            "(n1), and 2 of 3 are needed to elect a leader"
+        )
+
+
+def test_a_voter_that_has_lost_its_disk() -> None:
+    """FORM-1: the text names its node id among the voters, so it says why this node is not one of them."""
+    other = server(3, store=9)
+    words = said(other, N1, me=other, bound_to=THREE, configuration=CLUSTER)
+    assert "it is no member of the cluster of n1, n2, n3, because it has lost the data of n3; " in words
+
+
+# What the core says.
+
+
+def test_the_operator_is_not_told_to_stop_members_of_a_formed_cluster() -> None:
+    """FORM-11: more nodes are connected than expected, but all of them are members."""
+    n4 = fresh(3, me=N4, discovered=False)
+    n4.discovers(*THREE, N4, formed=THREE)
+    assert n4.notices == [WaitingToBeAdded(N4, THREE)]
+    assert n4.warned("the same cluster as", "n1", "n2", "n3", "casty members add n4")
+
+
+def test_a_size_that_differs_from_the_locked_list_is_logged_at_the_start() -> None:
+    """The option does not change the list. When the cluster has formed, the option means nothing any more."""
+    recovered = Recovered(N1.store_id, HardState(Term(1), None, THREE))
+    n1 = Server(recovered, options=Options(expected_size=5))
+    assert n1.notices == [UnexpectedSize(5, THREE)]
+    assert n1.warned("expected_cluster_size is 5", "a cluster of 3 (n1", "the setting has no effect")
+    assert Server(recovered, options=Options(expected_size=3)).notices == []
+    formed = replace(recovered, entries=log(1))
+    assert Server(formed, options=Options(expected_size=5)).notices == []
+
+
+def test_what_a_peer_chooses_does_not_make_a_notice_a_new_one() -> None:
+    """ERROR-3: one that claims to lead term after term would fill the log."""
+    n1 = member(1)
+    for term in (2, 3):
+        n1.hears(N2, append(term, prev=(1, 1)))
+        n1.hears(N3, append(term, prev=(1, 1)))
+    refused = [line for line in map(log_line, n1.notices) if "TWO_LEADERS" in line.text]
+    assert len(refused) == 2
+    assert len({n.about for n in refused}) == 1
+
+
+# What users see.
+
+
+async def test_a_node_outside_a_formed_cluster_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    """Once in the log, and by `wait_ready`. Its seeds accept it, so there is no refusal."""
+    async with cluster(3) as nodes, node(nodes[0], node_id="n4") as outside:
+        await meshed(*nodes, outside)
+        with pytest.raises(TimeoutError) as raised:
+            await outside.wait_ready(0.01)
+        text = str(raised.value)
+        assert text.startswith(
+            "this node has not become a member within 0.01 s: the cluster has formed, and this node is "
+            "connected with n1, n2"
+        )
+        told = [r.getMessage() for r in caplog.records if "waits to be added" in r.getMessage()]
+        assert len(told) == 1, "though the members come one by one"
+        assert not [r for r in caplog.records if "stop those" in r.getMessage()]
+        assert not [r for r in caplog.records if "not formed" in r.getMessage()]
+
+
+async def test_a_member_without_a_majority_says_so(tmp_path: Path) -> None:
+    """After a restart: the cluster has formed, but the other members are missing."""
+    async with cluster(3, each=durable(tmp_path)):
+        pass
+    async with node(node_id="n1", persistence_dir=tmp_path / "n1") as alone:
+        with pytest.raises(TimeoutError) as raised:
+            await alone.wait_ready(0.01)
+    said = "cluster of n1, n2, n3; 1 of them is connected (n1), and 2 of 3 are needed to elect a leader"
+    assert said in str(raised.value)
+
+
+async def test_members_may_be_restarted_with_another_size(tmp_path: Path) -> None:
+    """HELLO-4: it only counts before the cluster has formed."""
+    async with cluster(3, each=durable(tmp_path)):
+        pass
+    async with cluster(3, each=lambda number: {**durable(tmp_path)(number), "size": 3 + number % 2}) as nodes:
+        await append_command(nodes, "x")
+
+
+async def test_a_mix_of_tls_and_plain_tcp_is_explained_on_both_sides(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """A timeout alone would suggest a broken network."""
+    ca = authority(tmp_path)
+    async with node(node_id="plain") as plain, node(plain, node_id="tls", tls=ca.issue("tls")) as secured:
+        await until(lambda: secured._parts.mesh.refusals.troubles())
+        with pytest.raises(
+            TimeoutError, match=rf"TLS with {plain.listen} fails: .*check that the node there uses TLS"
+        ):
+            await secured.wait_ready(0.01)
+        async with node(secured, node_id="other") as other:
+            await until(lambda: other._parts.mesh.refusals.troubles())
+            with pytest.raises(
+                TimeoutError, match=r"closes the connection without a hello: .* needs a certificate"
+            ):
+                await other.wait_ready(0.01)
+    for words in ("the TLS handshake of 127.0.0.1 fails", "it uses TLS, and this node does not"):
+        assert [r for r in caplog.records if words in r.getMessage()]
+
+
+@pytest.mark.parametrize(
+    ("greeting", "word"),
+    [
+        (b"GET / HTTP/1.1\r\n", "GET"),
+        (b"PROXY TCP4 10.0.0.1 10.0.0.2 1 2\r\n", "PROXY"),
+        (b"SSH-2.0-x\r\n", "SSH-2.0-x"),
+    ],
+)
+async def test_another_protocol_is_named_by_its_first_bytes(
+    greeting: bytes, word: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """HELLO-3: as a frame, the request of a health check or a proxy is too large."""
+    async with client(node_id="a") as a:
+        reader, writer = await asyncio.open_connection(*a.listen)
+        writer.write(greeting)
+        assert b"FRAME_TOO_LARGE" in await within(reader.read())
+        writer.close()
+    [line] = [r.getMessage() for r in caplog.records if "closing the connection" in r.getMessage()]
+    assert f"it is not a node: it begins with {word}" in line
+
+
+async def test_a_dialler_whose_certificate_is_not_trusted_hears_of_it(tmp_path: Path) -> None:
+    """With TLS 1.3 it learns of it only after its own handshake."""
+    ours, theirs = authority(tmp_path / "ours"), authority(tmp_path / "theirs", "other")
+    mine, other = ours.issue("a"), theirs.issue("b")
+    other = type(other)(other.cert, other.key, ours.file)  # it trusts a, but a does not trust it
+    async with client(node_id="a", tls=mine) as a, node(a, node_id="b", tls=other) as b:
+        await until(lambda: b._parts.mesh.refusals.troubles())
+        with pytest.raises(TimeoutError, match=r"check that it trusts this node's certificate"):
+            await within(b.wait_ready(0.01))
+
+
+async def test_a_seed_that_cannot_be_reached_is_named(tmp_path: Path) -> None:
+    """Until it can be reached."""
+    async with client(node_id="a") as a:
+        port = a.listen.port
+    async with node(f"127.0.0.1:{port}", node_id="b") as b:
+        await until(lambda: b._parts.mesh.refusals.troubles())
+        with pytest.raises(TimeoutError, match=rf"127\.0\.0\.1:{port} cannot be reached: "):
+            await b.wait_ready(0.01)
+        async with client(node_id="a", port=port) as a:
+            await meshed(a, b)
+            await until(lambda: not b._parts.mesh.refusals.troubles())

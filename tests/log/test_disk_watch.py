@@ -1,0 +1,325 @@
+"""Disks that are full or slow: no node ends, a refused command has no effect, and the cluster resumes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from casty import (
+    Actor,
+    CommitUncertainError,
+    Context,
+    DiskFullError,
+    DistributedActorSystem,
+    NotExecutedError,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+)
+from casty.cluster.admin import status
+from casty.cluster.system import parts_of
+from casty.errors import CastyError
+from casty.log.requests import ClientRequest
+from casty.monitoring.report import Report, State, conclusions, table
+from casty.raft.types import ClusterId, Index, NodeId
+from casty.replicated.session_client import SessionClient
+from casty.replicated.sessions import NOTHING, Applied, Done
+from casty.storage.files import FileStore
+from casty.testing import Cluster
+
+NAMES = ("n1", "n2", "n3")
+SIZE = 1 << 20
+
+
+class Numbers:
+    """A command is a number and its padding. The state keeps only the numbers."""
+
+    def __init__(self) -> None:
+        self.seen: list[int] = []
+
+    def apply(self, command: Any) -> None:
+        self.seen.append(command[0])
+
+    def snapshot(self) -> bytes:
+        return json.dumps(self.seen).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.seen = json.loads(data)
+
+
+@dataclass(frozen=True)
+class Rings(Query[int]):
+    pass
+
+
+class Alarm(ReplicatedActor[str | Rings]):
+    def __init__(self) -> None:
+        self.rings = 0
+
+    async def receive(self, msg: str | Rings, ctx: ReplicatedContext[str | Rings]) -> None:
+        if msg == "set":
+            ctx.send_after(5, "ring")
+        elif msg == "call":
+            await ctx.ref("listener").send("hello")
+        elif msg == "ring":
+            self.rings += 1
+        ctx.reply(self.rings)
+
+
+class Machines(dict[str, Numbers]):
+    def __call__(self, system: DistributedActorSystem) -> None:
+        self[str(system.node_id)] = numbers = Numbers()
+        system.set_apply_callback(numbers.apply)
+        system.set_snapshot_callbacks(numbers.snapshot, numbers.restore)
+
+
+def report(cluster: Cluster) -> Report:
+    return Report({name: status(parts_of(system).raft_host) for name, system in cluster.systems.items()})
+
+
+def leave_free(cluster: Cluster, name: str, free: int) -> None:
+    """As another program does that fills the disk."""
+    files = cluster.computers.hosts[NAMES.index(name)].disk.files.cached_names
+    cluster.resize_disk(name, free + sum(len(file.cached) for file in files.values()))
+
+
+def setup(system: DistributedActorSystem) -> None:
+    Machines()(system)
+    system.replicate("alarm", Alarm)
+
+
+async def fill(cluster: Cluster) -> None:
+    """Makes the leader refuse commands. No compaction can end that."""
+    await cluster.run_on("n1", lambda each: each.execute(["state" * 40_000]))
+    await asyncio.sleep(1)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+        leave_free(cluster, name, 60_000)
+    await asyncio.sleep(3)
+
+
+@pytest.mark.parametrize("seed", [0, 1, 14])
+async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) -> None:
+    """REQUEST-9, PERSIST-8. `Cluster` fails the test if a node ends."""
+    random, machines = Random(seed), Machines()
+    system = await cluster.start(3, machines)
+    outcomes: dict[int, type | None] = {}
+
+    async def write(number: int) -> None:
+        try:
+            outcomes[number] = await system.execute([number, bytes(random.choice((10, 8000, 60_000)))])
+        except (NotExecutedError, CommitUncertainError) as error:
+            outcomes[number] = type(error)
+
+    for name in NAMES:
+        cluster.resize_disk(name, SIZE)
+    await asyncio.sleep(2)
+    for step in range(12):
+        await asyncio.gather(*map(write, range(100 * step, 100 * step + random.randint(10, 60))))
+        if step >= 4:
+            name = random.choice(NAMES)
+            cluster.resize_disk(name, SIZE)
+            if random.random() < 0.6:
+                leave_free(cluster, name, random.choice((0, 30_000, 200_000)))
+        await asyncio.sleep(random.uniform(0, 3))
+    for name in NAMES:
+        cluster.resize_disk(name, SIZE)
+    await asyncio.sleep(8)
+    await system.execute([-1])
+    await asyncio.sleep(1)
+    seen = machines["n1"].seen
+    assert machines["n2"].seen == machines["n3"].seen == seen
+    assert len(set(seen)) == len(seen)
+    assert {None, DiskFullError} <= set(outcomes.values())
+    for number, outcome in outcomes.items():
+        assert outcome is CommitUncertainError or (number in seen) == (outcome is None), (number, outcome)
+
+
+@pytest.mark.parametrize("small", [NAMES, ("leader",), ("follower",)], ids=["all", "leader", "follower"])
+async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, small: tuple[str, ...]) -> None:
+    """REQUEST-9: one small disk refuses nothing. Small disks everywhere only slow the writer down."""
+    system = await cluster.start(3, machines := Machines())
+    leader = await cluster.leader()
+    roles = {"leader": leader, "follower": next(name for name in NAMES if name != leader)}
+    for name in small:
+        cluster.resize_disk(roles.get(name, name), SIZE)
+    await asyncio.sleep(2)
+    refused = 0
+    for number in range(200):
+        while refused < 200:
+            try:
+                await system.execute([number, bytes(20_000)])
+                break
+            except DiskFullError:
+                refused += 1
+                await asyncio.sleep(1)
+    await asyncio.sleep(40)  # a small disk takes a part of the log every few seconds
+    assert bool(refused) == (small == NAMES)
+    assert [machines[name].seen for name in NAMES] == [list(range(200))] * 3
+    assert small != ("leader",) or await cluster.leader() != leader
+
+
+async def test_a_refusing_cluster_does_everything_else(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """REQUEST-9."""
+    system = await cluster.start(3, setup)
+    alarm = await system.lookup("alarm/a", Alarm)
+    await alarm.ask("set")
+    await fill(cluster)
+    leader = await cluster.leader()
+    follower = next(name for name in NAMES if name != leader)
+
+    async def hold(each: DistributedActorSystem) -> None:
+        async with each.lease("work", duration=2):
+            await asyncio.sleep(6)
+            await each.read_barrier()
+
+    async with cluster.connect() as client:
+        for call in (
+            system.execute([1]),
+            client.execute([1]),
+            alarm.ask("ring"),
+            system.ref(follower, "alarm/a").ask("ring"),
+            cluster.run_on(follower, lambda each: each.execute([1])),
+            cluster.run_on(leader, lambda each: each.append_command([1])),
+        ):
+            with pytest.raises(DiskFullError, match="too little disk space is left on n1, n2, n3"):
+                await call
+    assert parts_of(cluster.systems[leader]).node.refused == {"disk_full": 6}
+    await cluster.run_on(follower, hold)
+    await system.transfer_leadership(follower)
+    assert await alarm.ask(Rings()) == 0
+    full = report(cluster)
+    assert (full.exit_status, full.troubles) == (2, dict.fromkeys(NAMES, State.FULL))
+    assert "accepts no commands, because too little disk space" in "".join(conclusions(full, ""))
+    assert "the disk of n1 is full" in caplog.text
+    for name in NAMES:
+        cluster.resize_disk(name, 100 * SIZE)
+    await asyncio.sleep(4)
+    assert await alarm.ask(Rings()) == 1
+    assert report(cluster).exit_status == 0
+
+
+async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None:
+    """REQUEST-9: a request behind a refused one must not reach the log either."""
+    system = await cluster.start(3, setup)
+    alarm = await system.lookup("alarm/a", Alarm)
+    await alarm.ask("ring")
+    await fill(cluster)
+    applied = cluster.systems["n1"].last_applied
+    errors = await asyncio.gather(*(alarm.ask("ring") for _ in range(300)), return_exceptions=True)
+    assert set(map(type, errors)) == {DiskFullError}
+    assert cluster.systems["n1"].last_applied == applied
+
+
+async def test_a_new_leader_delivers_to_ordinary_actors_while_it_refuses(cluster: Cluster) -> None:
+    heard: list[str] = []
+
+    class Listener(Actor[str]):
+        async def receive(self, msg: str, ctx: Context[str]) -> None:
+            heard.append(msg)
+
+    system = await cluster.start(3, setup)
+    await (await system.lookup("alarm/a", Alarm)).ask("call")
+    await fill(cluster)
+    leader = await cluster.leader()
+    await system.transfer_leadership(next(name for name in NAMES if name != leader))
+    await cluster.run_on("n1", lambda each: each.spawn(Listener, name="listener"))
+    await asyncio.sleep(100)
+    assert heard == ["hello"]
+
+
+async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
+    """REQUEST-9: the snapshot was taken while there was space, and no command has come since."""
+    system = await cluster.start(3, Machines())
+    for number in range(20):
+        await system.execute([number, bytes(20_000)])
+    await asyncio.sleep(60)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+        leave_free(cluster, name, 300_000)
+    await asyncio.sleep(70)
+    await system.execute([20])
+
+
+async def test_a_disk_that_stops_telling_its_space_has_room(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
+    system = await cluster.start(3, setup)
+    await fill(cluster)
+    monkeypatch.setattr(FileStore, "space", Mock(side_effect=OSError))
+    for name in NAMES:
+        cluster.resize_disk(name, 100 * SIZE)
+    await asyncio.sleep(3)
+    await system.execute([1])
+
+
+async def test_equal_disks_do_not_pass_the_leadership_around(cluster: Cluster) -> None:
+    """REQUEST-9: each of them is full for a moment before its compaction."""
+    system, random = await cluster.start(3, Machines()), Random(1)
+    for name in NAMES:
+        cluster.resize_disk(name, SIZE)
+    await asyncio.sleep(2)
+    leaders = {await cluster.leader()}
+    for number in range(300):
+        with suppress(DiskFullError):
+            await system.execute([number, bytes(random.choice((10, 5000, 40_000)))])
+        await asyncio.sleep(0.08)
+        leaders.add(await cluster.leader())
+    assert len(leaders) == 1
+
+
+async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
+    """The first attempt may be in the log, so DiskFullError would be a false promise."""
+    answers: list[Applied | CastyError] = [Applied(Index(1), NOTHING), CommitUncertainError(), DiskFullError()]
+
+    class Route:
+        home: ClusterId | None = None
+
+        def send(self, request: ClientRequest, seconds: float | None, done: Done) -> None:
+            asyncio.get_running_loop().call_soon(done, answers.pop(0))
+
+    session, outcomes = SessionClient(Route()), list[object]()
+    session.start(asyncio.get_running_loop())
+    session.begin(b"", "", 5, outcomes.append)
+    await asyncio.sleep(1)
+    assert (answers, list(map(type, outcomes))) == ([], [CommitUncertainError])
+
+
+async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    system = await cluster.start(3, Machines(), snapshot_every=None)
+    await system.execute([0, bytes(400_000)])
+    cluster.resize_disk("n2", SIZE)
+    disk = cluster.computers.hosts[0].disk
+    usual, disk.sync_seconds = disk.sync_seconds, (0.9, 0.9)
+    await asyncio.sleep(1)
+    await system.execute([1])
+    await asyncio.sleep(4)
+    disk.sync_seconds = usual
+    found = report(cluster)
+    assert (found.exit_status, found.troubles) == (1, {"n1": State.SLOW, "n2": State.LOW})
+    assert "A recent write has taken" in "".join(conclusions(found, ""))
+    assert "39%" in list(table(found, is_coloured=False))[2]
+    assert "the disk of n1 is slow" in caplog.text
+    assert "the disk of n2 is nearly full" in caplog.text
+    await asyncio.sleep(20)
+    assert "n1" not in report(cluster).troubles
+
+
+def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.statvfs", Mock(side_effect=OSError))
+    with closing(FileStore.open(tmp_path, NodeId("n1"))) as store:
+        store.load()  # it writes a record
+        assert store.space().total == 0

@@ -1,0 +1,90 @@
+"""The log lines for what the Raft core reports."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from casty.log.log_lines import log_line
+from casty.raft.messages import Refusal
+from casty.raft.notices import (
+    Campaigning,
+    ChangeBegun,
+    ChangeUndone,
+    Following,
+    InstallingSnapshot,
+    Leading,
+    MembersChanged,
+    Notice,
+    RequestRefused,
+    SendingSnapshot,
+    StepDownReason,
+    SteppedDown,
+    TransferringLeadership,
+    WaitingToBeAdded,
+)
+from casty.raft.quorum import quorum_of
+from casty.raft.types import Index, Term
+from tests.raft.shorthand import N1, N2, N4, THREE, configuration
+
+LINES: list[tuple[Notice, str]] = [
+    (Campaigning(Term(3), quorum_of(configuration(3))), "INFO campaigning in term 3: 2 of 3 votes are needed"),
+    (Leading(Term(3)), "INFO leading in term 3"),
+    (Following(N2, Term(3)), "INFO following n2/02020202 in term 3"),
+    (SteppedDown(Term(3), StepDownReason.NO_MAJORITY), "WARNING stepping down in term 3: no majority answers"),
+    (
+        SteppedDown(Term(3), StepDownReason.DISK_STALLED),
+        "WARNING stepping down in term 3: this node's disk does not answer",
+    ),
+    (
+        SteppedDown(Term(3), StepDownReason.DISK_OVERTAKEN),
+        "WARNING stepping down in term 3: this node's disk is slower than those of a majority",
+    ),
+    (
+        RequestRefused(N2, Refusal("BAD_PAYLOAD", "APPEND-9", "index 0 with term 1")),
+        "WARNING refused a request of n2/02020202: index 0 with term 1 [BAD_PAYLOAD, APPEND-9]",
+    ),
+    (SendingSnapshot(N2, Index(9)), "INFO sending the snapshot up to entry 9 to n2/02020202"),
+    (InstallingSnapshot(Index(9), 12_345), "INFO installing the snapshot up to entry 9: 12,345 bytes"),
+    (TransferringLeadership(N2), "INFO handing the leadership over to n2/02020202"),
+    (
+        SteppedDown(Term(3), StepDownReason.REMOVED),
+        "WARNING stepping down in term 3: it has no vote any more",
+    ),
+    (
+        ChangeBegun((N4,), (N2,)),
+        "INFO changing the members: add n4/04040404, remove n2/02020202",
+    ),
+    (
+        ChangeUndone((N4,)),
+        "WARNING n4/04040404 did not become voters: they did not catch up, or the leader changed",
+    ),
+    (
+        MembersChanged(N1, configuration(3), configuration(2)),
+        "INFO the voters of the cluster are now n1/01010101, n2/02020202",
+    ),
+    (
+        MembersChanged(THREE[2], configuration(3), configuration(2)),
+        "INFO the voters of the cluster are now n1/01010101, n2/02020202. This node was removed: it goes on "
+        "without a log",
+    ),
+    (
+        WaitingToBeAdded(N4, THREE),
+        "WARNING n4/04040404 is new or has lost its data, and waits to be added to the same cluster as "
+        "n1/01010101, n2/02020202, n3/03030303: casty members add n4",
+    ),
+]
+
+
+@pytest.mark.parametrize(("notice", "wanted"), LINES, ids=[type(notice).__name__ for notice, _ in LINES])
+def test_a_notice_is_one_clear_line(notice: Notice, wanted: str) -> None:
+    line = log_line(notice)
+    assert f"{logging.getLevelName(line.level)} {line.text}" == wanted
+
+
+def test_a_text_that_a_peer_can_vary_does_not_make_a_log_line_new() -> None:
+    """ERROR-3: otherwise the peer could fill the log."""
+    lines = [log_line(RequestRefused(N2, Refusal("CODE", "RULE-1", text))) for text in ("one", "two")]
+    assert lines[0].text != lines[1].text
+    assert lines[0].about == lines[1].about

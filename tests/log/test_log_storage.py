@@ -1,0 +1,126 @@
+"""`close_store`: a node ends in time although its disk hangs, and the store closes later."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import CommitUncertainError, UnusableStoreError
+from casty.base.disk import Disk
+from casty.base.threads import run_in_thread
+from casty.log import log_storage as log_store
+from casty.storage.files import FileStore
+from tests.cluster.harness import BOUND, node, until, within
+
+
+class Stuck:
+    """Makes one method of all disks wait until it is released."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+        self.entered = threading.Event()
+        self.go_on = threading.Event()
+        self.is_stuck = False
+        plain = getattr(Disk, call)
+
+        def instead(disk: Disk, *args: Any) -> Any:
+            if self.is_stuck:
+                self.entered.set()
+                assert self.go_on.wait(BOUND)
+            return plain(disk, *args)
+
+        monkeypatch.setattr(Disk, call, instead)
+
+
+@pytest.mark.parametrize("call", ["sync_data", "rename"])
+async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
+    call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Rule 24: the directory stays locked until the disk continues."""
+    monkeypatch.setattr(log_store, "CLOSE_SECONDS", 0.05)
+    stuck = Stuck(monkeypatch, call)
+    async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
+        system.set_apply_callback(lambda command: None)
+        system.set_snapshot_callbacks(lambda: b"state", lambda state: None)
+        await system.wait_ready()
+        assert await system.append_command(1)
+        stuck.is_stuck = True
+        work: list[asyncio.Task[bool]] = [asyncio.create_task(system.append_command(2))]
+        if call == "rename":  # of a snapshot that has been written
+            await work[0]
+            work.append(asyncio.create_task(system.create_snapshot()))
+        await until(stuck.entered.is_set)
+        await within(system.shutdown())
+        outcomes = await asyncio.gather(*work, return_exceptions=True)
+    assert "the disk of node n has hung for" in caplog.text
+    assert isinstance(outcomes[0], CommitUncertainError) is (call == "sync_data")
+    with pytest.raises(UnusableStoreError, match="in use"):
+        await node(size=1, persistence_dir=tmp_path).serve()
+    stuck.is_stuck = False
+    stuck.go_on.set()
+    await until(lambda: _is_free(tmp_path), "the directory is free")
+
+
+def _is_free(path: Path) -> bool:
+    try:
+        FileStore.open(path, None).close()
+    except UnusableStoreError:
+        return False
+    return True
+
+
+async def test_a_working_disk_is_closed_without_a_log_line(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Rule 24."""
+    async with node(size=1, persistence_dir=tmp_path) as system:
+        await system.wait_ready()
+    assert _is_free(tmp_path)
+    assert "hung" not in caplog.text
+
+
+async def test_run_in_thread_returns_the_result_or_the_exception() -> None:
+    """A blocking call blocks only its own thread."""
+    assert await run_in_thread(divmod, 7, 2) == (3, 1)
+    with pytest.raises(ZeroDivisionError):
+        await run_in_thread(divmod, 7, 0)
+
+
+async def test_a_cancelled_call_in_a_thread_is_not_waited_for() -> None:
+    """Its thread is a daemon, so a process that ends does not wait for it either."""
+    begun, go_on, ended = threading.Event(), threading.Event(), threading.Event()
+    threads: list[threading.Thread] = []
+
+    def work() -> None:
+        threads.append(threading.current_thread())
+        begun.set()
+        assert go_on.wait(BOUND)
+        ended.set()
+
+    errand = run_in_thread(work)
+    await until(begun.is_set)
+    errand.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await errand
+    assert threads[0].daemon
+    go_on.set()
+    await until(ended.is_set)
+
+
+def test_a_call_in_a_thread_may_outlive_its_loop() -> None:
+    """Its result is dropped."""
+    go_on = threading.Event()
+
+    async def leave() -> threading.Thread:
+        before = set(threading.enumerate())
+        run_in_thread(go_on.wait, BOUND)
+        (thread,) = set(threading.enumerate()) - before
+        return thread
+
+    thread = asyncio.run(leave())
+    go_on.set()
+    thread.join(BOUND)
+    assert not thread.is_alive()

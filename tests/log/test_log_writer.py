@@ -1,0 +1,131 @@
+"""`LogWriter`, which makes writes durable in a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from typing import Any, cast
+
+import pytest
+
+from casty.errors import StorageError
+from casty.log.log_storage import LogWriter
+from casty.raft.types import HardState, Write
+from tests.cluster.harness import until
+
+
+class Disk:
+    """Waits in each write until it is let go on; then fails, if it is to."""
+
+    def __init__(self, error: Exception | None = None) -> None:
+        self.batches: list[list[int]] = []
+        self.entered = threading.Semaphore(0)
+        self.go_on = threading.Semaphore(0)
+        self.error = error
+
+    def write(self, writes: Sequence[Write]) -> None:
+        self.batches.append([write.token for write in writes])
+        self.entered.release()
+        assert self.go_on.acquire(timeout=20)
+        if self.error is not None:
+            raise self.error
+
+
+def write(token: int) -> Write:
+    return Write(token=token, hard_state=HardState())
+
+
+async def test_writes_submitted_during_a_write_are_joined() -> None:
+    """PERSIST-1: in order, with one fsync. The highest token of each batch is reported."""
+    disk, durable = Disk(), list[int]()
+    writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
+    writer.start()
+    writer.submit(write(1))
+    await until(lambda: disk.entered.acquire(blocking=False))
+    for token in (2, 3, 4):
+        writer.submit(write(token))
+    assert durable == []
+    disk.go_on.release(2)
+    await until(lambda: durable == [1, 4])
+    assert disk.batches == [[1], [2, 3, 4]]
+    writer.submit(write(5))
+    writer.stop()
+    disk.go_on.release()
+    await asyncio.to_thread(writer.join)
+    await asyncio.sleep(0)
+    assert durable == [1, 4, 5]
+    writer.join()
+
+
+@pytest.mark.parametrize("error", [StorageError("on fire"), ZeroDivisionError("a bug")])
+async def test_a_failed_write_is_not_repeated(error: Exception) -> None:
+    """PERSIST-4: it is reported once. A bug in the store is reported, too."""
+    disk, durable, failed = Disk(error), list[int](), list[StorageError]()
+    writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, failed.append)
+    writer.start()
+    writer.submit(write(1))
+    await until(lambda: disk.entered.acquire(blocking=False))
+    writer.submit(write(2))
+    disk.go_on.release(9)
+    await asyncio.to_thread(writer.join)
+    await until(lambda: failed)
+    assert (disk.batches, durable, len(failed)) == ([[1]], [], 1)
+    assert str(error) in str(failed[0])
+    assert failed[0] is error or failed[0].__cause__ is error
+
+
+async def test_on_a_fast_disk_a_write_is_durable_when_submit_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PERSIST-1: the event loop waits, which costs less than to be woken later."""
+    monkeypatch.setattr("casty.log.log_storage.WAIT_SECONDS", 20)
+    disk, durable = Disk(), list[int]()
+    writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, lambda error: None)
+    writer.start()
+    disk.go_on.release(3)
+    for token in (1, 2, 3):
+        writer.submit(write(token))
+        assert durable[-1:] == [token]
+    writer.stop()
+    await asyncio.to_thread(writer.join)
+    await asyncio.sleep(0)
+    assert durable == [1, 2, 3]
+
+
+async def test_the_loop_waits_for_a_slow_disk_only_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    """LEADER-1, APPEND-8: heartbeats and their answers leave while a disk hangs."""
+    monkeypatch.setattr("casty.log.log_storage.PAUSE_SECONDS", 3600)
+    disk, durable, failed = Disk(), list[int](), list[StorageError]()
+    writer = LogWriter(cast("Any", disk), asyncio.get_running_loop(), durable.append, failed.append)
+    writer.start()
+    writer.submit(write(1))
+    assert durable == []
+    disk.go_on.release()
+    await until(lambda: durable == [1])
+    monkeypatch.setattr("casty.log.log_storage.WAIT_SECONDS", 3600)
+    writer.submit(write(2))
+    disk.go_on.release()
+    await until(lambda: durable == [1, 2])
+    writer.stop()
+    await asyncio.to_thread(writer.join)
+    assert failed == []
+
+
+def test_a_writer_may_outlive_its_loop() -> None:
+    """Its thread ends without an error."""
+    loop = asyncio.new_event_loop()
+    disk = Disk()
+    writer = LogWriter(cast("Any", disk), loop, lambda token: None, lambda error: None)
+    writer.start()
+    loop.close()
+    writer.submit(write(1))
+    writer.stop()
+    disk.go_on.release()
+    writer.join()
+    assert disk.batches == [[1]]
+
+
+def test_a_writer_that_never_started_can_be_joined() -> None:
+    """So a start that fails half-way can be cleaned up."""
+    loop = asyncio.new_event_loop()
+    LogWriter(cast("Any", Disk()), loop, lambda token: None, lambda error: None).join()
+    loop.close()

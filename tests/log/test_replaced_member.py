@@ -1,0 +1,103 @@
+"""A member returns after another process has taken its node id."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from casty import DistributedActorSystem
+from tests.cluster.harness import accepted, append, cluster, durable, leader_of, meshed, node, until, within
+from tests.support.peers import peer_of
+
+
+@contextlib.asynccontextmanager
+async def replaced(path: Path) -> AsyncIterator[list[DistributedActorSystem]]:
+    """Members n1 and n2, and a copy in the place of n3, which is away."""
+    async with cluster(each=durable(path)) as (n1, n2, n3):
+        await append([n1, n2, n3], "before")
+        await n3.shutdown()
+        async with node(n1, node_id="n3", persistence_dir=path / "empty") as learner:
+            await until(
+                lambda: (
+                    learner._parts.raft_host.raft is not None
+                    and learner._parts.raft_host.raft.status().membership_state == "member"
+                )
+            )
+            yield [n1, n2, learner]
+
+
+async def test_the_listed_member_gets_its_id_back(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """HELLO-12: although a living learner has the id. So the cluster survives one more failure."""
+    async with (
+        replaced(tmp_path) as (n1, n2, learner),
+        node(n1, node_id="n3", persistence_dir=tmp_path / "n3") as n3,
+    ):
+        await within(n3.wait_ready())
+        await n2.shutdown()
+        await append([n1, n3], "after")
+        assert learner._parts.node.is_started
+    told = [line.message for line in caplog.records if line.levelno == logging.WARNING]
+    assert any(text.startswith("node n1 says: the server that the cluster knows as n3") for text in told)
+
+
+async def test_two_processes_of_one_id_do_not_displace_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """HELLO-12, HELLO-7: while both live, the listed one stays, and the other is refused."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.2)
+    async with (
+        replaced(tmp_path) as (n1, n2, learner),
+        node(n1, node_id="n3", persistence_dir=tmp_path / "n3") as n3,
+    ):
+        await within(n3.wait_ready())
+        await meshed(n1, n2, n3)
+        routes = [*n3._parts.mesh.routes.accepted.values(), *n3._parts.mesh.routes.dialled.values()]
+        assert {connection.node_id for connection in routes} == {"n1", "n2"}
+        attempts = learner._parts.mesh.address_book._attempts.values()
+        await until(lambda: max((each.failures for each in attempts), default=0) >= 4, "four refusals")
+        assert not learner._parts.mesh.routes.accepted
+        assert not learner._parts.mesh.routes.dialled
+        assert all(connection.is_open for connection in routes)
+
+
+async def test_a_new_node_is_added_although_it_knows_another_process_with_the_leader_s_id() -> None:
+    """HELLO-12: a node without a log accepts the one that has a cluster."""
+    async with (
+        node(node_id="new", join_only=True) as new,
+        node(new, node_id="n1", join_only=True) as other,
+        cluster() as nodes,
+    ):
+        await meshed(new, other)
+        leader = await leader_of(nodes)
+        if leader is not nodes[0]:
+            await leader.transfer_leadership("n1")
+        new._parts.mesh.learn([("n1", str(nodes[0].listen))])
+        nodes[0]._parts.mesh.learn([("new", str(new.listen))])
+        await nodes[1].change_members(["new"])
+        await within(new.wait_ready())
+
+
+async def test_an_older_copy_of_the_listed_directory_replaces_no_incumbent(tmp_path: Path) -> None:
+    """HELLO-12, HELLO-11: otherwise it and the learner would displace each other again and again."""
+    async with cluster(each=durable(tmp_path)) as (n1, _, n3):
+        store_id, boot_id = n3._parts.node.identity.store_id, os.urandom(16)
+        await until(lambda: accepted(n1, "n3", "raft"))
+        await n3.shutdown()
+        async with node(n1, node_id="n3", persistence_dir=tmp_path / "empty") as learner:
+            await until(
+                lambda: (
+                    learner._parts.raft_host.raft is not None
+                    and learner._parts.raft_host.raft.status().membership_state == "member"
+                )
+            )
+            before = accepted(n1, "n3", "raft")
+            async with peer_of(n1, "n3", boot_id=boot_id, greet=False) as copy:
+                hello = {"member": True, "store_id": store_id, "revision": 1, "boots": [[boot_id, 1]]}
+                copy.send(copy.hello(**hello))
+                assert await copy.refused() == "STALE_DATA"
+            assert before.is_open

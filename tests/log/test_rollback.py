@@ -1,0 +1,164 @@
+"""`RollbackDetector`: which reports of peers show an older copy (HELLO-11)."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty.base._protocol import BOOTS_MAX
+from casty.log.rollback import PEERS_MAX, REFUSED_MAX, RollbackDetector
+from casty.raft.events import LostData
+from casty.raft.types import Boot, Index, NodeId, PeerRevision, ServerId, StoreId, Term
+
+
+def server(number: int, store: int = 0) -> ServerId:
+    return ServerId(NodeId(f"n{number}"), StoreId(bytes([number, store]) * 8))
+
+
+N2 = server(2)
+
+
+def boot(name: str) -> bytes:
+    return name.encode().rjust(16, b".")
+
+
+def boot_list(*starts: tuple[str, int]) -> tuple[Boot, ...]:
+    """The boots of a directory as a hello lists them: newest first."""
+    return tuple(Boot(boot(name), revision) for name, revision in starts)
+
+
+def told(revision: int = 100, name: str = "x") -> RollbackDetector:
+    """A node that was told of n2's directory by its boot x."""
+    rollbacks = RollbackDetector()
+    rollbacks.note(N2, revision, boot(name))
+    return rollbacks
+
+
+@pytest.mark.parametrize(
+    ("revision", "boots", "flaw"),
+    [
+        (101, boot_list(("y", 101), ("x", 7)), None),
+        (900, boot_list(("y", 101), ("x", 7)), None),
+        (100, boot_list(("y", 100), ("x", 7)), "its revision was 99 when it was started, and 100 before"),
+        (900, boot_list(("y", 52), ("x", 7)), "its revision was 51 when it was started, and 100 before"),
+        (
+            900,
+            boot_list(("z", 300), ("y", 52), ("x", 7)),
+            "its revision was 51 when it was started, and 100 before",
+        ),
+        (900, boot_list(("z", 300), ("y", 101), ("x", 7)), None),
+        (900, boot_list(("y", 52), ("w", 1)), "it has never been that of boot 2e2e2e2e"),
+        (101, (), None),
+        (100, (), "its revision was 100 when it was started, and 100 before"),
+        (None, (), None),
+    ],
+)
+def test_a_boot_list_shows_whether_a_directory_has_the_reported_revision(
+    revision: int | None, boots: tuple[Boot, ...], flaw: str | None
+) -> None:
+    """HELLO-11: by where the known boot ended in the list, for any later revision of a copy."""
+    name = boots[0].boot_id if boots else boot("y")
+    rejection = told().rejection(N2, name, revision, boots)
+    assert (rejection is None) is (flaw is None)
+    assert rejection is None or flaw is None or flaw in rejection
+
+
+def test_the_rejection_names_the_remedy() -> None:
+    """HELLO-11: for the operator of the other node."""
+    text = told().rejection(N2, boot("y"), 3) or ""
+    assert text.startswith("the data directory of node n2 is an older copy: ")
+    assert text.endswith("put the right directory back, or remove this one: then it comes back as a new server")
+
+
+def test_a_known_boot_may_report_a_lower_revision() -> None:
+    """HELLO-11: its hello may have left before its last report."""
+    assert told().rejection(N2, boot("x"), 3, boot_list(("x", 3))) is None
+
+
+def test_a_late_hello_of_an_earlier_boot_does_not_refuse_the_later_one() -> None:
+    """HELLO-11: it may arrive after the next process was accepted, for example after a power cut."""
+    rollbacks = RollbackDetector()
+    first, second = boot_list(("x", 5)), boot_list(("y", 15), ("x", 5))
+    rollbacks.note(N2, 15, boot("y"), second)
+    assert rollbacks.rejection(N2, boot("x"), 5, first) is not None
+    assert rollbacks.rejection(N2, boot("z"), 25, (Boot(boot("z"), 25), *second)) is None
+
+
+def test_later_boots_of_a_refused_copy_are_refused() -> None:
+    """HELLO-11: with enough starts, a copy can reach any revision."""
+    rollbacks = told()
+    boots = boot_list(("y", 52), ("x", 7))
+    for at in range(3 * BOOTS_MAX):
+        revision = 52 + 100 * at
+        assert rollbacks.rejection(N2, boots[0].boot_id, revision, boots) is not None
+        boots = (Boot(boot(f"y{at}"), revision + 50), *boots)[:BOOTS_MAX]
+    right = boot_list(("z", 101), ("x", 7))
+    assert rollbacks.rejection(N2, right[0].boot_id, 101, right) is None
+
+
+def test_a_full_boot_list_may_lack_the_known_boot() -> None:
+    """HELLO-11: then the revisions decide. A node that was often restarted is accepted."""
+    boots = tuple(Boot(boot(f"y{at}"), 500 - at) for at in range(BOOTS_MAX))
+    assert told().rejection(N2, boots[0].boot_id, 500, boots) is None
+    assert told(500).rejection(N2, boots[0].boot_id, 500, boots) is not None
+
+
+def test_an_unknown_server_is_accepted() -> None:
+    """HELLO-11: also another store of a known node id, which is another server."""
+    assert RollbackDetector().rejection(N2, boot("y"), 0, boot_list(("y", 0))) is None
+    assert told().rejection(server(2, store=1), boot("y"), 1, boot_list(("y", 1))) is None
+
+
+def test_a_boot_that_lost_acknowledged_entries_stays_refused() -> None:
+    """LEADER-10: with or without a revision, and with all its later boots. The text says what was lost."""
+    rollbacks = RollbackDetector()
+    text = rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    assert "it acknowledged entry 7 to the leader of term 3, and does not have it" in text
+    assert rollbacks.rejection(N2, boot("y"), None) is not None
+    assert rollbacks.rejection(N2, boot("z"), 9, boot_list(("z", 9), ("y", 3))) is not None
+    assert rollbacks.rejection(N2, boot("w"), 1, boot_list(("w", 1))) is None
+    assert rollbacks.rejection(N2, boot("v"), None) is None
+
+
+def test_the_right_directory_is_accepted_after_a_wrong_one_was() -> None:
+    """LEADER-10, HELLO-11: the reports of the older copy do not count."""
+    rollbacks = told(100, "y")
+    rollbacks.lose(LostData(N2, boot("y"), Index(7), Term(3)))
+    right = boot_list(("z", 80), ("x", 7))
+    assert rollbacks.rejection(N2, boot("z"), 80, right) is None
+    rollbacks.note(N2, 81, boot("z"))
+    assert rollbacks.rejection(N2, boot("v"), 300, boot_list(("v", 300), ("y", 90), ("x", 7))) is not None
+
+
+def test_only_changes_are_written() -> None:
+    """HELLO-11: all known revisions, once after each change."""
+    rollbacks = told()
+    known = PeerRevision(N2, 100, boot("x"))
+    assert rollbacks.to_write() == (known,)
+    rollbacks.note(N2, 99, boot("x"))
+    assert rollbacks.to_write() is None
+    assert rollbacks.rejection(N2, boot("y"), 5, ()) is not None
+    assert rollbacks.to_write() == (known._replace(refused=(boot("y"),)),)
+    again = RollbackDetector([known._replace(refused=(boot("y"),))])
+    assert again.to_write() is None
+    assert again.rejection(N2, boot("y"), 900) is not None
+
+
+def test_the_remembered_revisions_are_bounded() -> None:
+    """HELLO-11: members and the latest refused boots stay."""
+    rollbacks = RollbackDetector()
+    rollbacks.keep([N2])
+    rollbacks.note(N2, 100, boot("x"))
+    for number in range(3, 3 + 2 * PEERS_MAX):
+        rollbacks.note(server(number), 1, boot("x"))
+    for at in range(REFUSED_MAX + 2):
+        rollbacks.rejection(N2, boot(f"y{at}"), 5)
+    written = rollbacks.to_write() or ()
+    assert len(written) == PEERS_MAX
+    (mine,) = (peer for peer in written if peer.server == N2)
+    assert mine.refused == tuple(boot(f"y{at}") for at in reversed(range(2, REFUSED_MAX + 2)))
+
+
+def test_each_revision_is_reported_once() -> None:
+    """PEER-11."""
+    rollbacks = RollbackDetector()
+    assert [rollbacks.is_new(number) for number in (3, 3, 4, 4)] == [True, False, True, False]

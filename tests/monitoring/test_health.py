@@ -1,0 +1,186 @@
+"""`system.health()` judges only its own node: whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty import DistributedActorSystem, LogPosition, NodeHealth, StateMachine
+from casty.cluster.system import parts_of
+from casty.errors import StorageError
+from casty.metrics import Collector
+from casty.testing import Cluster, run
+from tests.monitoring.test_metrics import scrape
+
+
+class Slow(StateMachine[float, None]):
+    """A command takes as many seconds as it says, on n3."""
+
+    def __init__(self, system: DistributedActorSystem) -> None:
+        self.system = system
+        self.count = 0
+
+    def apply(self, command: float, at: LogPosition) -> None:
+        self.count += 1
+        return asyncio.sleep(command if self.system.node_id == "n3" else 0)  # type: ignore[return-value]
+
+    def snapshot(self) -> bytes:
+        return self.count.to_bytes(8)
+
+    def restore(self, data: bytes) -> None:
+        self.count = int.from_bytes(data)
+
+
+async def started() -> tuple[Cluster, DistributedActorSystem]:
+    cluster = Cluster()
+    test = await cluster.start(3, lambda system: system.replicate("slow", Slow(system)))
+    await test.transfer_leadership("n1")
+    await asyncio.sleep(1)
+    assert all(system.health() == NodeHealth(True, True) for system in [test, *cluster.systems.values()])
+    return cluster, test
+
+
+def test_the_loss_of_other_nodes_changes_nothing_but_a_start_needs_a_leader() -> None:
+    async def main() -> None:
+        cluster, test = await started()
+        for name in ("n1", "n2"):
+            await cluster.kill(name)
+            for _ in range(100):
+                await asyncio.sleep(0.1)
+                assert cluster.systems["n3"].health().is_ready
+        restart = asyncio.create_task(cluster.restart("n3"))
+        await asyncio.sleep(20)
+        reason = "it has not caught up with a leader since its start"
+        assert cluster.systems["n3"].health() == NodeHealth(True, False, reason)
+        await asyncio.gather(restart, cluster.restart("n2"))
+        assert await cluster.run_on("n2", health_of) == NodeHealth(True, True)
+        assert test.health().is_ready
+
+    run(main)
+
+
+async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
+    return scrape(Collector(system))
+
+
+async def health_of(system: DistributedActorSystem) -> NodeHealth:
+    return system.health()
+
+
+def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log() -> None:
+    async def main() -> None:
+        cluster, test = await started()
+        await test.execute(10.0, to="slow")
+        await asyncio.sleep(5)
+        assert "it catches up" in cluster.systems["n3"].health().reason
+        now = await cluster.run_on("n3", scrape_here)
+        assert (now["node_ready"], now["raft_applied_index"] < now["raft_commit_index"]) == (0, True)
+        await asyncio.sleep(6)
+        assert cluster.systems["n3"].health().is_ready
+        await cluster.kill("n3")
+        restart = asyncio.create_task(cluster.restart("n3"))
+        for _ in range(90):
+            await asyncio.sleep(0.1)
+            assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
+        await restart
+        assert cluster.systems["n3"].health().is_ready
+
+    run(main)
+
+
+def test_after_a_restart_of_all_a_member_waits_for_the_first_commit() -> None:
+    """A new leader does not know at once what is committed."""
+
+    async def applied_when_ready(system: DistributedActorSystem) -> float:
+        while not system.health().is_ready:
+            await asyncio.sleep(0.0005)
+        return (await scrape_here(system))["raft_applied_index"]
+
+    async def main() -> None:
+        cluster, test = await started()
+        await test.execute(2.0, to="slow")
+        committed = (await cluster.run_on("n1", scrape_here))["raft_commit_index"]
+        for name in ("n1", "n2", "n3"):
+            await cluster.kill(name)
+        restarts = asyncio.gather(*map(cluster.restart, ("n1", "n2", "n3")))
+        await asyncio.sleep(0.5)
+        assert await cluster.run_on("n3", applied_when_ready) >= committed
+        await restarts
+
+    run(main)
+
+
+def test_an_impaired_member_is_live_but_not_ready() -> None:
+    async def outvote(system: DistributedActorSystem) -> None:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(parts_of(system).raft_host.health), "impairment", "its results differ")
+            assert system.health() == NodeHealth(True, False, "it is impaired: its results differ")
+            assert (await scrape_here(system))["node_impaired"] == 1
+
+    async def main() -> None:
+        cluster, _ = await started()
+        await cluster.run_on("n2", outvote)
+
+    run(main)
+
+
+def test_a_node_that_is_removed_leaves_or_has_failed_is_not_ready() -> None:
+    async def leave(system: DistributedActorSystem) -> None:
+        ending = asyncio.create_task(system.shutdown())
+        for _ in range(2):
+            await asyncio.sleep(0)
+        assert system.health() == NodeHealth(True, False, "it shuts down")
+        await ending
+        assert not system.health().is_live
+
+    async def fail(system: DistributedActorSystem) -> NodeHealth:
+        parts_of(system).node.failure.error = StorageError("no disk")
+        health, parts_of(system).node.failure.error = system.health(), None
+        return health
+
+    async def main() -> None:
+        cluster, test = await started()
+        await test.change_members(remove=["n3"])
+        await asyncio.sleep(3)
+        assert cluster.systems["n3"].health().reason == "it is no member of a cluster"
+        assert await cluster.run_on("n2", fail) == NodeHealth(False, False, "Raft has ended on it: no disk")
+        await cluster.run_on("n1", leave)
+
+    run(main)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_member_is_not_ready_while_it_gets_a_snapshot(
+    restarts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The transfer takes long, because the member drops its chunks."""
+
+    async def main() -> None:
+        cluster = Cluster()
+        test = await cluster.start(
+            3, lambda system: system.replicate("slow", Slow(system)), snapshot_every=10, kept_entries=0
+        )
+        await test.transfer_leadership("n1")
+        await test.execute_many([0.0] * 30, to="slow")
+        await asyncio.sleep(2)
+        if restarts:
+            await cluster.kill("n3")
+        else:
+            cluster.partition(["n1", "n2"], ["n3"])
+        for _ in range(50):
+            await test.execute(0.0, to="slow")
+        await asyncio.sleep(5)
+        with monkeypatch.context() as patch:
+            patch.setattr("casty.raft.install_snapshot._assemble", lambda *_: None)
+            cluster.heal()
+            restart = asyncio.create_task(cluster.restart("n3") if restarts else asyncio.sleep(0))
+            await asyncio.sleep(0 if restarts else 15)
+            for _ in range(100):
+                await asyncio.sleep(0.1)
+                assert "n3" not in cluster.systems or not (await cluster.run_on("n3", health_of)).is_ready
+        await restart
+        await asyncio.sleep(5)
+        assert cluster.systems["n3"].health().is_ready
+
+    run(main)

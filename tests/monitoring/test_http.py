@@ -1,0 +1,190 @@
+"""The HTTP port of a node, with real sockets; its page in a browser; and the messages for systemd."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import socket
+import sys
+from contextlib import closing
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from playwright.async_api import expect
+from prometheus_client.parser import text_string_to_metric_families
+
+from casty import Actor, Context, NodeHealth, SystemStoppedError
+from casty.cli.node import notify
+from casty.cluster.parts import Parts
+from casty.monitoring import http
+from casty.monitoring.metrics import Sample, of_node
+from casty.network.address import Address, parse_address
+from tests.cluster.harness import cluster, durable, leader_of, node, others, within
+from tests.processes import nodes as processes
+from tests.support.browser import page_at
+
+
+async def request(address: Address, data: bytes) -> bytes:
+    reader, writer = await asyncio.open_connection(*address)
+    with closing(writer):
+        writer.write(data)
+        try:
+            return await within(reader.read())
+        except ConnectionError:
+            return b""
+
+
+async def get(address: Address, path: str, method: str = "GET") -> tuple[int, str]:
+    answer = await request(address, f"{method} {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
+    return int(answer.split()[1]), answer.partition(b"\r\n\r\n")[2].decode()
+
+
+class Stuck(Actor[Any]):
+    async def receive(self, msg: asyncio.Event, ctx: Context[Any]) -> None:
+        await msg.wait()
+
+
+@pytest.mark.event_loops
+async def test_the_port_answers_from_before_the_start_to_the_end(tmp_path: Path) -> None:
+    system = node(size=1, node_id="n1", persistence_dir=tmp_path)
+    port = await system.serve_http(0)
+    assert port.host == "127.0.0.1"
+    answers = [(await get(port, path))[0] for path in ("/livez", "/metrics", "/status", "/", "/cluster")]
+    assert answers == [200, 200, 200, 200, 503]
+    assert await get(port, "/readyz") == (503, "it has not started yet\n")
+    async with system:
+        await system.wait_ready()
+        assert await get(port, "/readyz?verbose") == (200, "ok\n")
+        assert await get(port, "/readyz", "HEAD") == (200, "")
+        assert [(await get(port, "/status", "POST"))[0], (await get(port, "/../x"))[0]] == [405, 404]
+        families = {
+            each.name: each for each in text_string_to_metric_families((await get(port, "/metrics"))[1])
+        }
+        assert families["casty_raft_has_leader"].samples[0].value == 1
+        assert "n1" in json.loads((await get(port, "/cluster"))[1])["table"][1]
+        release, stuck = asyncio.Event(), await system.spawn(Stuck, name="stuck")
+        for _ in range(3):
+            await stuck.send(release)
+        status = json.loads((await get(port, "/status"))[1])
+        assert status["mailboxes"] == [{"actor": "stuck", "class": f"{__name__}.Stuck", "messages": 2}]
+        ending = asyncio.create_task(system.shutdown())
+        assert await get(port, "/readyz") == (503, "it shuts down\n")
+        assert await get(port, "/livez") == (200, "ok\n")
+        release.set()
+        await ending
+    with pytest.raises(ConnectionRefusedError):
+        await get(port, "/livez")
+    with pytest.raises(SystemStoppedError):
+        await system.serve_http(0)
+
+
+async def test_bad_requests_and_idle_connections_keep_no_probe_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "CONNECTIONS_MAX", 4)
+    async with node(size=1) as system:
+        port = await system.serve_http("127.0.0.1:0")
+        idle = [await asyncio.open_connection(*port) for _ in range(10)]
+        assert await request(port, b"x" * 100_000) == b""
+        for data in (b"", b"\xff\x00", b"GET"):
+            assert (await request(port, data + b"\r\n\r\n")).startswith(b"HTTP/1.1 40")
+        assert await get(port, "/livez") == (200, "ok\n")
+        assert await within(idle[0][0].read()) == b""
+        for _, writer in idle:
+            writer.close()
+        with pytest.raises(OSError, match=f"cannot serve HTTP on {port}"):
+            await system.serve_http(str(port))
+        with pytest.raises(ValueError, match="host:port"):
+            await system.serve_http("localhost")
+        monkeypatch.setitem(sys.modules, "prometheus_client", None)
+        monkeypatch.delitem(sys.modules, "casty.monitoring.exposition", raising=False)
+        status, text = await get(port, "/metrics")
+        assert status == 501 and "casty[prometheus]" in text
+
+
+@pytest.mark.parametrize("path", ["/status", "/metrics"])
+async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each answer takes 50 ms on the loop's clock, as with 200,000 actors."""
+    loop, began = asyncio.get_running_loop(), list[float]()
+    real = loop.time
+
+    def slowly(parts: Parts) -> Sample:
+        began.append(loop.time())
+        return of_node(parts)
+
+    async with node(size=1) as system:
+        port = await system.serve_http(0)
+        monkeypatch.setattr(http, "of_node", slowly)
+        monkeypatch.setattr(loop, "time", lambda: real() + 0.05 * len(began))
+        for _ in range(2):
+            answers = await asyncio.gather(*(get(port, path) for _ in range(30)))
+            assert {status for status, _ in answers} == {200}
+    assert 2 <= len(began) < 10
+    assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
+
+
+@pytest.mark.slow
+@pytest.mark.needs("chromium")
+async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
+    async with cluster(each=durable(tmp_path)) as systems:
+        leader = await leader_of(systems)
+        system, release, name = others(systems, leader)[0], asyncio.Event(), "<img src=x onerror=alert(1)>"
+        async with page_at(f"http://{await system.serve_http(0)}/") as page:
+            await expect(page.locator("#health")).to_have_text("ready")
+            await expect(page.locator("#conclusions")).to_contain_text("3 of 3 voters")
+            stuck = await system.spawn(Stuck, name=name)
+            for _ in range(5):
+                await stuck.send(release)
+            await leader.shutdown()
+            await expect(page.locator("#members tr.bad")).to_contain_text(
+                f"{leader.node_id}voterdoes not answer"
+            )
+            await expect(page.locator("#events")).to_contain_text(f"connection with {leader.node_id} has ended")
+            await expect(page.locator("#mailboxes")).to_contain_text(name)
+            await expect(page.locator("#actors")).to_contain_text("Stuck")
+            await page.screenshot(path=tmp_path / "page.png", full_page=True)
+            await page.set_viewport_size({"width": 380, "height": 700})
+            assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+            release.set()
+            await system.shutdown()
+            await expect(page.locator("#health")).to_contain_text("does not answer")
+
+
+async def test_a_node_that_is_not_live_does_not_feed_the_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
+    told: list[str] = []
+    monkeypatch.setattr(notify, "notify", told.append)
+    reporting = asyncio.create_task(notify.report_to_systemd(lambda: NodeHealth(False, False, "no\ndisk")))
+    await asyncio.sleep(0)
+    reporting.cancel()
+    await asyncio.wait([reporting])
+    assert told == ["READY=1", "STATUS=not ready: no disk", "STOPPING=1"]
+
+
+@pytest.mark.processes
+async def test_casty_node_serves_http_and_tells_systemd(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = f"/tmp/casty-{uuid4().hex}"  # the path of a socket must be short
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(path)
+        systemd.setblocking(False)
+        monkeypatch.setenv("NOTIFY_SOCKET", path)
+        monkeypatch.setenv("WATCHDOG_USEC", "100000")
+
+        async def hear(wanted: bytes) -> None:
+            while await within(asyncio.get_running_loop().sock_recv(systemd, 4096)) != wanted:
+                pass
+
+        try:
+            async with processes.node(tmp_path, "--size", "1", "--http", "0") as process:
+                await hear(b"READY=1")
+                await hear(b"STATUS=ready\nWATCHDOG=1")
+                port = parse_address(process.log.partition("http://")[2].partition("/")[0])
+                assert await get(port, "/readyz") == (200, "ok\n")
+                process.signal(signal.SIGTERM)
+                await hear(b"STOPPING=1")
+                assert await process.ended() == 0
+        finally:
+            Path(path).unlink()  # noqa: ASYNC240

@@ -1,0 +1,186 @@
+"""The metrics agree with what the actors and the cluster have done."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from contextvars import ContextVar
+from dataclasses import dataclass
+from importlib import import_module
+from random import Random
+from typing import Any
+
+import pytest
+from prometheus_client import CollectorRegistry
+
+from casty import (
+    Actor,
+    ActorFailedError,
+    ActorSystem,
+    Context,
+    DistributedActorSystem,
+    Mailbox,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    Restart,
+    metrics,
+)
+from casty.metrics import Collector
+from casty.monitoring.metrics import METRICS
+from casty.testing import Cluster, run
+from tests.cluster.harness import until
+
+
+def scrape(collector: Collector) -> dict[str, float]:
+    """The values by name, followed by those of the labels."""
+    return {
+        " ".join([sample.name.removeprefix("casty_"), *sample.labels.values()]).replace(f"{__name__}.", ""): (
+            sample.value
+        )
+        for family in collector.collect()
+        for sample in family.samples
+    }
+
+
+class Worker(Actor[Any]):
+    supervision = Restart(times=10_000, pause=1e-6, pause_max=1e-6)
+
+    def __init__(self, handled: list[object]) -> None:
+        self.handled = handled
+
+    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+        if isinstance(msg, asyncio.Event):
+            await msg.wait()
+        elif msg == "yield":
+            await asyncio.sleep(0)
+        self.handled.append(msg)
+        if msg == "fail":
+            raise ValueError(msg)
+        ctx.reply(None)
+
+
+@pytest.mark.parametrize("has_tracing", [False, True])
+async def test_each_scrape_counts_exactly_what_has_happened(has_tracing: bool) -> None:
+    random, handled, sent, seconds = Random(1), list[object](), 0, 0.0
+    async with ActorSystem(context=[ContextVar[int]("id")] * has_tracing) as system:
+        collector = Collector(system)
+        workers = [await system.spawn(Worker, handled) for _ in range(3)]
+        for _ in range(60):
+            worker, count = random.choice(workers), random.choice([1, 5, 127, 128, 300])
+            for message in random.choices(["work", "yield"], [50, 1], k=count):
+                await worker.send(message)
+            sent += count
+            for _ in range(random.randrange(4)):
+                await asyncio.sleep(0)
+            now = scrape(collector)
+            assert now["actor_messages_total Worker"] == len(handled)
+            assert 0 <= sent - len(handled) - now["actor_mailbox_messages Worker"] <= len(workers)
+            assert now["actor_receive_seconds_total Worker"] >= seconds
+            seconds = now["actor_receive_seconds_total Worker"]
+        with pytest.raises(ActorFailedError):
+            await workers[0].ask("fail")
+        await workers[0].ask("work")
+        await system.stop(workers[1])
+        await workers[1].send("late")
+        now = scrape(collector)
+        assert [now[f"actor_{name}_total Worker"] for name in ("failures", "restarts")] == [1, 1]
+        assert (now["actors Worker"], now["dead_letters_total"]) == (2, 1)
+
+
+class Small(Worker):
+    mailbox = Mailbox(2, when_full="refuse")
+
+
+async def test_an_actor_that_hangs_shows_while_it_hangs() -> None:
+    async with ActorSystem() as system:
+        collector, release, actor = Collector(system), asyncio.Event(), await system.spawn(Small, [])
+        for message in (release, 1, 2, 3):
+            await actor.send(message)
+            await asyncio.sleep(0)
+        first, second = scrape(collector), scrape(collector)
+        assert second["actor_receive_seconds_total Small"] > first["actor_receive_seconds_total Small"]
+        assert (first["actor_mailbox_messages Small"], first["refusals_total mailbox_full"]) == (2, 1)
+        release.set()
+        await until(lambda: scrape(collector)["actor_messages_total Small"] == 3)
+        assert scrape(collector) == scrape(collector), "an idle actor takes no time"
+
+
+async def test_another_thread_scrapes_and_never_waits_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with ActorSystem() as system:
+        registry = CollectorRegistry()
+        registry.register(collector := Collector(system))
+        with pytest.raises(ValueError, match="Duplicated"):
+            registry.register(Collector(system))
+        await system.spawn(Worker, [])
+        monkeypatch.setattr(metrics, "ANSWER_SECONDS", 60)
+        assert (await asyncio.to_thread(scrape, collector))["actors Worker"] == 1
+        monkeypatch.setattr(metrics, "ANSWER_SECONDS", 0.01)
+        seen: list[object] = []
+        thread = threading.Thread(target=lambda: seen.append(scrape(collector)))
+        thread.start()
+        thread.join()  # blocks the loop
+        assert seen == [{"node_ready": 0}]
+
+
+def test_mistakes_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(TypeError, match="takes an ActorSystem"):
+        Collector(ActorSystem)  # type: ignore[arg-type]
+    assert scrape(Collector(DistributedActorSystem("127.0.0.1", 0)))["node_ready"] == 0
+    monkeypatch.setitem(sys.modules, "prometheus_client", None)
+    monkeypatch.delitem(sys.modules, "casty.monitoring.exposition")
+    with pytest.raises(ImportError, match=r"casty\[prometheus\]"):
+        import_module("casty.monitoring.exposition")
+
+
+@dataclass(frozen=True)
+class Add(Request[int]):
+    amount: int
+
+
+class Account(ReplicatedActor[Add]):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: Add, ctx: ReplicatedContext[Add]) -> None:
+        self.total += 10 // msg.amount
+        ctx.reply(self.total)
+
+
+def test_the_metrics_of_a_cluster_follow_its_faults() -> None:
+    async def main() -> None:
+        cluster, collectors = Cluster(), dict[object, Collector]()
+
+        def setup(system: DistributedActorSystem) -> None:
+            system.replicate("account", Account)
+            collectors[system.node_id] = Collector(system)
+
+        async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
+            return scrape(collectors[system.node_id])
+
+        test = await cluster.start(3, setup)
+        await test.transfer_leadership("n1")
+        await cluster.kill("n3")
+        for key in "aab":
+            await (await test.lookup(f"account/{key}", Account)).ask(Add(1))
+        with pytest.raises(ActorFailedError):
+            await (await test.lookup("account/c", Account)).ask(Add(0))
+        async with cluster.connect() as client, client.lease("job"):
+            await asyncio.sleep(1)
+            leader, follower = [await cluster.run_on(name, scrape_here) for name in ("n1", "n2")]
+        absent = {name for name in METRICS if not any(key.startswith(name) for key in leader)}
+        assert absent == {"certificate_expiry_timestamp_seconds"}
+        assert (leader["raft_role leader"], follower["raft_role leader"]) == (1, 0)
+        assert (leader["raft_peer_connected n2"], leader["raft_peer_connected n3"]) == (1, 0)
+        assert leader["raft_peer_lag_entries n2"] == 0 < leader["raft_peer_lag_entries n3"]
+        assert (leader["actor_messages_total Account"], leader["actor_failures_total Account"]) == (4, 1)
+        assert (follower["actors Account"], follower["actor_messages_total Account"]) == (2, 0)
+        assert (follower["sessions"], follower["leases"], follower["node_ready"]) == (2, 1, 1)
+        assert leader["commit_duration_seconds_count"] >= 5 <= follower["fsync_duration_seconds_count"]
+        assert leader["raft_elections_total"] >= 1 <= follower["raft_leader_changes_total"]
+        await cluster.kill("n1")
+        await asyncio.sleep(5)
+        assert (await cluster.run_on("n2", scrape_here))["raft_has_leader"] == 0
+
+    run(main)

@@ -1,0 +1,328 @@
+"""`AddressBook`: which nodes it remembers, and when it dials them."""
+
+from __future__ import annotations
+
+from random import Random
+
+from casty.network.address import Address
+from casty.network.address_book import (
+    DIALS_MAX,
+    FORGET_CLIENT_AFTER,
+    FORGET_PEER_AFTER,
+    PEERS_MAX,
+    AddressBook,
+    Dial,
+)
+from casty.raft.types import NodeId, ServerId, StoreId
+
+A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
+ME, ONE, TWO, THREE = (Address("host", port) for port in (1, 11, 22, 33))
+
+
+def server(node_id: NodeId, store: int = 1) -> ServerId:
+    return ServerId(node_id, StoreId(bytes([store]) * 16))
+
+
+def book(*seeds: Address, member: bool = False) -> AddressBook:
+    return AddressBook(NodeId("me"), ME, seeds, member=member, random=Random(1))
+
+
+def test_seeds_are_dialled_at_once_and_again_with_growing_pauses() -> None:
+    """PEER-2: from 0.1 s, doubling to at most 10 s, with jitter; never given up."""
+    known = book(ONE, ME)
+    dial = Dial(ONE, "actor")
+    assert known.due(0.0) == [dial]
+    assert known.due(0.0) == []  # under way
+    now, waits = 0.0, []
+    for _ in range(12):
+        known.failed(dial, now)
+        due = known.next_due()
+        assert due is not None
+        assert known.due(due - 0.001) == []
+        assert known.due(due) == [dial]
+        waits.append(due - now)
+        now = due
+    for attempt, wait in enumerate(waits):
+        full = min(0.1 * 2**attempt, 10.0)
+        assert full / 2 <= wait <= full
+    assert len({wait / min(0.1 * 2**n, 10.0) for n, wait in enumerate(waits)}) > 6  # jitter
+    now += 100 * FORGET_PEER_AFTER
+    known.failed(dial, now)
+    assert known.due(now + 10) == [dial]
+
+
+def test_a_node_that_says_hello_is_dialled_at_once() -> None:
+    """PEER-2: the node is back, so the next attempt must not wait for its pause."""
+    known = book(ONE, member=True)
+    now = 0.0
+    for _ in range(12):
+        for dial in known.due(now):
+            known.failed(dial, now)
+        now = known.next_due() or 0.0
+    known.due(now)
+    known.failed(Dial(ONE, "actor"), now)
+    known.greet(A, ONE, member=True, now=now + 1)
+    assert Dial(ONE, "actor") in known.due(now + 1)
+    known.failed(Dial(ONE, "actor"), now + 1)
+    known.greet(A, ONE, member=True, now=now + 2)
+    assert Dial(ONE, "actor") not in known.due(now + 2)  # not each time: these two do not get on
+    assert Dial(ONE, "actor") in known.due(now + 7)
+
+
+def test_a_node_that_others_follow_is_dialled_at_once() -> None:
+    """PEER-2, PEER-15: otherwise a client finds the new leader only after a long pause."""
+    known = book(ONE)
+    known.greet(A, ONE, member=True, now=0.0)
+    now = 0.0
+    for _ in range(12):
+        for dial in known.due(now):
+            known.failed(dial, now)
+        now = known.next_due() or 0.0
+    [dial] = known.due(now)
+    known.failed(dial, now)
+    known.is_up(B, now)  # it has never been heard of
+    assert known.due(now + 1) == []
+    known.is_up(A, now + 1)
+    assert known.due(now + 1) == [dial]
+
+
+def test_a_long_connection_resets_the_pause() -> None:
+    """PEER-2: a short one counts as a failure."""
+    known = book(ONE)
+    dial = known.due(0.0)[0]
+    for _ in range(5):
+        known.opened(A, dial, 10.0)
+        assert known.due(10.0) == []
+        assert known.next_due() is None
+        known.closed(A, dial, 11.0)
+    assert (known.next_due() or 0) > 11.5
+    known.opened(A, dial, 20.0)
+    known.closed(A, dial, 30.0)
+    assert (known.next_due() or 99) <= 30.1
+
+
+def test_members_dial_members_on_both_lanes_and_others_on_one() -> None:
+    """PEER-6: only members have a raft lane."""
+    known = book(member=True)
+    known.greet(A, ONE, member=True, now=0.0)
+    known.greet(B, TWO, member=False, now=0.0)
+    assert known.due(0.0) == [Dial(ONE, "actor"), Dial(ONE, "raft"), Dial(TWO, "actor")]
+    outside = book()
+    outside.greet(A, ONE, member=True, now=0.0)
+    assert outside.due(0.0) == [Dial(ONE, "actor")]
+
+
+def test_the_address_in_a_nodes_own_hello_has_priority() -> None:
+    """PEER-4."""
+    known = book()
+    known.learn(A, ONE, 0.0)
+    known.learn(A, TWO, 0.0)
+    assert known.known() == [(A, TWO)]
+    known.greet(A, THREE, member=False, now=0.0)
+    known.learn(A, ONE, 0.0)
+    assert known.known() == [(A, THREE)]
+    known.greet(A, Address("0.0.0.0", 5), member=False, now=0.0)
+    assert known.known() == [(A, THREE)]
+
+
+def test_a_connected_node_that_cannot_be_dialled_is_remembered() -> None:
+    """PEER-13."""
+    known = book()
+    known.greet(A, ONE, member=False, now=0.0)
+    for now in range(0, 2 * int(FORGET_PEER_AFTER), 100):
+        known.still_here(A, now)
+        known.due(now)
+        known.failed(Dial(ONE, "actor"), now)
+        assert known.address_of(A) == ONE
+    known.due(now + FORGET_PEER_AFTER + 1)
+    assert known.address_of(A) is None
+
+
+def test_a_member_is_dialled_while_another_process_has_its_node_id() -> None:
+    """PEER-18: "where it was last connected, in the lane raft", until it is connected again."""
+    known = book(member=True)
+    member, other = server(A), server(A, store=2)
+    known.greet(A, ONE, member=True, now=0.0)
+    known.arrived(member)
+    known.keep([member])
+    known.departed(member, 1.0)
+    known.greet(A, TWO, member=True, now=1.0)
+    known.arrived(other)
+    for lane in ("actor", "raft"):
+        known.opened(A, Dial(TWO, lane), 1.0)
+    known.keep([member])
+    dials = known.due(2.0)
+    known.failed(dials[0], 2.0)
+    known.arrived(member)
+    assert (dials, known.due(100.0)) == ([Dial(ONE, "raft")], [])
+
+
+def test_a_member_that_was_connected_for_a_moment_is_dialled_there() -> None:
+    """PEER-18: "where the server was last connected", for however short a time, and before it was listed."""
+    known = book(member=True)
+    member, other = server(A), server(A, store=2)
+    for process, address in ((member, ONE), (other, TWO)):
+        known.greet(A, address, member=True, now=0.0)
+        known.arrived(process)
+        known.departed(member, 0.1)
+    for lane in ("actor", "raft"):
+        known.opened(A, Dial(TWO, lane), 0.1)
+    known.keep([member])
+    assert known.due(1.0) == [Dial(ONE, "raft")]
+
+
+def test_a_member_is_dialled_where_a_peer_list_has_it_while_another_process_has_its_node_id() -> None:
+    """PEER-18: "or where a PEER_LIST has its node id"; this node was never connected with the member."""
+    known = book(member=True)
+    known.greet(A, TWO, member=True, now=0.0)
+    known.arrived(server(A, store=2))
+    for lane in ("actor", "raft"):
+        known.opened(A, Dial(TWO, lane), 0.0)
+    known.learn(A, ONE, 1.0)
+    before = known.due(1.0)
+    known.keep([server(A)])
+    known.learn(A, TWO, 2.0)
+    assert (before, known.due(2.0)) == ([], [Dial(ONE, "raft")])
+
+
+def test_the_places_of_many_servers_do_not_displace_those_of_members() -> None:
+    """PEER-18, PEER-5: any peer can say hello with one store id after the other."""
+    known = book(member=True)
+    known.keep([server(A)])
+    for number in range(PEERS_MAX + 10):
+        known.greet(A, ONE if number == 0 else TWO, member=True, now=0.0)
+        one = ServerId(A, StoreId(number.to_bytes(16)))
+        known.arrived(one if number else server(A))
+        known.departed(one if number else server(A), 0.0)
+    assert Dial(ONE, "raft") in known.due(10.0)
+    assert len(known._places) == PEERS_MAX
+
+
+def test_nodes_that_said_hello_are_dialled_before_those_from_peer_lists() -> None:
+    """PEER-5: a long list of invented addresses does not delay real nodes."""
+    known = book(ONE)
+    for number in range(100):
+        known.learn(NodeId(f"invented-{number}"), Address("nowhere", number + 1), 0.0)
+    known.greet(B, TWO, member=False, now=0.0)
+    known.learn(C, THREE, 0.0)
+    known.keep([server(C)])
+    first = known.due(0.0)
+    assert first[:3] == [Dial(ONE, "actor"), Dial(THREE, "actor"), Dial(TWO, "actor")]
+    assert len(first) == DIALS_MAX
+
+
+def test_a_node_does_not_dial_itself() -> None:
+    """PEER-3: neither its name, nor its address, nor an address that turns out to be its own."""
+    known = book(ONE, TWO)
+    known.learn(NodeId("me"), THREE, 0.0)
+    known.learn(A, ME, 0.0)
+    known.learn(A, Address("0.0.0.0", 1), 0.0)
+    assert known.known() == []
+    known.learn(A, TWO, 0.0)
+    known.found_self(TWO)
+    assert known.due(0.0) == [Dial(ONE, "actor")]
+    known.learn(B, TWO, 0.0)
+    assert known.known() == [(A, TWO)]
+
+
+def test_an_address_with_an_open_connection_is_not_dialled_again() -> None:
+    """PEER-2, PEER-4: otherwise two names for one address would replace each other's connection for ever."""
+    known = book(ONE)
+    dial = known.due(0.0)[0]
+    known.learn(B, ONE, 0.0)
+    known.opened(A, dial, 0.0)
+    known.greet(A, ONE, member=False, now=0.0)
+    assert known.due(1.0) == []
+    assert known.next_due() is None
+    known.learn(C, ONE, 1.0)
+    assert {who for who, _ in known.known()} == {A, B}
+    known.closed(A, dial, 2.0)
+    assert known.due(9.0) == [dial]
+
+
+def test_a_second_connection_to_a_node_replaces_the_first() -> None:
+    """PEER-7: two seeds that are one node."""
+    known = book(ONE, TWO)
+    first, second = known.due(0.0)
+    known.opened(A, first, 0.0)
+    known.opened(A, second, 0.0)
+    assert known.due(1.0) == []
+    known.closed(A, second, 10.0)
+    assert known.due(11.0) == [first, second]
+
+
+def test_peers_and_attempts_are_bounded() -> None:
+    """PEER-5, the limit peers_max: nodes known only from peer lists are dropped first, members never."""
+    known = book()
+    known.learn(A, ONE, 0.0)
+    known.keep([server(A)])
+    for number in range(2 * PEERS_MAX):
+        known.learn(NodeId(f"n{number}"), Address("other", number + 1), 0.0)
+    assert len(known.known()) == PEERS_MAX
+    assert len(known.due(0.0)) == DIALS_MAX
+    assert known.due(0.0) == []
+    assert known.next_due() is None
+    for number in range(2 * PEERS_MAX):
+        known.greet(NodeId(f"g{number}"), Address("third", number + 1), member=False, now=0.0)
+    assert len(known.known()) == PEERS_MAX
+    assert A in dict(known.known())
+    for number in range(6 * PEERS_MAX):
+        dial = Dial(Address("fourth", number + 1), "actor")
+        known.failed(dial, 0.0)
+    known.due(1000.0)
+    assert len(known._attempts) <= 2 * PEERS_MAX
+
+
+def test_an_unreachable_node_is_forgotten_unless_it_is_a_seed_or_member() -> None:
+    """PEER-2: after ten minutes without a connection."""
+    known = book(ONE)
+    known.greet(A, TWO, member=True, now=0.0)
+    known.greet(B, THREE, member=True, now=0.0)
+    known.keep([server(A)])
+    dial = Dial(THREE, "actor")
+    known.opened(B, dial, 5.0)
+    known.due(5.0 + 2 * FORGET_PEER_AFTER)
+    assert dict(known.known()) == {A: TWO, B: THREE}
+    known.closed(B, dial, 2000.0)
+    known.due(2000.0 + FORGET_PEER_AFTER)
+    assert B in dict(known.known())
+    known.due(2001.0 + FORGET_PEER_AFTER)
+    assert dict(known.known()) == {A: TWO}
+
+
+def test_a_client_that_has_gone_is_forgotten_soon() -> None:
+    """PEER-2: nodes would otherwise dial each command of an operator for ten minutes."""
+    known = book()
+    known.greet(A, ONE, member=False, now=0.0)
+    known.learn(B, TWO, 0.0)
+    known.due(FORGET_CLIENT_AFTER)
+    assert set(dict(known.known())) == {A, B}
+    known.due(FORGET_CLIENT_AFTER + 1)
+    assert set(dict(known.known())) == {B}
+
+
+def test_a_node_with_one_open_lane_is_reachable() -> None:
+    """PEER-2: its other lane is dialled again."""
+    known = book(member=True)
+    known.greet(A, ONE, member=True, now=0.0)
+    actor, raft = known.due(0.0)
+    known.opened(A, actor, 0.0)
+    known.opened(A, raft, 0.0)
+    known.closed(A, raft, 10.0)
+    assert known.due(11.0) == [raft]
+    assert A in dict(known.known())
+
+
+def test_a_server_counts_as_discovered_for_a_moment_after_its_connection() -> None:
+    """FORM-4: an id without a connection is forgotten after three seconds."""
+    known = book(member=True)
+    one, two = ServerId(A, StoreId(bytes(16))), ServerId(B, StoreId(bytes(16)))
+    known.departed(one, 0.0)
+    assert known.discovered(0.0) == frozenset()
+    known.arrived(one)
+    known.arrived(two)
+    known.departed(two, 10.0)
+    assert known.discovered(12.9) == {one, two}
+    assert known.discovered(13.0) == {one}
+    known.arrived(two)
+    assert known.discovered(99.0) == {one, two}

@@ -1,0 +1,268 @@
+"""Slow readers and fast senders: what waits, what is dropped, and when a connection ends."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty import AskTimeoutError, DeadLetter, NodeUnreachableError
+from casty.base import _protocol as p
+from casty.network import connection as connection_module
+from casty.network import mesh as mesh_module
+from casty.network import send_queue
+from tests.cluster.actors import Echo, Keeper, Mute, spawned
+from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
+from tests.support.peers import Listener, clogged, peer_of
+from tests.support.steady_loop import block
+
+pytestmark = pytest.mark.event_loops
+
+
+async def test_a_fast_sender_lets_other_tasks_run_and_loses_nothing() -> None:
+    """MSG-6: a loop of sends that never waits must not block other tasks."""
+    async with pair() as (a, b):
+        keeper = await spawned(a, Keeper(), "keeper")
+        ref = await b.lookup("keeper")
+        iterations = 0
+
+        async def tick() -> None:
+            nonlocal iterations
+            while True:
+                iterations += 1
+                await asyncio.sleep(0)
+
+        ticking = asyncio.create_task(tick())
+        for number in range(20_000):
+            await ref.send(number)
+        assert iterations > 3
+        ticking.cancel()
+        assert await keeper.until(20_000) == list(range(20_000))
+
+
+async def test_all_senders_wait_for_a_slow_reader() -> None:
+    """MSG-2, MSG-10: of twelve messages of 3 MiB none is lost, and they keep their order."""
+    letters: list[DeadLetter] = []
+    async with pair(on_dead_letter=letters.append) as (a, b):
+        keeper = await spawned(a, Keeper(), "keeper")
+        ref = await b.lookup("keeper")
+        await asyncio.gather(*(ref.send(bytes([number]) + bytes(3 << 20)) for number in range(12)))
+        assert [message[0] for message in await keeper.until(12)] == list(range(12))
+        assert letters == []
+
+
+async def test_messages_and_asks_wait_in_one_queue() -> None:
+    """MSG-2: large or small, they arrive in the order of the calls."""
+    async with pair() as (a, b):
+        keeper = await spawned(a, Keeper(), "keeper")
+        ref = await b.lookup("keeper")
+        messages = [number.to_bytes(2) + bytes(3 << 20 if number % 20 == 0 else 100) for number in range(200)]
+        calls = [
+            ref.ask(message, timeout=60) if number % 2 else ref.send(message)
+            for number, message in enumerate(messages)
+        ]
+        await asyncio.gather(*calls)
+        kept = await keeper.until(200)
+        assert [int.from_bytes(message[:2]) for message in kept] == list(range(200))
+
+
+async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
+    """MSG-10: the backlog is bounded; the waiting messages then become dead letters."""
+    letters: list[DeadLetter] = []
+    async with (
+        Listener() as listener,
+        client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
+    ):
+        peer = await listener.greeted()
+        peer.stop_reading()
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+        connection = dialled(a, "peer")
+        ref = a.ref("peer", "x")
+        sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
+        await until(lambda: connection.out.is_busy)
+        assert connection.out.backlog < 3 << 20
+        with pytest.raises(AskTimeoutError, match=r"reads too slowly; actor x was not asked within 0\.05 s"):
+            await ref.ask(1, timeout=0.05)
+        asking = asyncio.create_task(ref.ask(1))
+        await asyncio.sleep(0)
+        assert letters == []
+        await listener.deafen()
+        peer.close()
+        await within(asyncio.gather(*sending))
+        with pytest.raises(NodeUnreachableError, match="ended before this left; actor x was not asked"):
+            await within(asking)
+        assert 25 <= len(letters) < 40  # the others are in the kernel's buffers
+        assert all("ended before this left" in letter.reason for letter in letters)
+
+
+async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """MSG-10: after STALL_SECONDS messages become dead letters, until the node reads again."""
+    monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.3)
+    monkeypatch.setattr("casty.network.endpoint.TICK_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
+    letters: list[DeadLetter] = []
+    async with (
+        Listener() as listener,
+        client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
+    ):
+        peer = await listener.greeted()
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+        peer.stop_reading()
+        ref = a.ref("peer", "x")
+        await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
+        assert len(letters) == 2
+        assert letters[0].reason == "node peer reads too slowly: it has read nothing for 0.3 s"
+        await within(ref.send("at once"))
+        assert len(letters) == 3
+        with pytest.raises(NodeUnreachableError, match=r"has read nothing for 0\.3 s; actor x was not asked"):
+            await within(ref.ask(1))
+        peer.read_again()
+        connection = dialled(a, "peer")
+        first = asyncio.create_task(peer.next())
+        await until(lambda: not connection.out.is_busy)
+        await ref.send("it reads again")
+        assert len((await first).payload) == 15 << 20
+        assert (await peer.next()).payload == "it reads again"
+        assert len(letters) == 3
+
+
+async def test_a_node_that_was_blocked_itself_does_not_blame_its_peer(monkeypatch: pytest.MonkeyPatch) -> None:
+    """MSG-10: it could not write meanwhile, so nothing says that the peer does not read."""
+    monkeypatch.setattr(send_queue, "STALL_SECONDS", 0.2)
+    monkeypatch.setattr(send_queue, "BLOCKED_SECONDS", 0.2)
+    letters: list[DeadLetter] = []
+    async with pair(on_dead_letter=letters.append) as (a, b):
+        keeper = await spawned(a, Keeper(), "keeper")
+        ref = await b.lookup("keeper")
+        sending = asyncio.create_task(ref.send(bytes(15 << 20)))
+        connection = dialled(b, str(a.node_id))
+        await until(lambda: connection.out.is_busy)
+        block(0.3)
+        connection.out.check_progress()  # as the sweep does, which may come before the loop writes again
+        await within(asyncio.gather(sending, ref.send("next")))
+        assert len(await keeper.until(2)) == 2
+        assert letters == []
+
+
+async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> None:
+    """MSG-10: the senders after it continue, and a cancelled ask leaves no open request."""
+    async with clogged() as clog:
+        a, peer = clog.node, clog.peer
+        ref = a.ref("peer", "x")
+        calls = [ref.send("first"), ref.send("second"), ref.ask("third"), ref.send("fourth")]
+        tasks = [asyncio.create_task(call) for call in calls]
+        await asyncio.sleep(0)
+        tasks[1].cancel()
+        tasks[2].cancel()
+        await asyncio.wait(tasks[1:3])
+        peer.read_again()
+        assert len((await peer.next()).payload) == 15 << 20
+        assert [(await peer.next()).payload for _ in range(2)] == ["first", "fourth"]
+        await within(asyncio.gather(tasks[0], tasks[3]))
+        assert len(a._parts.remote.asks) == 0
+
+
+async def test_many_small_messages_wait_and_none_is_lost() -> None:
+    """MSG-10."""
+    async with clogged() as clog:
+        ref = clog.node.ref("peer", "x")
+        sending = [asyncio.create_task(ref.send(number)) for number in range(5000)]
+        await asyncio.sleep(0)
+        assert clog.connection.out.backlog < 16 << 20
+        clog.peer.read_again()
+        assert len((await clog.peer.next()).payload) == 15 << 20
+        assert [(await clog.peer.next()).payload for _ in range(5000)] == list(range(5000))
+        await within(asyncio.gather(*sending))
+
+
+async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection() -> None:
+    """MSG-2: even if it sends before the others have run again."""
+    async with (
+        client(node_id="a") as a,
+        Listener() as listener,
+        peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address),
+    ):
+        ref = a.ref("peer", "x")
+        waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
+        await until(lambda: len(a._parts.remote.reach_waiters) == 3)
+        look_again = a._parts.remote._look_again
+
+        def newcomer() -> None:
+            look_again()
+            waiting.append(asyncio.Task(ref.send(3), loop=a._parts.node.loop, eager_start=True))
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(type(a._parts.remote), "_look_again", lambda self: newcomer())
+            peer = await listener.greeted()
+            await until(lambda: len(waiting) > 3)
+        assert [(await peer.next()).payload for _ in range(4)] == list(range(4))
+        await within(asyncio.gather(*waiting))
+
+
+async def test_replies_to_a_peer_that_reads_may_be_many_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """MSG-10: answers cannot wait, so their limit is higher if the peer reads."""
+    monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
+    async with pair() as (a, b):
+        mute = await spawned(a, Mute(), "mute")
+        ref = await b.lookup("mute")
+        asking = [asyncio.create_task(ref.ask(number)) for number in range(16)]
+        await until(lambda: len(mute.asked) == 16)
+        for number, ctx in enumerate(mute.asked):
+            ctx.reply(bytes([number]) + bytes(1 << 20))
+        assert accepted(a, "b").out.backlog > 4 << 20
+        assert [answer[0] for answer in await within(asyncio.gather(*asking))] == list(range(16))
+
+
+async def test_a_peer_that_asks_and_never_reads_is_disconnected(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """MSG-10: answers cannot be dropped, so too many of them end the connection."""
+    monkeypatch.setattr(send_queue, "DISCONNECT_AT", 4 << 20)
+    monkeypatch.setattr(send_queue, "DISCONNECT_SECONDS", 0.1)
+    monkeypatch.setattr("casty.network.endpoint.TICK_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
+    monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
+    async with client(node_id="a") as a:
+        mute = await spawned(a, Mute(), "mute")
+        async with peer_of(a, "idle") as idle:
+            idle.stop_reading()
+            for number in range(40):
+                idle.say(p.ASK_REQ, "mute", {"id": number, "message": 1})
+            await until(lambda: len(mute.asked) == 40)
+            for ctx in mute.asked:
+                ctx.reply(bytes(1 << 20))
+            await until(lambda: not a._parts.mesh.routes.accepted)
+    assert "does not read" in caplog.text
+
+
+async def test_closing_does_not_wait_for_ever_for_a_peer_that_does_not_read(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """ERROR-2: queued frames have a short time to leave."""
+    monkeypatch.setattr(connection_module, "LINGER_SECONDS", 0.05)
+    async with clogged() as clog:
+        clog.connection.close()
+        await within(clog.connection.closed())
+        await within(clog.sending)
+
+
+@pytest.mark.slow
+async def test_asks_do_not_delay_raft() -> None:
+    """MSG-6: a leader stays leader under a heavy load of asks."""
+    async with cluster() as nodes:
+        leader = next(node for node in nodes if node.is_leader)
+        other = others(nodes, leader)[0]
+        await leader.spawn(Echo, name="echo")
+        raft = leader._parts.raft_host.raft
+        assert raft is not None
+        term = raft.status().term
+        ref = await other.lookup("echo")
+        for _ in range(20):
+            await asyncio.gather(*(ref.ask(bytes(10_000)) for _ in range(50)))
+        for _ in range(3):
+            await asyncio.gather(*(ref.ask(bytes(2 << 20), timeout=None) for _ in range(20)))
+        assert await leader.append_command("still here")
+        assert raft.status().term == term

@@ -1,0 +1,111 @@
+"""Peer lists: which nodes are dialled, which are ignored, and their limits."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from casty import DistributedActorSystem
+from casty.base import _protocol as p
+from casty.raft.types import ServerId, StoreId
+from tests.cluster.actors import Echo
+from tests.cluster.harness import client, cluster, dialled, free_port, meshed, until, within
+from tests.support.peers import Listener, peer_of
+
+
+async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> None:
+    """PEER-4: a peer list that names another node at that address is ignored."""
+    async with Listener() as listener, client(node_id="a") as a, client(a, node_id="b") as b:
+        await meshed(a, b)
+        connection = dialled(a, b._parts.node.identity.node_id)
+        async with peer_of(a, "gossip", address=listener.address, boot_id=listener.boot_id) as peer:
+            ghosts = [["ghost", str(b.listen)], ["gossip2", str(b.listen)], ["me", str(a.listen)]]
+            peer.say(p.PEER_LIST, "gossip", {"peers": ghosts})
+            await peer.ask("nobody", 1)
+            await listener.greeted("gossip")
+            assert dialled(a, b._parts.node.identity.node_id) is connection
+            assert not [
+                who for who, _ in a._parts.mesh.address_book.known() if who in ("ghost", "gossip2", "me")
+            ]
+    async with client(node_id="a") as a:
+        port = free_port()
+        async with client(a, node_id="old", port=port) as old:
+            await meshed(a, old)
+        async with client(a, node_id="new", port=port) as new:
+            await meshed(a, new)
+            connection = dialled(a, new._parts.node.identity.node_id)
+            assert "old" in dict(a._parts.mesh.address_book.known())
+            a._parts.mesh._dial_due()
+            a._parts.mesh._dial_due()
+            assert await within(_echo(a, new)) == "hi"
+            assert dialled(a, new._parts.node.identity.node_id) is connection
+
+
+async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> Any:
+    await there.spawn(Echo, name="echo")
+    return await here.ref(there._parts.node.identity.node_id, "echo").ask("hi")
+
+
+async def test_malformed_addresses_in_gossip_are_ignored() -> None:
+    """PEER-5: so are invalid node ids; a host name that DNS cannot look up does no harm."""
+    async with Listener() as listener, client(node_id="a") as a, peer_of(a, "x") as peer:
+        wrong = [
+            ["b", ""],
+            ["b", "nowhere"],
+            ["b", "host:0"],
+            ["b", "host:65536"],
+            ["b", "::1:80"],
+            ["b", "a b:80"],
+            ["b", "x" * 300 + ":80"],
+            ["b", "0.0.0.0:80"],
+            ["no node id", "127.0.0.1:1"],
+            ["", "127.0.0.1:1"],
+            ["a", "127.0.0.1:1"],
+            ["c", "a..b:80"],
+            ["d", "é" * 100 + ".example:80"],
+        ]
+        peer.say(p.PEER_LIST, "x", {"peers": [*wrong, ["good", listener.address]]})
+        await listener.greeted("good")
+        assert {who for who, _ in a._parts.mesh.address_book.known()} == {"x", "c", "d", "good"}
+        await until(lambda: all(not tried.under_way for tried in a._parts.mesh.address_book._attempts.values()))
+        assert await peer.ask("nobody", 1)
+
+
+async def test_a_node_that_has_gone_is_not_passed_on() -> None:
+    """PEER-1: neither one that was connected, nor one that this node only heard of."""
+    async with client(node_id="a") as a, peer_of(a, "here") as here:
+        async with peer_of(a, "gone"):
+            here.say(p.PEER_LIST, "here", {"peers": [["heard", "127.0.0.1:9"]]})
+            await here.ask("nobody", 1)
+        await until(lambda: "gone" not in a.peers)
+        assert {"gone", "heard"} <= set(dict(a._parts.mesh.address_book.known()))
+        async with peer_of(a, "new", greet=False) as new:
+            new.send(new.hello())
+            await new.next()
+            assert {who for who, _ in (await new.next()).payload["peers"]} == {"here", "new"}
+
+
+async def test_a_peer_list_is_cut_to_fit_a_frame() -> None:
+    """PEER-1: a large cluster must not keep others away."""
+    async with client(node_id="a", max_frame_size=64 << 10) as a, peer_of(a, "x") as peer:
+        for batch in range(8):
+            told = [[f"node{batch}-{n}", f"{'h' * 240}{batch}-{n}:9"] for n in range(128)]
+            peer.say(p.PEER_LIST, "x", {"peers": told})
+        await peer.ask("nobody", 1)
+        book = a._parts.mesh.address_book
+        book.keep(ServerId(who, StoreId(bytes(16))) for who, _ in book.known())
+        assert sum(len(str(address)) for _, address in book.known()) > 64 << 10
+        async with peer_of(a, "y", greet=False) as other:
+            other.send(other.hello())
+            assert (await other.next()).name == "a"
+            assert 100 < len((await other.next()).payload["peers"]) < 300
+            await other.ask("nobody", 1)
+
+
+async def test_the_members_of_the_cluster_are_never_forgotten() -> None:
+    """PEER-2: however long they are away."""
+    async with cluster(2) as (one, two):
+        one._parts.node.tick()
+        await two.shutdown()
+        await until(lambda: not one.peers)
+        one._parts.mesh.address_book._forget(one._parts.node.loop.time() + 1e6)
+        assert set(dict(one._parts.mesh.address_book.known())) == {"n2"}

@@ -1,0 +1,80 @@
+"""`check_hello`: which hellos a node refuses, and why."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty.network.endpoint import Identity
+from casty.network.handshake import check_hello
+from casty.network.options import JOIN_ONLY
+from casty.raft.types import ClusterId, NodeId, StoreId
+from casty.wire.messages import Hello
+
+ME = Identity(NodeId("me"), StoreId(bytes(16)), b"m" * 16, "casty", 3, True)
+THEM = Hello(NodeId("them"), "casty", StoreId(b"s" * 16), b"t" * 16, "actor", "host:1", 3)
+ONE, TWO = ClusterId(b"1" * 16), ClusterId(b"2" * 16)
+
+
+@pytest.mark.parametrize(
+    ("hello", "cluster_id"),
+    [
+        (THEM, None),
+        (THEM._replace(cluster_id=ONE), None),
+        (THEM._replace(cluster_id=ONE), ONE),
+        (THEM, ONE),
+        (THEM._replace(member=False, expected_size=9), None),
+        (THEM._replace(expected_size=4), ONE),
+        (THEM._replace(expected_size=4, cluster_id=ONE), None),
+    ],
+)
+def test_a_matching_hello_is_accepted(hello: Hello, cluster_id: ClusterId | None) -> None:
+    """HELLO-4: cluster ids are compared if both have one, sizes if both are members without one."""
+    assert check_hello(hello, ME, cluster_id) is None
+
+
+def test_members_of_a_forming_cluster_need_the_same_size() -> None:
+    """HELLO-4."""
+    rejection = check_hello(THEM._replace(expected_size=4), ME, None)
+    assert rejection is not None
+    assert (rejection.code, rejection.rule) == ("SIZE_MISMATCH", "HELLO-4")
+    assert "same expected_cluster_size" in rejection.text
+
+
+def test_a_node_that_only_joins_is_refused_while_no_cluster_has_formed() -> None:
+    """HELLO-4: the reason names the one that waits, on both sides."""
+    for size, mine, words in (
+        (JOIN_ONLY, 3, "node them only joins a cluster, and node me is in none yet"),
+        (3, JOIN_ONLY, "node me only joins a cluster, and node them is in none yet"),
+    ):
+        rejection = check_hello(THEM._replace(expected_size=size), ME._replace(expected_size=mine), None)
+        assert rejection is not None
+        assert (rejection.code, rejection.text) == ("SIZE_MISMATCH", words)
+    assert (
+        check_hello(THEM._replace(expected_size=JOIN_ONLY), ME._replace(expected_size=JOIN_ONLY), None) is None
+    )
+
+
+@pytest.mark.parametrize(
+    ("hello", "code", "rule", "words"),
+    [
+        (
+            THEM._replace(version=3),
+            "VERSION_MISMATCH",
+            "HELLO-4",
+            "speaks version 3 of the protocol, node me version 2",
+        ),
+        (THEM._replace(cluster="x"), "CLUSTER_MISMATCH", "HELLO-4", "cluster 'x', node me to 'casty'"),
+        (THEM._replace(cluster_id=TWO), "CLUSTER_MISMATCH", "HELLO-4", f"id {TWO.hex()}"),
+        (THEM._replace(boot_id=ME.boot_id), "SELF_CONNECTION", "HELLO-6", "me dialled itself"),
+        (THEM._replace(node_id=ME.node_id), "NODE_ID_IN_USE", "HELLO-6", "both nodes have the node id me"),
+        (THEM._replace(expected_size=0), "BAD_PAYLOAD", "HELLO-5", "expects a cluster of 0 members"),
+        (THEM._replace(expected_size=0, member=False), "BAD_PAYLOAD", "HELLO-5", "of 0 members"),
+        (THEM._replace(address="host"), "BAD_PAYLOAD", "HELLO-5", "the address of node them: an address is"),
+    ],
+)
+def test_a_wrong_hello_is_refused(hello: Hello, code: str, rule: str, words: str) -> None:
+    """HELLO-4 to HELLO-6: with code, rule, both values, and the remedy."""
+    rejection = check_hello(hello, ME, ONE)
+    assert rejection is not None
+    assert (rejection.code, rejection.rule) == (code, rule)
+    assert words in rejection.text

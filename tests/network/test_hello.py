@@ -1,0 +1,116 @@
+"""The handshake on real connections: which peers are accepted or refused, and the reasons."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from casty.base import _protocol as p
+from casty.network import address_book as book_module
+from casty.network import mesh as mesh_module
+from tests.cluster.harness import client, node, until
+from tests.support.peers import Listener, Peer, frame, peer_of
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [{"code": "X", "rule": "X-1", "text": "over there"}, {"code": 1}, None],
+    ids=["good", "bad", "nil"],
+)
+async def test_an_error_before_the_hello_closes_without_an_answer(
+    payload: object, caplog: pytest.LogCaptureFixture
+) -> None:
+    """HELLO-1, ERROR-1: it is logged, even without a reason."""
+    async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
+        peer.say(p.ERROR, "", payload)
+        assert await peer.refused() is None
+    assert "refuses this node: " in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("theirs", "words"),
+    [({"cluster": "other"}, "belongs to cluster"), ({"size": 4}, "expected_cluster_size")],
+    ids=["cluster", "size"],
+)
+async def test_both_sides_log_the_reason_of_a_refusal(
+    theirs: dict[str, Any], words: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """HELLO-4, ERROR-2; rule 52: the operator finds a wrong setting in either log."""
+    async with node(node_id="a") as a, node(a, node_id="b", **theirs) as b:
+        await until(lambda: "refuses this node" in caplog.text and "closing the connection" in caplog.text)
+        assert not a.peers
+        assert not b.peers
+    assert caplog.text.count(words) >= 2
+
+
+@pytest.mark.parametrize("kind", [*range(1, 4), *range(5, 10), *range(12, 20), 0, 200])
+async def test_anything_before_the_hello_ends_the_connection(kind: int) -> None:
+    """HELLO-1; ERROR-1: an ERROR is not answered."""
+    async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
+        peer.say(kind, "x", {"code": "X", "rule": "Y", "text": "Z"})
+        assert await peer.refused() == (None if kind == p.ERROR else "HELLO_EXPECTED")
+
+
+async def test_a_seed_that_refuses_is_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PEER-2: a seed is never given up."""
+    monkeypatch.setattr(book_module, "BACKOFF_MIN", 0.005)
+    async with Listener() as listener, client(listener.address, node_id="a") as a:
+        for refusal in (
+            frame(p.ERROR, "", {"code": "X", "rule": "Y", "text": "not\nyou"}),
+            frame(p.ERROR, "", None),
+            b"\x04\xff\xff",
+            b"",
+        ):
+            peer = await listener.next()
+            await peer.next()
+            peer.send(refusal)
+            await asyncio.sleep(0)
+            peer.writer.close()
+        await listener.greeted("late")
+        await until(lambda: set(a.peers) == {"late"})
+
+
+async def test_half_a_hello_is_answered_with_hello_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-3: case D-34 checks only that the connection ends."""
+    monkeypatch.setattr(mesh_module, "HELLO_SECONDS", 0.1)
+    async with client(node_id="a") as a, peer_of(a, greet=False) as peer:
+        peer.send(peer.hello()[:-1])
+        assert await peer.refused() == "HELLO_TIMEOUT"
+
+
+async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
+    """The limit pending_hellos_max; connections with a hello do not count."""
+    async with client(node_id="a") as a:
+        strangers: list[Peer] = []
+        for number in range(64):
+            reader, writer = await asyncio.open_connection(*a.listen)
+            strangers.append(Peer(reader, writer, f"s{number}"))
+        await until(lambda: len(a._parts.mesh.routes.pending) == 64)
+        async with peer_of(a, greet=False) as one_more:
+            assert await one_more.refused() is None
+        for stranger in strangers:
+            await stranger.greet()
+        async with peer_of(a) as peer:
+            assert await peer.ask("nobody", 1)
+        for stranger in strangers:
+            stranger.close()
+        await until(lambda: not a._parts.mesh.routes.all())
+
+
+async def test_a_pong_within_one_tick_of_the_clock_shows_that_a_process_is_alive(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """HELLO-7: the clock of uvloop counts milliseconds, and an answer may be faster."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.25)
+    async with client(node_id="a") as a, peer_of(a) as first, peer_of(a, greet=False) as second:
+        clock = a._parts.node.loop.time
+        monkeypatch.setattr(a._parts.node.loop, "time", lambda: (clock() // 0.25 + 1) * 0.25)
+        second.send(second.hello())
+        answering = asyncio.create_task(first.next())  # it answers pings
+        try:
+            assert (await second.next()).payload.get("code") == "NODE_ID_IN_USE"
+        finally:
+            answering.cancel()
+            await asyncio.gather(answering, return_exceptions=True)

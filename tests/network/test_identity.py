@@ -1,0 +1,66 @@
+"""Two processes with one node id: which of them keeps its connections."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty.base import _protocol as p
+from tests.cluster.harness import accepted, client, node, until
+from tests.support.peers import frame, peer_of
+
+
+async def test_a_new_process_gets_the_node_id_of_a_silent_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """HELLO-7: a restart does not wait until the old connection times out. Its frames wait meanwhile."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.05)
+    async with client(node_id="a") as a, peer_of(a) as silent, peer_of(a, greet=False) as newcomer:
+        newcomer.send(newcomer.hello(), frame(p.LOOKUP_REQ, "x", {"id": 3}))
+        assert (await newcomer.next()).name == "a"
+        assert (await newcomer.next()).type == p.PEER_LIST
+        assert (await newcomer.next()).payload == {"id": 3, "found": False}
+        assert await silent.refused() is None
+        assert accepted(a, "peer").hello is not None
+        assert not a._parts.mesh.routes.in_id_conflict
+
+
+async def test_of_two_new_processes_one_gets_the_node_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-7: the second one is compared with the first one, which now has the id."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
+    async with client(node_id="a") as a, peer_of(a), peer_of(a, greet=False) as one:
+        one.send(one.hello())
+        await until(lambda: len(a._parts.mesh.routes.in_id_conflict) == 1)
+        async with peer_of(a, greet=False) as two:
+            two.send(two.hello())
+            await one.next()
+            await one.next()
+            answering = asyncio.create_task(one.error())  # answers pings while it waits for what never comes
+            assert await two.refused() == "NODE_ID_IN_USE"
+            boots = {
+                connection.hello.boot_id
+                for connection in a._parts.mesh.routes.accepted.values()
+                if connection.hello is not None
+            }
+            assert boots == {one.boot_id}
+            answering.cancel()
+
+
+async def test_a_new_process_that_disconnects_replaces_no_incumbent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-7: no connection is closed for it."""
+    monkeypatch.setattr("casty.network.handshake.ID_CONFLICT_SECONDS", 0.5)
+    async with client(node_id="a") as a, peer_of(a) as incumbent:
+        async with peer_of(a, greet=False) as newcomer:
+            newcomer.send(newcomer.hello())
+            assert (await incumbent._frame()) is not None  # a ping: the id conflict has begun
+        await until(lambda: not a._parts.mesh.routes.in_id_conflict)
+        assert await incumbent.ask("nobody", 1)
+
+
+@pytest.mark.parametrize("kind", [4, 7, 8, 12, 13, 14, 15, 18, 19])
+async def test_a_frame_with_another_node_id_ends_the_connection(kind: int) -> None:
+    """HELLO-8."""
+    async with node(node_id="a") as a, peer_of(a) as peer:
+        peer.say(kind, "other", {})
+        assert await peer.refused() == "IDENTITY_CHANGED"

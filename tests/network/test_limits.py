@@ -1,0 +1,99 @@
+"""Every limit of `spec/protocol.toml` that the cluster layer enforces: at the limit, and just above.
+
+The others have their tests elsewhere: pending_hellos_max in `test_hello`, peers_max in `test_address_book`,
+depth_max in `test_refused_asks`, batches and chunks in `test_address` and `test_restarts`, hello_* and ping_*
+in the conformance cases D-34, D-35, D-42 and D-43.
+"""
+
+from __future__ import annotations
+
+import msgpack
+import pytest
+
+from casty import ActorNotFoundError, MessageTooLargeError
+from casty.base import _protocol as p
+from casty.network import address_book as book
+from casty.network import connection as connection
+from casty.network import mesh as mesh
+from casty.raft.options import Options
+from casty.raft.types import NodeId
+from casty.wire.frames import encode_frame
+from tests.cluster.actors import Echo
+from tests.cluster.harness import client, pair
+from tests.support.peers import frame, peer_of
+
+
+def test_the_limits_of_the_code_are_those_of_the_specification() -> None:
+    """protocol.toml: the constants of the code have other names."""
+    assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
+    assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
+    assert p.PENDING_HELLOS_MAX == mesh.PENDING_MAX
+    assert p.PING_IDLE_SECONDS == mesh.PING_SECONDS
+    assert p.PING_DEAD_SECONDS == mesh.DEAD_SECONDS
+    assert p.PEERS_MAX == book.PEERS_MAX
+    assert Options(expected_size=1).stalled_ms_max == p.STALLED_DISK_SECONDS * 1000
+
+
+LIMIT = 64 << 10
+
+
+async def test_a_frame_of_the_limit_is_accepted_and_one_byte_more_is_not() -> None:
+    """FRAME-4, frame_bytes_max: header and name included; recognised from the header alone."""
+    async with client(node_id="a", max_frame_size=LIMIT) as a:
+        await a.spawn(Echo, name="echo")
+        async with peer_of(a) as speaker:
+            empty = len(frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(60_000)})) - 60_000
+            largest = frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(LIMIT - empty)})
+            assert len(largest) == LIMIT
+            speaker.send(largest)
+            assert len((await speaker.answer(1)).payload["value"]) == LIMIT - empty
+            header = encode_frame(p.ASK_REQ, "echo", b"")[:-4] + (LIMIT - 11 + 1).to_bytes(4, "big")
+            speaker.send(header)
+            assert await speaker.refused() == "FRAME_TOO_LARGE"
+
+
+async def test_a_message_of_the_limit_leaves_and_one_byte_more_does_not() -> None:
+    """frame_bytes_max at the sender: MessageTooLargeError, and nothing is sent."""
+    async with pair(max_frame_size=LIMIT) as (a, b):
+        await a.spawn(Echo, name="echo")
+        ref = b.ref("a", "echo")
+        with pytest.raises(MessageTooLargeError) as refused:
+            await ref.ask(bytes(LIMIT - 8))
+        over = int(str(refused.value).split(" of ")[1].split(" bytes")[0].replace(",", "")) - LIMIT + 8
+        assert len(await ref.ask(bytes(LIMIT - over))) == LIMIT - over
+        with pytest.raises(MessageTooLargeError, match="65,537 bytes; the limit is 65,536"):
+            await ref.ask(bytes(LIMIT - over + 1))
+
+
+async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() -> None:
+    """MSG-11, name_bytes_max: names have at most 255 bytes; a longer one names no actor (conformance F-08)."""
+    async with pair() as (a, b):
+        longest = "é" * 127 + "x"
+        await a.spawn(Echo, name=longest)
+        assert await (await b.lookup(longest)).ask(1) == 1
+        with pytest.raises(ValueError, match="256 bytes"):
+            await a.spawn(Echo, name=longest + "x")
+        with pytest.raises(ValueError, match="256 bytes"):
+            b.ref("a", longest + "x")
+        # Refs that another implementation has sent:
+        with pytest.raises(ActorNotFoundError):
+            await b._parts.remote.ref(NodeId("a"), "x" * 65_535).ask(1)
+        with pytest.raises(MessageTooLargeError):
+            await b._parts.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
+        assert await b.ref("a", longest).ask(2) == 2
+
+
+@pytest.mark.parametrize("number", [p.NUMBER_MAX, (1 << 64) - 1])
+async def test_numbers_have_their_maximum(number: int) -> None:
+    """PAYLOAD-3, number_max: a timeout is a u63, an id a u64."""
+    async with client(node_id="a") as a:
+        await a.spawn(Echo, name="echo")
+        async with peer_of(a) as speaker:
+            assert (await speaker.ask("echo", 1, (1 << 64) - 1))["id"] == (1 << 64) - 1
+            speaker.say(p.ASK_REQ, "echo", {"id": 1, "timeout_ms": number, "message": number})
+            if number == p.NUMBER_MAX:
+                assert (await speaker.answer(1)).payload["value"] == number
+            else:
+                assert await speaker.error() == ("BAD_PAYLOAD", "PAYLOAD-3")
+            speaker.send(encode_frame(p.PING, "", msgpack.packb({"id": 1 << 63, "pong": False})))
+            assert (await speaker.next()).payload == {"id": 1 << 63, "pong": True}

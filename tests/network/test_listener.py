@@ -1,0 +1,192 @@
+"""`Listener`: how it accepts connections, and its errors when it cannot."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import resource
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from casty.network import listener as listener_module
+from casty.network.address import Address
+from casty.network.connection import Connection
+from casty.network.listener import Listener
+from casty.network.mesh import PENDING_MAX
+from tests.cluster.harness import client, until, within
+from tests.network.test_tls import authority
+from tests.support.peers import peer_of
+
+pytestmark = pytest.mark.event_loops
+
+
+@contextlib.asynccontextmanager
+async def dialled_by(address: tuple[str, int], count: int) -> AsyncIterator[list[asyncio.StreamReader]]:
+    """So many connections that say nothing."""
+    pairs = [await asyncio.open_connection(*address) for _ in range(count)]
+    try:
+        yield [reader for reader, _ in pairs]
+    finally:
+        for _, writer in pairs:
+            writer.close()
+
+
+async def test_a_name_with_two_addresses_has_one_port() -> None:
+    """Other nodes may use either address."""
+    async with client(node_id="a", host="localhost") as a:
+        assert a.listen.host == "localhost"
+        places = {
+            str(place[4][0])
+            for place in socket.getaddrinfo("localhost", a.listen.port, type=socket.SOCK_STREAM)
+        }
+        reached = 0
+        for place in places:
+            with contextlib.suppress(OSError):  # IPv6 may be off, though the name knows of it
+                _, writer = await asyncio.open_connection(place, a.listen.port)
+                writer.close()
+                reached += 1
+        assert a._parts.mesh.listener is not None
+        assert reached == len(a._parts.mesh.listener._sockets) > 0
+
+
+@pytest.mark.parametrize("left", [0, 1, 2], ids=["none", "IPv4", "both"])
+async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One of the host's addresses must belong to this machine."""
+    places = ["127.0.0.1", "127.0.0.2"][:left] + ["203.0.113.1", "203.0.113.2"][left:]
+    found = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (place, 0)) for place in places]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
+    if left == 0:
+        with pytest.raises(
+            OSError, match=r"cannot listen on 203\.0\.113\.2:0: cannot assign requested address"
+        ):
+            await client(node_id="a").serve()
+        return
+    async with client(node_id="a") as a:
+        for place in places[:left]:
+            _, writer = await asyncio.open_connection(place, a.listen.port)
+            writer.close()
+
+
+async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
+    """Both may bind the port before either listens."""
+    one, two = (
+        Listener(_no_connection, lambda: True, tls=None, tls_seconds=1, note=lambda about, text: None)
+        for _ in range(2)
+    )
+    address = await one.listen(Address("127.0.0.1", 0))
+    await two.listen(address)
+    one.start()
+    with pytest.raises(OSError, match=f"cannot listen on {address}: address already in use"):
+        two.start()
+    for each in (one, two):
+        await each.close()
+        await each.close()
+
+
+def _no_connection() -> Connection:
+    raise AssertionError("no client connects")
+
+
+async def test_both_ends_of_a_connection_send_small_frames_at_once() -> None:
+    """PEER-10: an answer does not wait for the acknowledgement of the one before it."""
+    async with client(node_id="a") as a, client(a, node_id="b") as b:
+        await until(lambda: a._parts.mesh.routes.all() and b._parts.mesh.routes.all())
+        for connection in (*a._parts.mesh.routes.all(), *b._parts.mesh.routes.all()):
+            assert connection._transport is not None
+            end = connection._transport.get_extra_info("socket")
+            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), connection
+
+
+async def test_an_invalid_host_name_is_refused() -> None:
+    """The error also has the port."""
+    with pytest.raises(OSError, match=r"cannot listen on a{70}:0: invalid host name: "):
+        await client(node_id="a", host="a" * 70).serve()
+
+
+async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
+    """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
+    async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
+        assert a._parts.mesh.listener is not None
+        async with dialled_by(a.listen, PENDING_MAX):
+            await until(lambda: a._parts.mesh.listener and len(a._parts.mesh.listener.arriving) == PENDING_MAX)
+            async with dialled_by(a.listen, 3) as too_many:
+                for reader in too_many:
+                    assert await within(reader.read()) == b""
+            assert len(a._parts.mesh.listener.arriving) == PENDING_MAX
+        await until(lambda: a._parts.mesh.listener and not a._parts.mesh.listener.arriving)
+        assert not a._parts.mesh.routes.all()
+
+
+async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> None:
+    """Rule 24: no task and no socket is left."""
+    for tls in (None, authority(tmp_path).issue("a")):
+        async with client(node_id="a", tls=tls) as a:
+            pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
+            assert a._parts.mesh.listener is not None
+            await until(
+                lambda: (
+                    a._parts.mesh.listener and (a._parts.mesh.listener.arriving or a._parts.mesh.routes.pending)
+                )
+            )
+            await within(a.shutdown())
+            for reader, writer in pairs:
+                with contextlib.suppress(ConnectionError):
+                    assert await within(reader.read()) == b""
+                writer.close()
+            assert not a._parts.mesh.listener.arriving
+        assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
+
+
+async def test_without_descriptors_the_listener_logs_one_line_and_pauses(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """However often accept() fails. Afterwards the waiting connections are accepted."""
+    monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)
+    plain = socket.socket.accept
+    failures = 0
+
+    def accept(listening: socket.socket) -> tuple[socket.socket, object]:
+        nonlocal failures
+        if failures < 5:
+            failures += 1
+            raise OSError(errno.EMFILE, "Too many open files")
+        return plain(listening)
+
+    async with client(node_id="a") as a:
+        monkeypatch.setattr(socket.socket, "accept", accept)
+        async with peer_of(a) as peer:
+            assert await peer.ask("nobody", 1)
+    assert failures == 5
+    assert caplog.text.count("this node accepts nothing for now: [Errno 24] Too many open files") == 1
+
+
+@pytest.mark.parametrize(
+    ("limit", "most"),
+    [(resource.RLIM_INFINITY, float("inf")), (64, 48), (1024, 896), (1 << 20, 917504)],
+)
+def test_connections_leave_an_eighth_of_the_descriptors(
+    limit: int, most: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """And at least 16, for the log, snapshots and directories."""
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
+    assert listener_module._descriptors_for_connections() == most
+
+
+async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A closed socket accepts nothing."""
+    monkeypatch.setattr(listener_module, "RETRY_SECONDS", 0.01)
+
+    def accept(listening: socket.socket) -> tuple[socket.socket, object]:
+        raise OSError(errno.ENFILE, "Too many open files in system")
+
+    async with client(node_id="a") as a:
+        monkeypatch.setattr(socket.socket, "accept", accept)
+        async with dialled_by(a.listen, 1):
+            assert a._parts.mesh.listener is not None
+            await until(lambda: a._parts.mesh.listener and a._parts.mesh.listener._retries)
+            await a.shutdown()
+            await asyncio.sleep(0.03)

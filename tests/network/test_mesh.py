@@ -1,0 +1,156 @@
+"""The mesh: every node connects to every other, also after failures."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import threading
+from typing import Any
+
+import pytest
+
+from casty.network.address import Address
+from tests.cluster.actors import Echo
+from tests.cluster.harness import client, free_port, meshed, until, within
+from tests.support import logged
+from tests.support.peers import Listener, peer_of
+
+
+async def test_one_seed_is_enough_for_a_full_mesh() -> None:
+    """PEER-1, PEER-2 (conformance D-08): a full mesh from one seed."""
+    async with (
+        client(node_id="a") as a,
+        client(a, node_id="b") as b,
+        client(b, node_id="c") as c,
+        client(a, node_id="d") as d,
+    ):
+        await meshed(a, b, c, d)
+        assert dict(a.peers) == {"b": b.listen, "c": c.listen, "d": d.listen}
+        assert set(d.peers) == {"a", "b", "c"}
+
+
+async def test_slow_dns_lookups_do_not_use_the_threads_of_the_loop(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """PEER-5: a process waits for those threads when it ends."""
+    found, answer = socket.getaddrinfo, threading.Event()
+
+    def slow(host: str, *args: Any, **kwargs: Any) -> Any:
+        if host.endswith(".invalid"):
+            answer.wait(20.0)
+        return found(host, *args, **kwargs)
+
+    monkeypatch.setattr(socket, "getaddrinfo", slow)
+    try:
+        async with client(*(f"n{number}.invalid:1" for number in range(40)), node_id="a") as a:
+            async with client(a, f"localhost:{a.listen.port}", node_id="b") as b:
+                await meshed(a, b)
+            assert await within(asyncio.to_thread(str, 1)) == "1"
+            assert not answer.is_set()
+    finally:
+        answer.set()
+
+
+async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
+    """PEER-4: its own hello has the new address."""
+    async with client(node_id="b") as b:
+        boots: list[bytes] = []
+        ports: list[int] = []
+        for _ in range(2):
+            async with client(b, node_id="a") as a:
+                await meshed(a, b)
+                boots.append(a._parts.node.identity.boot_id)
+                ports.append(b.peers[a._parts.node.identity.node_id].port)
+                assert ports[-1] == a.listen.port
+            await until(lambda: not b.peers)
+        assert boots[0] != boots[1]
+
+
+async def test_a_lost_connection_is_replaced() -> None:
+    """PEER-2."""
+    async with client(node_id="a") as a, client(a, node_id="b") as b:
+        await meshed(a, b)
+        for connection in a._parts.mesh.routes.all():
+            connection.abort()
+        await until(lambda: not a._parts.mesh.routes.dialled)
+        await meshed(a, b)
+
+
+def said_of_itself(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """The log lines of a node that has dialled itself. This is normal, because all nodes may have the same
+    seeds."""
+    assert not logged(caplog)
+    return [said for record in caplog.records if "own address" in (said := record.getMessage())]
+
+
+async def test_a_node_ignores_its_own_address_among_the_seeds(caplog: pytest.LogCaptureFixture) -> None:
+    """PEER-3: also an alias, which only the hello reveals."""
+    caplog.set_level(logging.INFO)
+    port = free_port()
+    async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="a", port=port) as a:  # noqa: SIM117 (reads in the order it happens)
+        async with client(a, node_id="b") as b:
+            await meshed(a, b)
+            await until(lambda: Address("localhost", port) in a._parts.mesh.address_book._own)
+            assert set(a.peers) == {"b"}
+            assert not [dial for dial in a._parts.mesh.address_book._wanted() if dial.address.port == port]
+    assert said_of_itself(caplog) == [f"localhost:{port} is this node's own address"]
+
+
+async def test_a_node_recognises_itself_behind_a_forwarded_port(caplog: pytest.LogCaptureFixture) -> None:
+    """PEER-3: the ends of the connection differ, but the node knows its own hello."""
+    caplog.set_level(logging.INFO)
+    async with Listener() as forwarder, client(forwarder.address, node_id="a") as a:
+        outside = await forwarder.next()
+        reader, writer = await asyncio.open_connection(*a.listen)
+        writer.write(await outside.reader.read(1 << 16))
+        outside.send(await reader.read(1 << 16))
+        await until(lambda: Address("127.0.0.1", forwarder.port) in a._parts.mesh.address_book._own)
+        assert a._parts.mesh.address_book.next_due() is None
+        writer.close()
+    assert said_of_itself(caplog) == [f"{forwarder.address} is this node's own address"]
+
+
+async def test_two_names_for_one_node_give_one_connection() -> None:
+    """PEER-7: the newer connection of a lane stays; neither is dialled again."""
+    async with client(node_id="a") as a:
+        port = a.listen.port
+        async with client(f"127.0.0.1:{port}", f"localhost:{port}", node_id="b") as b:
+            await meshed(a, b)
+            await until(lambda: all(who == "a" for who in b._parts.mesh.address_book._seeds.values()))
+            await until(lambda: b._parts.mesh.address_book.next_due() is None)
+            await a.spawn(Echo, name="echo")
+            assert await b.ref("a", "echo").ask(1) == 1
+            assert len(b._parts.mesh.routes.dialled) == 1
+            await until(lambda: len(a._parts.mesh.routes.accepted) == 1)
+
+
+@pytest.mark.needs("ipv6")
+async def test_ipv6_addresses_go_in_brackets() -> None:
+    """PEER-4."""
+    async with client(host="[::1]", node_id="a") as a, client(f"[::1]:{a.listen.port}", host="::1") as b:
+        assert b.node_id == f"::1:{b.listen.port}"
+        await meshed(a, b)
+        assert str(b.peers[a._parts.node.identity.node_id]) == f"[::1]:{a.listen.port}"
+
+
+async def test_a_wildcard_host_is_dialled_where_its_connection_came_from() -> None:
+    """PEER-4; rule 61: the default node id is not 0.0.0.0, because three such nodes would have one id."""
+    async with client(node_id="a") as a, client(a, host="0.0.0.0") as b, client(a, host="") as c:
+        await meshed(a, b, c)
+        assert a.peers[b._parts.node.identity.node_id] == Address("127.0.0.1", b.listen.port)
+        assert "0.0.0.0" not in b._parts.node.identity.node_id
+        assert b._parts.node.identity.node_id.endswith(f":{b.listen.port}")
+        assert b._parts.node.identity.node_id != c._parts.node.identity.node_id
+
+
+async def test_other_nodes_dial_the_advertised_address() -> None:
+    """LAUNCH-3, PEER-4 (conformance D-01)."""
+    async with Listener() as listener, client(advertise=listener.address) as a:
+        assert a.node_id == listener.address
+        async with client(a, node_id="b") as b:
+            await until(lambda: dict(b._parts.mesh.address_book.known()))
+            assert dict(b._parts.mesh.address_book.known()) == {a.node_id: Address("127.0.0.1", listener.port)}
+        async with peer_of(a, greet=False) as peer:
+            hello = await peer.greet()
+            assert hello.payload["address"] == listener.address

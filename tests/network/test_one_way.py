@@ -1,0 +1,216 @@
+"""Pairs of nodes in which only one can dial the other, for example because of a firewall."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import ActorNotFoundError, CommitUncertainError, DistributedActorSystem
+from casty.base import _protocol as p
+from casty.raft.types import NodeId
+from tests.cluster.actors import Echo, Keeper, spawned
+from tests.cluster.harness import (
+    accepted,
+    append,
+    client,
+    cluster,
+    dialled,
+    durable,
+    free_port,
+    leader_of,
+    node,
+    until,
+    within,
+)
+from tests.network.test_dialling import dropping
+from tests.support.peers import Listener, Peer, frame, peer_of
+
+
+def nowhere() -> str:
+    """An address without a listener."""
+    return f"127.0.0.1:{free_port()}"
+
+
+@contextlib.asynccontextmanager
+async def one_way() -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
+    """Node b has dialled a, which cannot dial b."""
+    async with client(node_id="a") as a, client(a, node_id="b", advertise=nowhere()) as b:
+        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
+        yield a, b
+
+
+async def test_a_node_that_cannot_dial_the_others_can_lead(tmp_path: Path) -> None:
+    """PEER-13: n1 has an entry that n2 lacks, so only n1 can lead; and only n2 can dial."""
+    async with cluster(2, each=durable(tmp_path)) as (n1, n2):
+        leader = await append([n1, n2], "both")
+        other = n2 if leader is n1 else n1
+        await other.shutdown()
+        with pytest.raises(CommitUncertainError):
+            await leader.append_command("one", timeout=0.05)
+        await until(
+            lambda: (
+                leader._parts.raft_host.raft is not None
+                and leader._parts.raft_host.raft.status().durable_index > leader.commit_index
+            )
+        )
+        names = str(leader.node_id), str(other.node_id)
+    async with node(size=2, node_id=names[0], persistence_dir=tmp_path / names[0]) as first:
+        where: dict[str, Any] = {"advertise": nowhere(), "persistence_dir": tmp_path / names[1]}
+        async with node(first, size=2, node_id=names[1], **where) as second:
+            assert await leader_of([first, second]) is first
+            await within(second.wait_ready())
+            await append([first, second], "again")
+
+
+async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialled() -> None:
+    """PEER-13."""
+    async with one_way() as (a, b):
+        await b.spawn(Echo, name="echo")
+        assert await a.ref("b", "echo").ask(1) == 1
+        assert await (await a.lookup("echo")).ask(2) == 2
+        with pytest.raises(ActorNotFoundError, match="here or on b"):
+            await a.lookup("nobody", timeout=0.05)
+
+
+async def test_an_open_lookup_asks_a_new_node_that_cannot_be_dialled() -> None:
+    """PEER-13."""
+    async with client(node_id="a") as a:
+        searching = asyncio.create_task(a.lookup("echo", timeout=None))
+        async with client(a, node_id="b", advertise=nowhere()) as b:
+            await b.spawn(Echo, name="echo")
+            assert await (await within(searching)).ask(1) == 1
+
+
+async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_all() -> None:
+    """PEER-13, MSG-2: frames stay on the connection that b dialled while it is open."""
+    port = free_port()
+    async with client(node_id="a") as a, client(a, node_id="b", advertise=f"127.0.0.1:{port}") as b:
+        await until(lambda: (NodeId("b"), "actor") in a._parts.mesh.routes.reverse)
+        keeper = await spawned(b, Keeper(), "keeper")
+
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            there, back = await asyncio.open_connection(*b.listen)
+            await asyncio.gather(pipe(reader, back), pipe(there, writer))
+
+        async with await asyncio.start_server(forward, "127.0.0.1", port):
+            ref, sent = a.ref("b", "keeper"), 0
+            while ("b", "actor") not in a._parts.mesh.routes.dialled or sent < 100:
+                await ref.send(sent)
+                sent += 1
+                await asyncio.sleep(0)
+            for _ in range(100):
+                await ref.send(sent)
+                sent += 1
+            assert await keeper.until(sent) == list(range(sent))
+            assert a._parts.mesh.routes.to(NodeId("b"), "actor") is accepted(a, "b")
+            await b.shutdown()
+
+
+async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with contextlib.suppress(ConnectionError):
+        while data := await reader.read(1 << 16):
+            writer.write(data)
+    writer.close()
+
+
+@pytest.mark.needs("loopback")
+async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -> None:
+    """PEER-13: after a second, although the attempt to dial still runs."""
+    port = free_port()
+    async with client(node_id="a") as a:
+        with dropping("127.0.0.1", port):
+            async with peer_of(a, address=f"127.0.0.1:{port}") as peer:
+                asking = asyncio.create_task(a.ref("peer", "x").ask(1, timeout=None))
+                asked = await peer.next()
+                assert (asked.type, asked.name) == (p.ASK_REQ, "x")
+                peer.say(p.ASK_RES, "", {"id": asked.payload["id"], "value": 5})
+                assert await within(asking) == 5
+
+
+@pytest.mark.needs("loopback")
+async def test_the_time_to_dial_begins_again_with_each_connection() -> None:
+    """PEER-13: the timer of a connection that has ended says nothing about a later one."""
+    port = free_port()
+    async with client(node_id="a") as a:
+        with dropping("127.0.0.1", port):
+            routes = a._parts.mesh.routes
+            async with peer_of(a, address=f"127.0.0.1:{port}"):
+                await until(lambda: routes.accepted)
+                older = routes.dial_limits[NodeId("peer")]
+            await until(lambda: not routes.accepted)
+            async with peer_of(a, address=f"127.0.0.1:{port}"):
+                await until(lambda: routes.accepted)
+                assert older.cancelled()
+                assert not routes.reverse
+                await until(lambda: routes.reverse)
+
+
+async def test_raft_changes_over_as_soon_as_the_node_can_be_dialled() -> None:
+    """PEER-13, LEADER-7: the core begins anew on the new connection. Actors stay with the one that is open."""
+    async with node(size=2, node_id="a") as a, Listener() as listener:
+        hello: dict[str, Any] = {"member": True, "expected_size": 2, "store_id": listener.store_id}
+        routes, peer = a._parts.mesh.routes, NodeId("peer")
+        async with peer_of(a, boot_id=listener.boot_id, lane="all", address=nowhere(), **hello):
+            await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.reverse))
+            more = {"lane": "raft", "address": listener.address, **hello}
+            async with peer_of(a, boot_id=listener.boot_id, **more):
+                for _ in range(2):  # one for each lane
+                    await listener.greeted(**hello)
+                await until(lambda: {(peer, "raft"), (peer, "actor")} <= set(routes.dialled))
+                assert routes.to(peer, "raft") is routes.dialled[peer, "raft"]
+                assert routes.to(peer, "actor") is routes.reverse[peer, "actor"]
+
+
+async def test_a_newer_connection_replaces_the_one_in_use() -> None:
+    """PEER-13, PEER-7."""
+    async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
+        await until(lambda: (NodeId("peer"), "actor") in a._parts.mesh.routes.reverse)
+        async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
+            await a.ref("peer", "x").send(7)
+            said = await newer.next()
+            assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
+        await until(lambda: not a._parts.mesh.routes.reverse)
+
+
+async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
+    """PEER-13, MSG-10: only the accepting node may wait, so they never wait for each other."""
+    async with client(node_id="a") as a, Listener() as listener:
+        keeper = await spawned(a, Keeper(), "keeper")
+        async with peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address):
+            peer = await listener.greeted()
+            peer.stop_reading()
+            sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
+            await until(lambda: dialled(a, "peer").out.is_paused)
+            peer.say(p.ACTOR_MSG, "keeper", 7)
+            assert await keeper.until(1) == [7]
+            peer.read_again()
+            await within(sending)
+
+
+async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None:
+    """PEER-13, PEER-7: a minimal node dials only one connection."""
+    hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": nowhere()}
+    async with node(size=2, node_id="a") as a, peer_of(a, **hello) as peer:
+        request = await of_type(peer, p.PRE_VOTE_REQUEST)
+        peer.send(frame(p.PRE_VOTE_RESPONSE, "peer", answer(request)))
+        await of_type(peer, p.VOTE_REQUEST)
+        await a.ref("peer", "x").send(7)
+        assert await of_type(peer, p.ACTOR_MSG) == 7
+
+
+async def of_type(peer: Peer, kind: int) -> Any:
+    """The payload of the next frame of that type; others are read over."""
+    while (said := await peer.next()).type != kind:
+        pass
+    return said.payload
+
+
+def answer(request: dict[str, int]) -> dict[str, object]:
+    """The grant of a pre-vote."""
+    fields = {"term": request["term"], "request_term": request["term"], "seq": request["seq"]}
+    return {**fields, "vote_granted": True}

@@ -1,0 +1,94 @@
+"""`random_seed`: which random numbers repeat, and which never do."""
+
+from __future__ import annotations
+
+import os
+import signal
+from random import Random
+
+import pytest
+
+from casty import DistributedActorSystem
+from casty.cli.arguments import parse
+from casty.cli.node import run as launch
+from casty.network import address_book as book
+from casty.network.options import random_from
+from tests.cluster.harness import Recorder, node, until
+from tests.support.peers import Listener
+
+
+def draws(rng: Random) -> list[int]:
+    return [rng.randint(1000, 2000) for _ in range(20)]
+
+
+def test_a_seed_repeats_the_numbers_of_one_node_and_one_purpose() -> None:
+    """spec/launch.md: one seed for a whole cluster must not make its nodes campaign in step."""
+    first = draws(random_from(7, "n1", "elections"))
+    assert draws(random_from(7, "n1", "elections")) == first
+    others = [
+        random_from(8, "n1", "elections"),
+        random_from(7, "n2", "elections"),
+        random_from(7, "n1", "attempts"),
+    ]
+    assert all(draws(other) != first for other in [*others, random_from(None, "n1", "elections")])
+
+
+def test_identities_never_repeat() -> None:
+    """FORM-1, FORM-6: two clusters with the same seed are still different."""
+    assert random_from(7, "n1", "elections").randbytes(16) != random_from(7, "n1", "elections").randbytes(16)
+
+
+async def test_a_cluster_id_never_repeats_for_any_seed() -> None:
+    """FORM-6."""
+
+    async def cluster_id() -> bytes:
+        async with node(size=1, node_id="n1", random_seed=7) as alone:
+            Recorder(alone)
+            await alone.wait_ready()
+            assert alone._parts.raft_host.raft is not None
+            assert alone._parts.raft_host.raft.configuration is not None
+            return alone._parts.raft_host.raft.configuration.cluster_id
+
+    assert await cluster_id() != await cluster_id()
+
+
+class Tamed:
+    """Notes when a node that has just started means to campaign, and ends it."""
+
+    def __init__(self) -> None:
+        self.timeout_ = 0.0
+
+    async def prepare(self, system: DistributedActorSystem) -> None:
+        assert system._parts.raft_host.raft is not None
+        assert system._parts.raft_host.raft.deadline is not None
+        self.timeout_ = system._parts.raft_host.raft.deadline - system._parts.node.loop.time() * 1000
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@pytest.mark.parametrize("given", ["--seed", "CF_SEED"])
+def test_election_timeouts_depend_on_the_seed(given: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """LAUNCH-1, ELECT-1: given by the command line or by the environment."""
+    arguments = ["node", "--node-id", "n1", "--size", "1", "--election-ms", "1000000", "--log-level", "error"]
+    if given == "--seed":
+        arguments += ["--seed", "7"]
+    else:
+        monkeypatch.setenv(given, "7")
+    tamed = Tamed()
+    assert launch.run_node(parse(arguments), tamed.prepare) == 0
+    drawn = random_from(7, "n1", "elections").randint(1_000_000, 2_000_000)
+    assert drawn - 20_000 < tamed.timeout_ <= drawn
+
+
+async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PEER-2: the jitter, so that a run can be repeated."""
+    monkeypatch.setattr(book, "BACKOFF_MIN", 1_000_000)
+    monkeypatch.setattr(book, "BACKOFF_MAX", 1_000_000)
+    async with Listener() as absent:
+        await absent.deafen()
+        async with node(absent.address, node_id="n1", random_seed=7) as alone:
+            await until(
+                lambda: (alone._parts.mesh.address_book.next_due() or 0) > alone._parts.node.loop.time() + 1000
+            )
+            waits = (alone._parts.mesh.address_book.next_due() or 0) - alone._parts.node.loop.time()
+    drawn = 1_000_000 * random_from(7, "n1", "attempts").uniform(0.5, 1.0)
+    assert drawn - 20 < waits <= drawn

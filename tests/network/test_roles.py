@@ -1,0 +1,333 @@
+"""Roles: what a certificate allows, on real sockets (HELLO-14 to HELLO-16)."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+
+import casty
+from casty import TLS, Actor, Context, DistributedActorSystem, NotPermittedError
+from casty.base import _protocol as p
+from casty.cluster.admin import status
+from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPERATIONS
+from casty.network.tls import Certificates
+from casty.network.x509 import Caller, read_pem
+from casty.raft.types import ClusterId, NodeId
+from casty.wire.messages import Peers
+from tests.client.actors import setup
+from tests.cluster.actors import Echo
+from tests.cluster.harness import CLUSTER, client, meshed, node, until, within
+from tests.network.test_tls import DAY, NOW, Authority, authority
+from tests.network.test_tls import replace as renew
+from tests.support import ROOT, logged, syntax_tree
+from tests.support.peers import Peer, frame, peer_of
+
+SERVICES = {
+    "$actors": ("cluster/remote/service.py", "ActorService"),
+    "$cluster": ("cluster/services/admin.py", ""),
+    "$log": ("cluster/services/log_service.py", "LogService"),
+    "$raft": ("cli/node/services.py", "Introspection"),
+    "$replicas": ("cluster/replicas/service.py", "ReplicaService"),
+}
+ADMINISTRATIVE = {
+    "$actors": ("spawn",),
+    "$cluster": ("change", "transfer", "snapshot"),
+    "$raft": ("log", "digest", "snapshot"),
+    "$replicas": ("show", "outbox", "retry", "drop"),
+}
+CALLS = [(actor, op) for actor, ops in ADMINISTRATIVE.items() for op in ops]
+RAFT = [kind for kind, name in p.TYPE_NAMES.items() if any(w in name for w in ("VOTE", "APP", "SNAP", "NOW"))]
+
+
+def context(tls: TLS) -> ssl.SSLContext:
+    return tls.client_context()
+
+
+@asynccontextmanager
+async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActorSystem]:
+    member = node(size=1, node_id="n1", tls=replace(ca.issue("n1"), **options))
+    setup(member)
+    async with member:
+        await member.wait_ready()
+        yield member
+
+
+def tick(system: DistributedActorSystem) -> None:
+    system._parts.node.tick()
+
+
+def test_the_table_has_every_frame_and_every_operation() -> None:
+    """A new one needs a decision. Until then it is for members only."""
+    assert FRAMES.keys() == p.TYPE_NAMES.keys()
+    for actor, (path, name) in SERVICES.items():
+        tree = syntax_tree(ROOT / "casty" / path)
+        part = next((each for each in tree.body if isinstance(each, ast.ClassDef) and each.name == name), tree)
+        ops = {
+            found.value
+            for pattern in ast.walk(part)
+            if isinstance(pattern, ast.MatchMapping)
+            for key, value in zip(pattern.keys, pattern.patterns, strict=True)
+            if ast.unparse(key) == "'op'"
+            for found in ast.walk(value)
+            if isinstance(found, ast.Constant)
+        }
+        assert ops == OPERATIONS[actor].keys(), actor
+    assert SERVICES.keys() == OPERATIONS.keys()
+    assert set(CALLS) == {(a, op) for a, ops in OPERATIONS.items() for op in ops if ops[op] is ADMINISTRATOR}
+    assert len(RAFT) == 9
+
+
+@pytest.mark.event_loops
+@pytest.mark.parametrize("role", ["client", ""])
+async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
+    role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """HELLO-15: as an ask, as a message and through the relay. None of it reaches an actor or the core."""
+    ca = authority(tmp_path)
+    async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role=role))) as peer:
+        assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
+        reached: list[object] = []
+        for kind in (*RAFT, p.RESPONSES, p.ASK_REQ, p.ACTOR_MSG):
+            monkeypatch.setitem(n1._parts.mesh.handlers, kind, lambda _, message: reached.append(message))
+        messages: list[tuple[str, object]] = [(actor, {"op": op}) for actor, op in CALLS]
+        messages += [("$actors", {"op": "relay", "actor": actor}) for actor in (*OPERATIONS, "$new", None)]
+        messages += [("$log", {"op": "execute", "machine": name}) for name in ("$results", "$recovered", 1)]
+        messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group", "deliver")]
+        messages += [("$cluster", {"op": "new"}), ("$cluster", {"op": []}), ("$log", 1), ("$new", {"op": "a"})]
+        for actor, message in messages:
+            answer = await peer.ask(actor, message)
+            assert answer["code"] == "NOT_PERMITTED", (actor, message)
+            assert f"'web' has {'the role client' if role else 'no role'}: make one with" in answer["text"]
+            peer.say(p.ACTOR_MSG, actor, message)
+            assert await peer.error() == ("FRAME_NOT_PERMITTED", "HELLO-15")
+        for kind in (*RAFT, p.RESPONSES):
+            peer.say(kind, "peer", {"term": 9})
+            assert await peer.error() == ("FRAME_NOT_PERMITTED", "HELLO-15")
+        assert reached == []
+        assert n1._parts.node.refused == {"role": 2 * len(messages) + len(RAFT) + 1}
+
+
+async def test_a_client_reports_no_clock_disk_or_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca, heard = authority(tmp_path), list[Peers]()
+    async with leader(ca) as n1, peer_of(n1, "web", tls=context(ca.issue("web", role="client"))) as peer:
+        monkeypatch.setitem(n1._parts.mesh.handlers, p.PEER_LIST, lambda _, message: heard.append(message))
+        claims = Peers(NodeId("web"), (), 1, ClusterId(bytes(16)), clock=1, impaired=True, room=0, leaving=True)
+        peer.send(n1._parts.node.wire.encode(claims))
+        await until(lambda: any(each.leaving for each in heard))
+    assert heard[-1] == Peers(NodeId("web"), (), leaving=True)
+
+
+def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> None:
+    folder = ROOT / "conformance" / "certificates"
+    own, signer = (read_pem((folder / f"{name}.pem").read_bytes())[0] for name in ("client", "expired"))
+    assert (Caller.of([signer]).role, Caller.of([own, signer]).role) == (MEMBER, CLIENT)
+    assert Caller.of([own, signer]).expires == signer.expires < own.expires
+
+
+async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
+    """Its batches reach no state machine of Casty's own, and its relay no service."""
+    ca = authority(tmp_path)
+    web = ca.issue("web", role="client")
+    async with leader(ca) as n1:
+        await n1.spawn(Echo, name="echo")
+        async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
+            assert await light.execute(1, to="total") == 1
+            assert await light.ref("echo", Echo).ask(7) == 7
+        async with peer_of(n1, tls=context(web), light=True) as peer:
+            assert (await peer.ask("$actors", {"op": "relay", "actor": "$cluster"}))["code"] == "NOT_PERMITTED"
+            peer.say(p.REQUESTS, "", {"requests": msgpack.packb([[1, None, "$results", 1, 9, 9, 0, b"\xc0"]])})
+            while (said := await peer.next()).type != p.RESPONSES:
+                pass
+            [(_, _, code, text)] = msgpack.unpackb(said.payload["responses"])
+            assert (code, b"'$results' needs the role member" in text) == ("invalid", True)
+
+
+class Replier(Actor[Any]):
+    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+        ctx.reply(await msg[0].ask(msg[1]))
+
+
+async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """A client node works, and gets an error for the rest. The log names each caller."""
+    caplog.set_level("INFO")
+    ca = authority(tmp_path)
+    ops = ca.issue("ops", role="administrator")
+    async with (
+        leader(ca, check_node_id=True) as n1,
+        client(n1, node_id="web", tls=ca.issue("web", role="client")) as web,
+        client(n1, node_id="ops:1", tls=ops) as first,
+        client(n1, node_id="ops:2", tls=ops) as second,
+    ):
+        n1.register_actor(Echo)
+        await n1.spawn(Replier, name="replier")
+        assert await web.execute(2, to="total") == 2
+        for call in (web.transfer_leadership(), web.spawn_on("n1", Echo)):
+            with pytest.raises(NotPermittedError, match="needs the role administrator"):
+                await call
+        with pytest.raises(casty.ActorFailedError, match="no actor @cluster"):
+            await web.ref("n1", "replier").ask([web.ref("n1", "$cluster"), {"op": "snapshot"}])
+        await web.spawn(Echo, name="$cluster")
+        with pytest.raises(casty.ActorNotFoundError, match="which is no member"):
+            await n1.ref("web", "$cluster").ask({"op": "status"})
+        for each in (first, second):
+            await until(lambda: "n1" in each.peers)  # noqa: B023
+            await each.spawn_on("n1", Echo)
+        with pytest.raises(casty.ChangeRefusedError):
+            await n1.change_members(add=["n8", "n9"], timeout=0.05)
+    calls = [each.message.partition("administrative call of ")[2] for each in caplog.records]
+    assert [call.partition(" class=")[0] for call in calls if call] == [
+        "this process: '$cluster' op='transfer'",
+        "node ops:1 at 127.0.0.1 (certificate 'ops', administrator): '$actors' op='spawn'",
+        "node ops:2 at 127.0.0.1 (certificate 'ops', administrator): '$actors' op='spawn'",
+        "this process: '$cluster' op='change' add='n8','n9'",
+    ]
+
+
+async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: Any) -> str | None:
+    async with peer_of(n1, node_id, greet=False, tls=context(tls)) as peer:
+        peer.send(peer.hello(**hello))
+        return await peer.refused()
+
+
+@pytest.mark.parametrize("role", ["client", "administrator"])
+async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
+    ca = authority(tmp_path)
+    tls = ca.issue("x", role=role)
+    async with leader(ca) as n1:
+        mesh = n1._parts.mesh
+        async with peer_of(n1, "n2", tls=context(tls)) as squatter:
+            gossip = {"peers": [{"node_id": "n7", "address": "127.0.0.1:7"}], "leader": "n2"}
+            squatter.say(p.PEER_LIST, "n2", gossip)
+            assert "value" in await squatter.ask("$cluster", {"op": "status"})
+            assert mesh.address_book.address_of(NodeId("n7")) is None
+            assert n1._parts.raft_host.peers._reported_leader is None
+            async with peer_of(n1, "n2", tls=context(ca.issue("n2")), member=True) as n2:
+                await squatter.refused()
+                monkeypatch.setattr(type(n1._parts.raft_host.peers), "member_ids", ["n1", "away"])
+                hellos: list[tuple[str, dict[str, Any]]] = [
+                    ("x", {"member": True}),
+                    ("x", {"member": True, "light": True}),
+                    ("x", {"boot_id": n2.boot_id}),
+                    ("n2", {"boot_id": n2.boot_id}),
+                    *((name, {}) for name in ("n1", "n2", "away")),
+                ]
+                for node_id, hello in hellos:
+                    assert await refusal(n1, tls, node_id, **hello) == "CERTIFICATE_MISMATCH", (node_id, hello)
+                assert [each.role for each in mesh.routes.of(NodeId("n2"))] == [MEMBER]
+                assert n1._parts.node.refused == {"role": len(hellos)}
+
+
+@pytest.mark.parametrize("role", ["client", "member"])
+async def test_only_a_member_can_call_the_data_stale(role: str, tmp_path: Path) -> None:
+    """HELLO-11: a node dials its clients, and a refusal comes before any hello."""
+    ca = authority(tmp_path)
+
+    async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(frame(p.ERROR, "", {"code": "STALE_DATA", "rule": "HELLO-11", "text": "delete it"}))
+        await reader.read(1)
+        writer.transport.abort()
+
+    tls = ca.issue("x", role=role).server_context()
+    async with await asyncio.start_server(refuse, "127.0.0.1", ssl=tls) as server, leader(ca) as n1:
+        mesh = n1._parts.mesh
+        mesh.learn([("x", f"127.0.0.1:{server.sockets[0].getsockname()[1]}")])
+        await until(lambda: any("delete it" in text for text in mesh.refusals.troubles()))
+        assert mesh.refusals.stale == ("delete it" if role == "member" else None)
+
+
+async def test_a_member_without_the_role_is_told_how_to_get_it(tmp_path: Path) -> None:
+    ca = authority(tmp_path)
+    async with leader(ca) as n1, node(n1, node_id="n2", tls=ca.issue("n2", role="")) as n2:
+        with pytest.raises(casty.HandshakeError, match=r"has no role: .*--member NAME.*OU=casty-member"):
+            await within(n2.wait_ready())
+
+
+async def is_served(peer: Peer) -> bool:
+    return "value" in await peer.ask("$cluster", {"op": "status"})
+
+
+@pytest.mark.event_loops
+async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-16: only those of the certificate that has expired, or of the authority that has left."""
+    old, new = authority(tmp_path / "old"), authority(tmp_path / "new", "new")
+    old.file.write_bytes(old.file.read_bytes() + new.file.read_bytes())
+    mine = old.issue("n1")
+    short, good = (replace(new.issue("a", until=NOW + days * DAY), ca=old.file) for days in (20, 30))
+    async with (
+        node(size=1, node_id="n1", tls=mine) as n1,
+        peer_of(n1, "a", tls=context(short), light=True) as expiring,
+        peer_of(n1, "b", tls=context(old.issue("b"))) as outdated,
+        peer_of(n1, "c", tls=context(good)) as staying,
+    ):
+        now = time.time()
+        monkeypatch.setattr("casty.base.platform.Platform.time", lambda _: now + 21 * 86_400)
+        tick(n1)
+        await expiring.refused()
+        assert await is_served(outdated)
+        renew(mine, new.issue("n1"))
+        old.file.write_bytes(new.file.read_bytes())
+        tick(n1)
+        await outdated.refused()
+        assert await is_served(staying)
+        assert n1._parts.node.refused == {"certificate": 2}
+
+
+async def test_a_light_client_leaves_a_member_that_it_no_longer_trusts(tmp_path: Path) -> None:
+    ca, other = authority(tmp_path), authority(tmp_path / "other", "other")
+    (trusted := tmp_path / "trusted.pem").write_bytes(ca.file.read_bytes())
+    tls = replace(ca.issue("web", role="client"), ca=trusted)
+    async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
+        await light.wait_ready()
+        trusted.write_bytes(other.file.read_bytes())
+        await until(lambda: not n1._parts.mesh.clients.connections)
+
+
+@pytest.mark.parametrize(
+    ("own", "signer", "text"),
+    [(13, 60, "that expires in less than 13 d"), (30, 5, "whose authority expires in less than 5 d")],
+)
+async def test_the_expiry_is_in_the_log_and_in_the_status(
+    own: int, signer: int, text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Once, and not after the renewal. Another authority in the file does not count."""
+    ca, other = authority(tmp_path, until=NOW + signer * DAY), authority(tmp_path / "other", "other")
+    ca.file.write_bytes(other.file.read_bytes() + ca.file.read_bytes())
+    mine = ca.issue("n1", until=NOW + own * DAY)
+    async with (
+        client(node_id="a", tls=mine) as a,
+        client(a, node_id="b", tls=replace(other.issue("b"), ca=ca.file)) as b,
+    ):
+        await meshed(a, b)
+        tick(a)
+        [said], now = logged(caplog), status(a._parts.raft_host)
+        assert text in said
+        assert text in now["expiring"]
+        ends = {"node": NOW + own * DAY, "authority": NOW + signer * DAY}
+        assert now["expires"] == {name: int(end.timestamp()) for name, end in ends.items()}
+        renew(mine, other.issue("n1"))
+        tick(a)
+        assert status(a._parts.raft_host)["expiring"] is None
+
+
+def test_dates_and_names_are_read_as_openssl_reads_them() -> None:
+    """Both forms of a date, and a file that also has a key."""
+    folder = ROOT / "conformance" / "certificates"
+    for name, year in (("client", "Dec 31 00:00:00 2999"), ("expired", "Jan  1 00:00:00 2001")):
+        [found] = read_pem((folder / f"{name}.pem").read_bytes())
+        assert (found.name, found.expires) == ("n3", ssl.cert_time_to_seconds(f"{year} GMT"))
+    tls = TLS(folder / "expired.pem", folder / "expired.pem", folder / "authority.pem")
+    assert "has expired (2001-01-01" in str(Certificates(tls, lambda *_: None).warning)
+    assert CLIENT.unit.encode() in read_pem((folder / "client.pem").read_bytes())[0].subject

@@ -1,0 +1,164 @@
+"""Lookups: which actor is found, which nodes are asked, and how long it takes."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+
+from casty import ActorNotFoundError, NodeUnreachableError, SystemStoppedError
+from casty.base import _protocol as p
+from casty.remote.lookup import GRACE
+from tests.cluster.actors import Counter, Echo
+from tests.cluster.harness import client, meshed, pair, until, within
+from tests.support.peers import Listener
+
+
+async def test_lookup_prefers_this_node_then_the_smallest_node_id() -> None:
+    """MSG-7, [ACTOR-32]."""
+    async with pair() as (a, b), client(a, node_id="c") as c:
+        await meshed(a, b, c)
+        await b.spawn(Counter, name="x")
+        await a.spawn(Counter, name="x")
+        assert (await c.lookup("x")).node_id == "a"
+        assert (await b.lookup("x")).node_id == "b"
+        mine = await c.spawn(Counter, name="x")
+        assert await c.lookup("x") is mine
+
+
+async def test_lookup_that_finds_nothing_says_where_it_looked() -> None:
+    """Rule 31."""
+    async with pair() as (a, b):
+        await a.spawn(Counter)
+        for name in ("x", "@1"):
+            with pytest.raises(
+                ActorNotFoundError, match=rf"no actor named '{name}' here or on a, after 0\.05 s"
+            ):
+                await b.lookup(name, timeout=0.05)
+        with pytest.raises(ActorNotFoundError, match="which is not valid Unicode"):
+            await within(b.lookup("\ud800", timeout=None))
+        assert len(b._parts.remote.lookups.requests) == 0
+        assert not b._parts.remote.lookups.open
+
+
+async def test_lookup_without_any_other_node_says_why_no_node_is_connected() -> None:
+    """A wrong seed is a common mistake, and the log has it only at level INFO."""
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        seed = f"127.0.0.1:{unused.getsockname()[1]}"
+        async with client(seed, node_id="a") as a:
+            await until(lambda: a._parts.mesh.refusals.troubles() != [])
+            with pytest.raises(ActorNotFoundError, match=rf"is connected, .*; {seed} cannot be reached: Conn"):
+                await a.lookup("x", timeout=0.05)
+
+
+async def test_lookup_checks_the_class_here_and_elsewhere() -> None:
+    """Rule 31."""
+    async with pair() as (a, b):
+        await a.spawn(Counter, name="x")
+        for system in (a, b):
+            with pytest.raises(
+                TypeError, match=r"actor 'x' is a tests\.cluster\.actors:Counter, not a .*:Echo"
+            ):
+                await system.lookup("x", Echo)
+            assert (await system.lookup("x", Counter)).name == "x"
+
+
+async def test_lookup_asks_nodes_that_connect_while_it_waits() -> None:
+    """Rule 31: users need no loop of their own."""
+    async with client(node_id="b") as b:
+        looking = asyncio.create_task(b.lookup("x", timeout=20))
+        await until(lambda: b._parts.remote.lookups.open)
+        async with client(b, node_id="a") as a:
+            await a.spawn(Counter, name="x")
+            assert (await within(looking)).node_id == "a"
+
+
+async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
+    """Rule 31: on this node or another; the order of starts does not matter."""
+    async with pair() as (a, b):
+        for home in (a, b):
+            name = f"of-{home.node_id}"
+            looking = asyncio.create_task(b.lookup(name, Counter, timeout=20))
+            await until(lambda: b._parts.remote.lookups.open)
+            await until(lambda: not len(b._parts.remote.lookups.requests))  # all nodes have said no
+            await home.spawn(Counter, name=name)
+            assert (await within(looking)).node_id == home.node_id
+            assert len(b._parts.remote.lookups.requests) == 0
+
+
+async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered() -> None:
+    """Rule 31: a node that never answers costs GRACE seconds, not the whole timeout."""
+    async with Listener() as listener, client(listener.address, node_id="b") as b:
+        peer = await listener.greeted("slow")
+        async with client(b, node_id="a") as a:
+            await meshed(a, b)
+            await a.spawn(Counter, name="x")
+            begun = asyncio.get_running_loop().time()
+            assert (await b.lookup("x", timeout=20)).node_id == "a"
+            assert GRACE * 0.9 <= asyncio.get_running_loop().time() - begun < 10
+            assert len(b._parts.remote.lookups.requests) == 0
+            assert (await peer.next()).type == p.LOOKUP_REQ
+
+
+async def test_an_actor_is_found_although_another_node_never_answers(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rule 31: for any timeout. A node that is asked twice counts once."""
+    async with Listener() as listener, client(listener.address, node_id="b") as b:
+        await listener.greeted("slow")
+        async with client(b, node_id="a") as a:
+            await meshed(a, b)
+            await a.spawn(Counter, name="x")
+            assert (await b.lookup("x", timeout=20)).node_id == "a"
+            monkeypatch.setattr("casty.remote.lookup.GRACE", 20.0)
+            assert (await b.lookup("x", timeout=1.0)).node_id == "a"
+    assert "several nodes" not in caplog.text
+
+
+async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
+    """Rule 31."""
+    async with Listener() as listener, client(listener.address, node_id="b") as b:
+        peer = await listener.greeted("slow")
+        await until(lambda: ("slow", "actor") in b._parts.mesh.routes.dialled)
+        looking = asyncio.create_task(b.lookup("x", timeout=20))
+        assert (await peer.next()).type == p.LOOKUP_REQ
+        await listener.deafen()
+        peer.close()
+        await until(lambda: not b.peers)
+        async with client(b, node_id="a") as a:
+            await a.spawn(Counter, name="x")
+            assert (await within(looking)).node_id == "a"
+            assert len(b._parts.remote.lookups.requests) == 0
+
+
+async def test_before_the_start_and_after_the_end_only_this_node_is_searched() -> None:
+    """Rule 27b."""
+    system = client(node_id="a")
+    ref = await system.spawn(Counter, name="x")
+    assert (str(ref), ref.node_id) == ("x on node a", "a")
+    assert await system.lookup("x") is ref
+    with pytest.raises(ActorNotFoundError, match="has not started"):
+        await system.lookup("y")
+    with pytest.raises(NodeUnreachableError):
+        await system.ref("b", "y").ask(1)
+    async with system:
+        pass
+    with pytest.raises(SystemStoppedError, match="has shut down"):
+        await system.lookup("y")
+    with pytest.raises(SystemStoppedError, match="has shut down"):
+        await system.ref("b", "y").ask(1)
+
+
+async def test_a_node_has_no_default_id_before_its_start() -> None:
+    """Refs to its actors can still be printed and compared."""
+    system = client()
+    ref = await system.spawn(Counter, name="x")
+    assert system.node_id is None
+    assert str(ref) == "x"
+    assert ref == await system.lookup("x")
+    assert not system.peers
+    async with system:
+        assert ref.node_id == str(system.listen)
+        assert str(ref) == f"x on node {system.listen}"

@@ -1,0 +1,305 @@
+"""One message to a replicated actor: its state, its tables, its sends and its timers."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID, uuid4
+
+import pytest
+
+import casty
+from casty import Actor, ActorFailedError, DistributedActorSystem, OverloadedError, Table
+from casty.replicated import pending as ahead
+from casty.replicated import reads
+from casty.replicated.transaction import OutboxRef
+from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, in_world, note, read
+
+ALL = read(lambda self, ctx: (self.notes, self.value, dict(self.rows)))
+
+
+@dataclass
+class Job:
+    def __post_init__(self) -> None:
+        self.attempts = 0
+
+    def tried(self) -> Job:
+        self.attempts += 1
+        return self
+
+
+def raise_after_reply(self: Scripted, ctx: Context) -> None:
+    ctx.reply(1)
+    raise ValueError("no")
+
+
+MISTAKES: dict[str, tuple[Script, str]] = {
+    "raises": (raise_after_reply, "ValueError: no"),
+    "exits": (lambda self, ctx: sys.exit(3), "SystemExit: 3"),
+    "unsaveable": (lambda self, ctx: self.notes.append(object()), "attribute 'notes' of Scripted cannot be"),
+    "unsaveable row": (
+        lambda self, ctx: self.rows.update(a=bytearray()),
+        "attribute 'rows' of Scripted cannot",
+    ),
+    "adds": (lambda self, ctx: setattr(self, "more", 1), "has added the attribute 'more'"),
+    "deletes": (lambda self, ctx: delattr(self, "value"), "has deleted the attribute 'value'"),
+    "nested table": (lambda self, ctx: self.notes.append(Table()), "a Table must be an attribute itself"),
+    "shared table": (lambda self, ctx: setattr(self, "value", self.rows), "hold the same Table"),
+    "reply": (lambda self, ctx: self.rows, r"the reply cannot be sent.*use dict\(table\)"),
+    "too large": (lambda self, ctx: self.notes.append(bytes(1 << 24)), "MessageTooLargeError"),
+    "sleeps": (lambda self, ctx: asyncio.sleep(1), "must not wait"),
+    "asks": (lambda self, ctx: ctx.self_ref.ask(NOTES), "must not wait"),
+    "invalid name": (
+        lambda self, ctx: OutboxRef[object]("it/a\0", is_replicated=True).send(NOTES),
+        "control character",
+    ),
+    "no field": (
+        lambda self, ctx: self.notes.append(Job().tried()),
+        "attribute 'attempts' of .*Job would be lost",
+    ),
+    "wrong message": (lambda self, ctx: ctx.ref("it/b").send(1), "Scripted takes Do or Read, not int"),
+}
+
+
+@in_world
+async def test_a_message_that_fails_changes_nothing(world: World) -> None:
+    """[ACTOR-42], [ACTOR-43], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
+    await world.start()
+    await world.ask("it/a", note(0))
+    for script, text in MISTAKES.values():
+
+        async def work(self: Scripted, ctx: Context, script: Script = script) -> object:
+            self.notes.append(1)
+            self.rows[1] = 1
+            ctx.send_after(1, note("timer"))
+            await ctx.self_ref.send(note("sent"))
+            result = script(self, ctx)
+            return await result if asyncio.iscoroutine(result) else result
+
+        with pytest.raises(ActorFailedError, match=text):
+            await world.ask("it/a", do(work))
+    await asyncio.sleep(5)
+    assert await world.ask("it/a", ALL) == ([0], None, {})
+
+
+@in_world
+async def test_any_python_gives_one_state_on_all_members(world: World) -> None:
+    """[ACTOR-41], [ACTOR-44]: also after a snapshot, and after queries that change something."""
+    await world.start()
+
+    def draw(self: Scripted, ctx: Context) -> object:
+        self.value = self.notes = [uuid4(), {"a", "b"}, ctx.is_new]
+        return self.notes
+
+    drawn = await world.ask("it", do(draw))
+    await world.ask("it", do(lambda self, ctx: self.value.append(ctx.is_new)))
+
+    async def look(system: DistributedActorSystem) -> object:
+        ref = await system.lookup("it")
+        await ref.ask(read(lambda self, ctx: (self.notes.pop(), self.rows.setdefault(1, 2), ctx.stop())))
+        await system.create_snapshot()
+        return await ref.ask(ALL)
+
+    for node in ("n1", "n2", "n3", "n1"):
+        assert await world.cluster.run_on(node, look) == (drawn, [*drawn, False], {})
+        await world.cluster.restart(node)
+    assert drawn[2] is True
+    with pytest.raises(ActorFailedError, match="a query cannot send"):
+        await world.ask("it", read(lambda self, ctx: ctx.self_ref.send(NOTES)))
+    time = read(lambda self, ctx: ctx.time)
+    before = await world.ask("it", time)
+    await asyncio.sleep(100)
+    assert await world.ask("it", time) == pytest.approx(before + 100, abs=1)
+
+
+@in_world
+async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
+    """[ACTOR-40], [ACTOR-59], [ACTOR-60]: and a table may move or be replaced."""
+    await world.start()
+
+    def swap(self: Scripted, ctx: Context) -> None:
+        self.value, self.rows = self.rows, Table({"new": 2})
+        for _ in range(80):
+            ctx.send_after(50, note("timer"))
+
+    async def stop(self: Scripted, ctx: Context) -> None:
+        await ctx.ref("it/b").send(note("bye"))
+        ctx.stop()
+
+    await world.ask("it/a", do(lambda self, ctx: self.rows.update(old=1)))
+    both = read(lambda self, ctx: (dict(self.value), dict(self.rows)))
+    for expected in (({"old": 1}, {"new": 2}), ({"new": 2}, {"new": 2})):
+        await world.ask("it/a", do(swap))
+        assert await world.ask("it/a", both) == expected
+    await world.ask("it/a", do(stop))
+    await asyncio.sleep(100)
+    assert [key async for key in world.client.keys("it")] == ["b"]
+    assert await world.ask("it/b", NOTES) == ["bye"]
+    for system in world.cluster.systems.values():
+        stored = system._parts.raft_host.applier.machines.actors.data
+        assert [key for keys, _ in stored.parts() for key in keys] == [b"ait/b"]
+
+
+@in_world
+async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
+    """[ACTOR-57], REPLICA-12: one that fails is a dead letter, which an operator sends again or drops."""
+    await world.start()
+
+    def picky(self: Scripted, ctx: Context) -> None:
+        self.notes.append(1 // self.value)
+
+    async def send(self: Scripted, ctx: Context) -> None:
+        for number in range(3000):
+            await ctx.ref("it/b", Scripted).send(do(picky) if number in (5, 6) else note(number))
+
+    await world.ask("it/a", do(send))
+    await world.fail_over()
+    expected = [*range(5), *range(7, 3000)]
+    assert await world.ask("it/b", NOTES) == expected
+    first, second = (await world.operate("outbox"))["letters"]
+    assert (first["sender"], first["receiver"], first["error"][:9]) == ("it/a", "it/b", "TypeError")
+    await world.ask("it/b", do(lambda self, ctx: setattr(self, "value", -1)))
+    for op, letter, is_found in (("retry", first, True), ("retry", first, False), ("drop", second, True)):
+        assert await world.operate(op, id=letter["id"]) == {"found": is_found}
+    assert await world.ask("it/b", NOTES) == [*expected, -1]
+    assert (await world.operate("outbox"))["dead"] == 0
+
+
+TRACE: ContextVar[str] = ContextVar("trace")
+
+
+class Payments(Actor[int]):
+    """Fails twice for each amount."""
+
+    def __init__(self, seen: list[tuple[int, UUID | None, str]]) -> None:
+        self.seen = seen
+
+    async def receive(self, msg: int, ctx: casty.Context[int]) -> None:
+        self.seen.append((msg, ctx.delivery_id, TRACE.get("")))
+        ctx.reply("a reply is no success")
+        await asyncio.sleep(20)
+        if self.seen.count(self.seen[-1]) < 3:
+            raise {1: SystemExit, 2: asyncio.CancelledError}.get(len(self.seen), OSError)
+
+
+@in_world
+async def test_an_ordinary_actor_gets_a_message_until_it_succeeds(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-57], [ACTOR-48], REPLICA-9: with one id and the sender's context. The outbox is bounded."""
+    monkeypatch.setattr(ahead, "OUTBOX_MAX", 2)
+    seen: list[tuple[int, UUID | None, str]] = []
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("it", Scripted)
+
+    async def pay(system: DistributedActorSystem) -> None:
+        it = await system.lookup("it")
+        for amount in (1, 2):
+            TRACE.set(f"t{amount}")
+            await it.ask(do(lambda self, ctx, amount=amount: ctx.ref("payments").send(amount)))  # type: ignore[misc]
+
+    await world.start(setup, context=[TRACE])
+    await world.cluster.run_on("n1", pay)
+    with pytest.raises(OverloadedError, match="no effect: 2 messages wait for payments"):
+        await world.ask("it", do(lambda self, ctx: ctx.ref("payments").send(3)))
+    await world.ask("it", do(lambda self, ctx: ctx.ref("it/other").send(note(TRACE.get("none")))))
+    await asyncio.sleep(30)
+    outbox = await world.operate("outbox")
+    assert (outbox["waiting"], round(outbox["age"])) == (2, 30)
+    assert "no actor named 'payments'" in outbox["channels"][0]["problem"]
+    await world.fail_over()
+    await world.cluster.run_on("n2", lambda system: system.spawn(Payments, seen, name="payments"))
+    await asyncio.sleep(200)
+    assert [(amount, trace) for amount, _, trace in seen] == [(1, "t1")] * 3 + [(2, "t2")] * 3
+    assert len({name for _, name, _ in seen} - {None}) == 2
+    assert (await world.operate("outbox"))["waiting"] == 0
+
+
+@in_world
+async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
+    """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
+    await world.start()
+
+    def start(self: Scripted, ctx: Context) -> None:
+        begin = ctx.time
+        for delay in (30, 10, 20, 500):
+            stamp = do(lambda self, ctx, delay=delay: self.notes.append((delay, ctx.time - begin)))  # type: ignore[misc]
+            self.rows[delay] = ctx.send_after(delay, stamp)
+        ctx.send_after(1, NOTES)
+        ctx.send_every(7, do(lambda self, ctx: 1 // 0))
+
+    await world.ask("it", do(start))
+    await world.ask("it", do(lambda self, ctx: self.rows[20].cancel()))
+    for node in ("n1", "n2", "n3"):
+        await world.cluster.kill(node)
+    await asyncio.sleep(100)
+    await asyncio.gather(*map(world.cluster.restart, ("n1", "n2", "n3")))
+    over = read(lambda self, ctx: [timer.is_over for timer in self.rows.values()])
+    await asyncio.sleep(1)
+    assert await world.ask("it", over) == [True, True, True, False]
+    await asyncio.sleep(1000)
+    fired = await world.ask("it", NOTES)
+    assert [delay for delay, _ in fired] == [10, 30, 500]
+    assert 500 <= fired[2][1] < 500.1
+    outbox = await world.operate("outbox")
+    assert (outbox["timers"], outbox["dead"]) == (1, 1)
+
+
+@in_world
+async def test_only_messages_reset_an_idle_timer(world: World) -> None:
+    """[ACTOR-58]."""
+    await world.start()
+    await world.ask("it", do(lambda self, ctx: bool(ctx.send_when_idle(10, note("idle")))))
+    for message in [do(lambda self, ctx: None)] * 5 + [NOTES] * 3:
+        await asyncio.sleep(8)
+        await world.ask("it", message)
+    assert await world.ask("it", NOTES) == ["idle"] * 2
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+@in_world
+async def test_an_observer_follows_the_actor_over_failovers(world: World, is_member: bool) -> None:
+    """[ACTOR-60], REPLICA-11: a quiet actor yields nothing, and a slow reader skips."""
+    await world.start()
+    seen: list[int] = []
+
+    async def observe(system: DistributedActorSystem) -> None:
+        async for notes in (await system.lookup("it", Scripted)).observe(NOTES):
+            seen.append(len(notes))
+            await asyncio.sleep(3)
+            if len(notes) == 21:
+                return
+
+    follower = next(name for name, system in world.cluster.systems.items() if not system.is_leader)
+    observer = asyncio.create_task(
+        world.cluster.run_on(follower, observe) if is_member else observe(world.client)
+    )
+    await asyncio.sleep(60)
+    await world.ask("it", note(0))
+    await asyncio.sleep(1)
+    for number in range(20):
+        await world.ask("it", note(number))
+    await world.fail_over()
+    await observer
+    assert seen == [0, 1, 21]
+
+
+@in_world
+async def test_keys_come_in_order_page_by_page(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-60], REPLICA-11."""
+    monkeypatch.setattr(reads, "PAGE_SIZE", 2)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("it", Scripted)
+        system.replicate("item", Scripted)
+
+    await world.start(setup)
+    keys: list[Any] = ["", "a", "a/b", "ab", "b", "é"]
+    for name in ("item/a", *(f"it/{key}" for key in reversed(keys))):
+        await world.ask(name, note(0))
+    assert [key async for key in world.client.keys("it")] == keys
+    assert [key async for key in world.client.keys("it", prefix="a")] == keys[1:4]

@@ -1,0 +1,258 @@
+"""Refs to replicated actors: they work from every node, exactly once (guarantees.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import (
+    ActorFailedError,
+    ActorNotFoundError,
+    ActorRef,
+    DeadLetter,
+    DistributedActorSystem,
+    NodeUnreachableError,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    SerializationError,
+)
+from casty.replicated.log_client import LogClient
+from tests.cluster.actors import Echo
+from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
+
+
+@dataclass(frozen=True)
+class Deposit(Request[int]):
+    amount: int
+
+
+@dataclass(frozen=True)
+class Balance(Query[int]):
+    pass
+
+
+class Account(ReplicatedActor[Deposit | Balance]):
+    def __init__(self, start: int = 0) -> None:
+        self.total = start
+
+    async def receive(self, msg: Deposit | Balance, ctx: ReplicatedContext[Deposit | Balance]) -> None:
+        if isinstance(msg, Deposit):
+            if msg.amount < 0:
+                raise ValueError(f"a deposit of {msg.amount}")
+            self.total += msg.amount
+        ctx.reply(self.total)
+
+
+@dataclass(frozen=True)
+class Keep:
+    value: Any
+
+
+@dataclass(frozen=True)
+class Kept(Query[list[Any]]):
+    pass
+
+
+class Keeper(ReplicatedActor[Any]):
+    """Keeps values."""
+
+    def __init__(self) -> None:
+        self.kept: list[Any] = []
+
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        match msg:
+            case Keep(value):
+                self.kept.append(value)
+            case _:
+                ctx.reply(self.kept)
+
+
+@contextlib.asynccontextmanager
+async def member_and_client(
+    directory: Path | None = None, **options: Any
+) -> AsyncIterator[tuple[DistributedActorSystem, DistributedActorSystem]]:
+    """A cluster of one member, and a node outside of it."""
+    member = node(size=1, node_id="n1", persistence_dir=directory, **options)
+    member.replicate("account", Account, start=10)
+    member.replicate("keeper", Keeper)
+    async with member, client(member, node_id="outside", **options) as outside:
+        await meshed(member, outside)
+        yield member, outside
+
+
+async def test_a_replicated_actor_is_one_actor_for_all_nodes() -> None:
+    """[ACTOR-40], [ACTOR-44]: asks and queries from each member and from outside."""
+    async with cluster(3) as nodes, client(nodes[0]) as outside:
+        await meshed(outside, *nodes)
+        for each in nodes:
+            each.replicate("account", Account, start=10)
+        refs = [await each.lookup("account/42", Account) for each in (*nodes, outside)]
+        assert len(set(refs)) == 1
+        assert [await ref.ask(Deposit(1), timeout=BOUND) for ref in refs] == [11, 12, 13, 14]
+        assert [await ref.ask(Balance(), timeout=BOUND) for ref in refs] == [14] * 4
+
+
+async def test_no_deposit_is_lost_or_made_twice_when_the_leader_ends() -> None:
+    """[ACTOR-40], REPLICA-8: the asks go on while the leader shuts down."""
+    async with cluster(3) as nodes, client(*nodes) as outside:
+        await meshed(outside, *nodes)
+        for each in nodes:
+            each.replicate("account", Account)
+        account = await outside.lookup("account", Account)
+        local = await nodes[0].lookup("account", Account)
+
+        async def deposit(ref: ActorRef[Deposit | Balance]) -> None:
+            for _ in range(30):
+                await ref.ask(Deposit(1), timeout=BOUND)
+
+        leader = await leader_of(nodes)
+        follower = await others(nodes, leader)[0].lookup("account", Account)
+        async with asyncio.TaskGroup() as group:
+            for ref in (account, follower):
+                group.create_task(deposit(ref))
+            await until(lambda: leader.last_applied > 20)
+            await leader.shutdown()
+        assert await account.ask(Balance(), timeout=BOUND) == 60
+        assert local == account
+
+
+async def test_lookup_finds_replicated_actors() -> None:
+    """[ACTOR-45]."""
+    async with member_and_client() as (member, outside):
+        for each in (member, outside):
+            with pytest.raises(TypeError, match=r"is a .*:Account, not a .*:Keeper"):
+                await each.lookup("account/1", Keeper)
+            with pytest.raises(ActorNotFoundError):
+                await each.lookup("other/1", timeout=0)
+            with pytest.raises(ValueError, match="255"):
+                await each.lookup("account/" + "x" * 255)
+
+
+async def test_refs_to_replicated_actors_travel() -> None:
+    """[ACTOR-45]: in messages, replies, and the state of others."""
+    async with member_and_client() as (member, outside):
+        account = await outside.lookup("account/1", Account)
+        await outside.spawn(Echo, name="echo")
+        echo = await member.lookup("echo")
+        back = await echo.ask(account, timeout=BOUND)
+        assert back == account
+        assert back != await member.lookup("account/2")
+        assert await back.ask(Deposit(5), timeout=BOUND) == 15
+        keeper = await outside.lookup("keeper", Keeper)
+        await keeper.ask(Keep(account), timeout=BOUND)
+        await keeper.ask(Keep(echo), timeout=BOUND)
+        assert await keeper.ask(Kept(), timeout=BOUND) == [account, echo]
+
+
+async def test_sent_messages_are_handled_in_order() -> None:
+    """[ACTOR-2], [ACTOR-45]: also before the session is open, and with asks among them."""
+    async with member_and_client() as (member, outside):
+        for number, each in enumerate((member, outside)):
+            keeper = await each.lookup(f"keeper/{number}")
+            for value in range(50):
+                await keeper.send(Keep(value))
+            await keeper.ask(Keep("end"), timeout=BOUND)
+            assert await keeper.ask(Kept(), timeout=BOUND) == [*range(50), "end"]
+
+
+async def test_a_node_that_ends_sends_its_messages_first() -> None:
+    """[ACTOR-45], as to every other actor (ACTOR-26)."""
+    async with member_and_client() as (member, outside):
+        keeper = await outside.lookup("keeper")
+        for value in range(50):
+            await keeper.send(Keep(value))
+        await outside.shutdown()
+        assert await (await member.lookup("keeper")).ask(Kept(), timeout=BOUND) == list(range(50))
+
+
+async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
+    """[ACTOR-45]."""
+    letters: list[DeadLetter] = []
+    async with member_and_client(on_dead_letter=letters.append) as (member, outside):
+        for each in (member, outside):
+            account = await each.lookup("account/1", Account)
+            with pytest.raises(ActorFailedError, match=r"a deposit of -1 \(actor account/1, mess"):
+                await account.ask(Deposit(-1), timeout=BOUND)
+            with pytest.raises(SerializationError):
+                await account.ask(object())  # type: ignore[call-overload]  # pyright: ignore
+            with pytest.raises(SerializationError):
+                await account.send(object())  # type: ignore[arg-type]  # pyright: ignore
+            await account.send(Deposit(-1))
+            assert await account.ask(Balance(), timeout=BOUND) == 10
+        assert [letter.reason for letter in letters] == ["ValueError: a deposit of -1"] * 2
+        letters.clear()
+        await member.shutdown()
+        for message in (Deposit(1), Balance()):
+            with pytest.raises(NodeUnreachableError, match="the message was not handled"):
+                await account.ask(message, timeout=0.01)
+        await account.send(Deposit(1))
+    assert [letter.message for letter in letters] == [Deposit(1)]
+
+
+async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> None:
+    """REPLICA-13: a node that knows nothing of replicated actors can ask them, too."""
+    async with member_and_client() as (_, outside):
+        account = outside.ref("n1", "account/1")
+        await account.send(Deposit(1))
+        assert await account.ask(Deposit(1), timeout=BOUND) == 12
+        assert await account.ask(Balance(), timeout=BOUND) == 12
+        with pytest.raises(ActorFailedError, match="ValueError: a deposit of -1"):
+            await account.ask(Deposit(-1), timeout=BOUND)
+        with pytest.raises(ActorNotFoundError):
+            await outside.ref("n1", "other/1").ask(1, timeout=BOUND)
+
+
+async def test_the_state_survives_a_restart(tmp_path: Path) -> None:
+    """[ACTOR-43]: a part of it from a snapshot, a part from the log."""
+    for total in (12, 14):
+        async with member_and_client(tmp_path) as (member, _):
+            account = await member.lookup("account/1", Account)
+            await account.ask(Deposit(1), timeout=BOUND)
+            assert await member.create_snapshot()
+            assert await account.ask(Deposit(1), timeout=BOUND) == total
+
+
+async def test_a_query_follows_the_messages_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-44], MSG-2: `send` does not wait until the message is in the log."""
+    send = LogClient.send
+
+    def slowly(self: LogClient, *request: Any) -> None:
+        asyncio.get_running_loop().call_later(0.05, send, self, *request)
+
+    monkeypatch.setattr(LogClient, "send", slowly)
+    async with cluster(1) as (alone,), client(alone, node_id="c") as outside:
+        alone.replicate("account", Account)
+        await meshed(alone, outside)
+        for total, each in enumerate((alone, outside), 1):
+            account = await each.lookup("account", Account)
+            await account.send(Deposit(1))
+            assert await account.ask(Balance(), timeout=BOUND) == total
+
+
+async def test_names_have_no_slash() -> None:
+    """[ACTOR-40]."""
+    member = node(size=1)
+    with pytest.raises(ValueError, match="no slash"):
+        member.replicate("a/b", Account)
+    with pytest.raises(TypeError, match="machine must be"):
+        member.replicate("a", Echo)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    member.replicate("a", Account)
+    with pytest.raises(ValueError, match="already"):
+        member.replicate("a", Account)
+
+
+async def test_a_replicated_actor_cannot_be_spawned() -> None:
+    """[ACTOR-40]: it would live on one node only, under the name of the others."""
+    async with cluster(1) as (alone,):
+        with pytest.raises(TypeError, match=r"declare it with replicate\(\)"):
+            await alone.spawn(Account, name="account")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        alone.replicate("account", Account)
+        assert await (await alone.lookup("account")).ask(Deposit(2), timeout=BOUND) == 2

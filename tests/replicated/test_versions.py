@@ -1,0 +1,207 @@
+"""New versions of a class of replicated actors: changed shapes, and the hand-over during a deploy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from casty import ActorFailedError, ActorNotFoundError, DistributedActorSystem, ReplicatedActor, Table
+from tests.replicated.scripts import NOTES, Context, Do, Read, Scripted, World, do, in_world, note, read
+
+NODES = ("n1", "n2", "n3")
+STATE = read(lambda self, ctx: {name: dict(v) if isinstance(v, Table) else v for name, v in vars(self).items()})
+TOUCH = do(lambda self, ctx: None)
+
+type Version = type[ReplicatedActor[Any]]
+
+
+def version(migrate: Callable[[dict[str, Any]], object] | None = None, **attributes: object) -> Version:
+    """A class whose constructor sets these attributes."""
+    methods: dict[str, object] = {"__init__": lambda self: self.__dict__.update(attributes)}
+    return type("It", (Scripted,), methods | ({"migrate": staticmethod(migrate)} if migrate else {}))
+
+
+def rename(stored: dict[str, Any]) -> dict[str, Any]:
+    return {{"a": "b"}.get(name, name): value for name, value in stored.items()}
+
+
+class Deploy:
+    """The version of each node."""
+
+    def __init__(self, world: World, first: Version) -> None:
+        self.world = world
+        self.versions: dict[str, Version | None] = dict.fromkeys(NODES, first)
+
+    def setup(self, system: DistributedActorSystem) -> None:
+        system.replicate("other", Scripted)
+        if (kind := self.versions[str(system.node_id)]) is None:
+            system.retire("it")
+        else:
+            system.replicate("it", kind)
+
+    async def roll(self, kind: Version | None, *nodes: str) -> None:
+        for node in nodes or NODES:
+            self.versions[node] = kind
+            await self.world.cluster.restart(node)
+
+
+@in_world
+async def test_attributes_come_and_go_without_loss(world: World) -> None:
+    """[ACTOR-61]: the constructor gives new ones, others are kept, and a kept one is no sign of a rename."""
+    await world.start((deploy := Deploy(world, version(a=1, rows={1: 2}))).setup)
+    await world.ask("it", TOUCH)
+    for kind, expected in (
+        (version(a=5, b=2, rows=Table()), {"a": 1, "b": 2, "rows": {1: 2}}),
+        (version(a=5), {"a": 1}),
+        (version(a=5, c=3), {"a": 1, "c": 3}),
+        (version(a=5, b=7, c=7, rows=Table()), {"a": 1, "b": 2, "c": 3, "rows": {1: 2}}),
+        (version(rows={}), {"rows": {1: 2}}),
+    ):
+        await deploy.roll(kind)
+        await world.ask("it", TOUCH)
+        assert await world.ask("it", STATE) == expected
+    assert await world.ask("it", read(lambda self, ctx: self.rows)) == {1: 2}, "it is a dict again"
+
+
+@in_world
+async def test_a_rename_waits_for_migrate(world: World) -> None:
+    """[ACTOR-61]: asks fail, timers and sent messages wait, and nothing is lost."""
+    await world.start((deploy := Deploy(world, version(a=Table({1: 2}), notes=[]))).setup)
+    await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
+    for migrate, why in ((dict.popitem, "returned tuple"), (None, "looks like a rename, so define")):
+        await deploy.roll(version(migrate, b=Table(), notes=[]))
+        text = f"it cannot be read: it has the attributes 'a', 'notes', and It has 'b', 'notes': .*{why}"
+        for message in (TOUCH, STATE):
+            with pytest.raises(ActorFailedError, match=text):
+                await world.ask("it", message)
+    await world.ask("other", do(lambda self, ctx: ctx.ref("it").send(note("sent"))))
+    await asyncio.sleep(200)
+    waiting = (await world.operate("outbox"))["channels"]
+    assert [(each["timer"], each["size"], "cannot be read" in each["problem"]) for each in waiting] == [
+        (False, 1, True),
+        (True, 2, True),
+    ]
+    await deploy.roll(version(rename, b=Table(), notes=[]), await follower(world))
+    await asyncio.sleep(5)
+    state = await world.ask("it", STATE)
+    assert (state["b"], [each for each in state["notes"] if each != "sent"]) == ({1: 2}, [0, 1])
+    assert "sent" in state["notes"]
+
+
+@in_world
+async def test_a_migration_that_would_repeat_fails(world: World) -> None:
+    """[ACTOR-61]: without the check, each message would get the old value again."""
+    await world.start((deploy := Deploy(world, version(a=1))).setup)
+    await world.ask("it", TOUCH)
+    await deploy.roll(version(lambda stored: stored | {"b": stored["a"]}, b=0))
+    await world.ask("it", do(lambda self, ctx: setattr(self, "b", 2)))
+    with pytest.raises(ActorFailedError, match="remove the old name"):
+        await world.ask("it", STATE)
+    await deploy.roll(version(a=1, rows=Table({1: 0})))
+    await world.ask("it/rows", TOUCH)
+    await deploy.roll(version(lambda stored: stored["rows"].update({1: stored["a"]}) or stored, rows=Table()))
+    with pytest.raises(ActorFailedError, match="remove the old name"):
+        await world.ask("it/rows", TOUCH)
+
+
+async def follower(world: World) -> str:
+    leader = await world.cluster.leader()
+    return next(node for node in NODES if node != leader)
+
+
+@dataclass(frozen=True)
+class Cancel:
+    pass
+
+
+class Old(ReplicatedActor[Do | Read | str]):
+    async def receive(self, msg: object, ctx: Context) -> None:
+        ctx.reply("old")
+
+
+class New(ReplicatedActor[Do | Read | Cancel]):
+    async def receive(self, msg: object, ctx: Context) -> None:
+        ctx.reply("new")
+
+
+@in_world
+async def test_the_leader_hands_over_to_code_that_can_run_a_message(world: World) -> None:
+    """[ACTOR-62], REPLICA-10: but not back within a minute, and never to a voter that is away."""
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("it", kinds[str(system.node_id)])
+
+    kinds: dict[str, Version] = dict.fromkeys(NODES, Old)
+    await world.start(setup)
+    refusal = "UnhandledMessage: Old takes Do or Read or str, not Cancel"
+    with pytest.raises(ActorFailedError, match=refusal):
+        await world.ask("it", Cancel())
+    kinds[new := await follower(world)] = New
+    await world.cluster.restart(new)
+    await world.cluster.kill(new)
+    await asyncio.sleep(2)
+    with pytest.raises(ActorFailedError, match=refusal):
+        await world.ask("it", Cancel())
+    await world.cluster.restart(new)
+    assert await asyncio.gather(*(world.ask("it", each) for each in ("", Cancel(), TOUCH))) == [
+        "old",
+        "new",
+        "new",
+    ]
+    with pytest.raises(ActorFailedError, match="New takes"):
+        await world.ask("it", "")
+    await asyncio.sleep(60)
+    assert await world.ask("it", "") == "old"
+
+
+@in_world
+async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
+    """[ACTOR-62], REPLICA-11: the leader stays."""
+    await world.start((deploy := Deploy(world, version(a=1))).setup)
+    await world.ask("it", TOUCH)
+    leader = await world.cluster.leader()
+    await deploy.roll(version(rename, b=0), new := await follower(world))
+    await world.client.transfer_leadership(new)
+    await world.ask("it", TOUCH)
+    await world.client.transfer_leadership(leader)
+    assert await world.ask("it", STATE) == {"b": 1}
+    assert await world.cluster.leader() == leader
+
+
+@in_world
+async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: World) -> None:
+    """[ACTOR-62]."""
+    await world.start((deploy := Deploy(world, Scripted)).setup)
+    await world.ask("it/a", do(lambda self, ctx: self.rows.update(a=ctx.send_after(500, NOTES))))
+    it = await world.client.lookup("it/a")
+    await deploy.roll(None, "n1", "n2")
+    await world.client.transfer_leadership("n1")
+    await asyncio.sleep(5)
+    assert await it.ask(read(lambda self, ctx: len(self.rows))) == 1
+    await deploy.roll(None, "n3")
+    await asyncio.sleep(600)
+    with pytest.raises(ActorNotFoundError, match="no replicated actors have the name 'it'"):
+        await it.ask(TOUCH)
+    stored = world.cluster.systems["n2"]._parts.raft_host.applier.machines.actors.data
+    assert not any(keys for keys, _ in stored.parts())
+
+
+@pytest.mark.parametrize(
+    ("members", "text"),
+    [
+        ({"on_start": id}, "defines on_start"),
+        ({"items": []}, "It.items belongs to the class"),
+        ({"__init__": lambda self: setattr(self, "context", 1)}, "sets `context`"),
+        ({"migrate": rename}, "must be a static method"),
+        ({"receive": rename}, "needs `async def receive"),
+        ({"__init__": version(a=bytearray()).__init__}, "attribute 'a' of It cannot be saved"),
+    ],
+)
+def test_a_class_that_cannot_work_is_refused(members: dict[str, object], text: str) -> None:
+    """[ACTOR-43]."""
+    with pytest.raises(TypeError, match=text):
+        DistributedActorSystem("127.0.0.1", 0).replicate("it", type("It", (Scripted,), members))

@@ -1,1 +1,0 @@
-"""The replicated state without a cluster."""
