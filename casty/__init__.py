@@ -68,7 +68,7 @@ if TYPE_CHECKING:
         StorageError,
         SystemStoppedError,
         UnknownTypeError,
-        UnusableStoreError,
+        UnusableStorageError,
     )
     from casty.log.machines import DiskStateMachine, LogPosition, StateMachine
     from casty.network.tls import TLS
@@ -150,7 +150,7 @@ __all__ = [
     "Terminated",
     "Timer",
     "UnknownTypeError",
-    "UnusableStoreError",
+    "UnusableStorageError",
     "connect",
     "connect_blocking",
 ]

@@ -28,7 +28,7 @@ CastyError                    effect
 ├── ResultLostError           yes    the command or the ask has taken effect, but its result cannot be returned
 ├── CommandRefusedError       -      a state machine raises it to refuse a command, on every member alike
 └── StorageError              maybe  the disk failed; Raft on this node has stopped
-    └── UnusableStoreError    no     the data directory cannot be used as it is; nothing was changed
+    └── UnusableStorageError    no     the data directory cannot be used as it is; nothing was changed
 """
 
 from __future__ import annotations
@@ -202,5 +202,5 @@ class StorageError(CastyError, OSError):
     """A write or an fsync failed. Raft on this node has stopped; nothing is retried before a restart."""
 
 
-class UnusableStoreError(StorageError):
+class UnusableStorageError(StorageError):
     """The data directory is corrupt, of another format, in use, or another node's. Nothing was changed."""

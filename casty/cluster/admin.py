@@ -296,7 +296,7 @@ def status(host: RaftHost) -> dict[str, Any]:
             [each.node_id, each.role, each.store_id, each.address, each.is_connected]
             for each in members_of(raft, node, mesh)
         ]
-        now, machine, writer = raft.status(), host.applier, host.log_store.writer
+        now, machine, writer = raft.status(), host.applier, host.log_storage.writer
         if raft.leader is None:
             answer["outlook"] = ": ".join(host.readiness.diagnose(raft))
         answer |= {
@@ -313,7 +313,7 @@ def status(host: RaftHost) -> dict[str, Any]:
             "outbox": outbox_status(host),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
-            "damage": host.log_store.damage,
+            "damage": host.log_storage.damage,
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer

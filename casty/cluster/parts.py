@@ -131,7 +131,7 @@ class Parts:
     async def start(self, require_open: Callable[[], None]) -> None:
         """Listens, opens the store, and starts all parts. `require_open` raises if a shutdown came meanwhile.
 
-        Raises OSError, UnusableStoreError and StorageError.
+        Raises OSError, UnusableStorageError and StorageError.
         """
         node, options = self.node, self.node.options
         self.log_client.session.start(node.loop)

@@ -165,9 +165,9 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     async def serve(self) -> None:
         """Starts the node and runs it until `shutdown()`.
 
-        Raises OSError if it cannot listen, UnusableStoreError if it cannot use its data directory, StorageError
-        if the disk fails later, SystemStoppedError if it is shut down before it has started, and RuntimeError
-        if it was started before or belongs to another event loop.
+        Raises OSError if it cannot listen, UnusableStorageError if it cannot use its data directory,
+        StorageError if the disk fails later, SystemStoppedError if it is shut down before it has started, and
+        RuntimeError if it was started before or belongs to another event loop.
         """
         await self._start()
         self._ended = self._parts.node.loop.create_future()

@@ -123,9 +123,9 @@ class Applier:
     """Applies committed entries. It keeps those for a state machine that is not there yet (spec COMMIT-3).
 
     `decode` reads the commands; `encode` writes what the state machines return. `read` reads committed entries
-    that are not in memory, like `Store.read_entries`. `save` stores a snapshot of the state after an index, and
-    compacts the log; `read_chunk` is `Store.read_chunk`. `fatal` ends Raft on this node: it is called if a
-    state cannot be restored or a command cannot be read, because the state would then be wrong. `skips` names
+    that are not in memory, like `Storage.read_entries`. `save` stores a snapshot of the state after an index,
+    and compacts the log; `read_chunk` is `Storage.read_chunk`. `fatal` ends Raft on this node: it is called if
+    a state cannot be restored or a command cannot be read, because the state would then be wrong. `skips` names
     the entries to leave out. `snapshot_every` and `random` are those of `SnapshotSchedule`.
     """
 

@@ -25,7 +25,7 @@ from casty.base.text import in_units
 from casty.base.threads import run_in_thread
 from casty.errors import DiskFullError, NotExecutedError
 from casty.log.health import Health
-from casty.log.log_storage import LogStore
+from casty.log.log_storage import LogStorage
 from casty.log.snapshotter import Snapshotter
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
@@ -34,7 +34,7 @@ from casty.raft.log import size_of
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.quorum import majority
 from casty.raft.types import ServerId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.storage.space import Space
 from casty.wire.messages import Peers
 
@@ -61,13 +61,13 @@ class DiskWatch(MeshObserver):
     """The room on the disks of all members, and the speed of this one."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, log_store: LogStore, snapshotter: Snapshotter, health: Health
+        self, node: Node, mesh: Mesh, log_storage: LogStorage, snapshotter: Snapshotter, health: Health
     ) -> None:
         self.space: Space | None = None
         """The latest measurement; None without a directory, or if it has failed."""
         self._node = node
         self._mesh = mesh
-        self._log_store = log_store
+        self._log_storage = log_storage
         self._snapshotter = snapshotter
         self._health = health
         self._log = LimitedLogger(logger, node.log_limiter)
@@ -89,9 +89,9 @@ class DiskWatch(MeshObserver):
     # -------------------------------------------------------------------------------------------- measuring
 
     def _tick(self) -> None:
-        store, writer = self._log_store.store, self._log_store.writer
+        storage, writer = self._log_storage.storage, self._log_storage.writer
         self._marks.append(self._spent)
-        if writer is None or not isinstance(store, FileStore):
+        if writer is None or not isinstance(storage, FileStorage):
             return
         self._slowest.append(seconds := writer.slowest)
         writer.slowest = 0.0
@@ -99,13 +99,13 @@ class DiskWatch(MeshObserver):
             text = f"the disk of {self._node.known_as} is slow: a write has taken {seconds:,.1f} s"
             self._log.warning(text, key=("slow disk",))
         if not self._is_measuring:
-            self._node.create_task(self._measure(store, self._marks[0]), eager=True)
+            self._node.create_task(self._measure(storage, self._marks[0]), eager=True)
 
-    async def _measure(self, store: FileStore, mark: int) -> None:
+    async def _measure(self, storage: FileStorage, mark: int) -> None:
         """A real disk may hang, so it is asked in a thread. If it fails, the next write reports that."""
         self._is_measuring, space = True, None
         with contextlib.suppress(OSError, RuntimeError):  # the second one: no thread can start
-            space = store.space() if platform.current().disk else await run_in_thread(store.space)
+            space = storage.space() if platform.current().disk else await run_in_thread(storage.space)
         self._is_measuring = False
         self.space = space = space if space is not None and space.total else None  # some tell no size
         self._set_limit(self._node.server, inf if space is None else mark + space.room)
@@ -134,7 +134,7 @@ class DiskWatch(MeshObserver):
 
     def status(self) -> dict[str, Any]:
         """The keys "space" and "fsync" of a node's status."""
-        space, writer, figures = self.space, self._log_store.writer, None
+        space, writer, figures = self.space, self._log_storage.writer, None
         if space is not None:
             states = {"is_low": space.room < space.warning, "is_full": space.room < 0}
             figures = {**space._asdict(), "reserve": space.reserve, **states}

@@ -19,7 +19,7 @@ from casty.base.logs import logger_of
 from casty.log.applier import Applier
 from casty.log.compatibility import Compatibility
 from casty.log.divergence import Agreement, Difference, majority_against
-from casty.log.log_storage import LogStore
+from casty.log.log_storage import LogStorage
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.endpoint import TICK_SECONDS
@@ -61,7 +61,7 @@ class Health(MeshObserver):
         node: Node,
         mesh: Mesh,
         loop: RaftLoop,
-        log_store: LogStore,
+        log_storage: LogStorage,
         applier: Applier,
         compatibility: Compatibility,
     ) -> None:
@@ -77,7 +77,7 @@ class Health(MeshObserver):
         """The free bytes of this disk beyond its reserve, for the reports."""
         self._applied_at_tick: Index | None = None
         self._is_own_snapshot_next = False
-        self._log_store = log_store
+        self._log_storage = log_storage
         self._node = node
         self._mesh = mesh
         self._loop = loop
@@ -237,7 +237,7 @@ class Health(MeshObserver):
 
     def recall(self) -> None:
         """Takes over the verdict of an earlier start, because the wrong state may be in the snapshot."""
-        if verdict := self._log_store.verdict:
+        if verdict := self._log_storage.verdict:
             self._is_own_snapshot_next = True
             self._note_outvoted(verdict)
 
@@ -258,7 +258,7 @@ class Health(MeshObserver):
             self._note_outvoted(
                 f"a majority agrees on another result of entry {entry} than {self._node.known_as}"
             )
-            self._node.create_task(self._log_store.keep_verdict(self._applier.last_applied, self.outvoted))
+            self._node.create_task(self._log_storage.keep_verdict(self._applier.last_applied, self.outvoted))
 
     # ---------------------------------------------------------------------------------------- the hand-over
 

@@ -2,7 +2,7 @@
 
 How it works. Every event (a message, a finished write, a command) goes to `RaftLoop.post`. Once in each loop
 iteration, `RaftLoop` steps the core through all of them and gives the resulting `Ready` to `_perform`. This
-sends writes to the disk's thread (`LogStore`), messages to `RaftPeers`, and committed entries to the task of
+sends writes to the disk's thread (`LogStorage`), messages to `RaftPeers`, and committed entries to the task of
 the state machine (`Applier`). It waits for none of them; their results come back as events.
 
 What must never happen:
@@ -31,7 +31,7 @@ from casty.base.logs import logger_of
 from casty.errors import (
     CastyError,
     NotExecutedError,
-    UnusableStoreError,
+    UnusableStorageError,
 )
 from casty.log.applier import Applier
 from casty.log.compatibility import Compatibility
@@ -39,7 +39,7 @@ from casty.log.disk_watch import DiskWatch
 from casty.log.health import Health
 from casty.log.log_lines import log_line
 from casty.log.log_storage import (
-    LogStore,
+    LogStorage,
 )
 from casty.log.loop import RaftLoop, millis
 from casty.log.peers import RaftPeers
@@ -95,12 +95,12 @@ class RaftHost:
         self.node = node
         self.mesh = mesh
         self.loop = loop = RaftLoop(self._perform, partial(node.failure.crash, "Raft"))
-        self.log_store = LogStore(node, loop, self._on_persisted)
-        self.snapshots = SnapshotFiles(node, loop, self.log_store)
+        self.log_storage = LogStorage(node, loop, self._on_persisted)
+        self.snapshots = SnapshotFiles(node, loop, self.log_storage)
         self.applier = applier = Applier(
             commands.decode,
             node.wire.values.encode,
-            self.log_store.entries,
+            self.log_storage.entries,
             self.snapshots.save,
             self.snapshots.read,
             node.failure.happen,
@@ -109,9 +109,9 @@ class RaftHost:
             random=random_from(options.random_seed, str(options.listen), "snapshots"),
         )
         self.compatibility = Compatibility(types, applier.machines)
-        self.peers = RaftPeers(node, mesh, loop, self.log_store, self.compatibility)
-        self.health = Health(node, mesh, loop, self.log_store, applier, self.compatibility)
-        self.disks = DiskWatch(node, mesh, self.log_store, applier.snapshotter, self.health)
+        self.peers = RaftPeers(node, mesh, loop, self.log_storage, self.compatibility)
+        self.health = Health(node, mesh, loop, self.log_storage, applier, self.compatibility)
+        self.disks = DiskWatch(node, mesh, self.log_storage, applier.snapshotter, self.health)
         self.snapshots.is_space_low = lambda: self.disks.is_low
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
@@ -135,10 +135,10 @@ class RaftHost:
     async def open(self, default: NodeId) -> None:
         """Opens the store, and sets the identity of the node. `default` is its id if it has none yet.
 
-        Raises UnusableStoreError and StorageError.
+        Raises UnusableStorageError and StorageError.
         """
         node, options = self.node, self.node.options
-        node_id, recovered = await self.log_store.open(default)
+        node_id, recovered = await self.log_storage.open(default)
         node.known_as, self._known_peers = node_id, recovered.peers
         boots, locked = recovered.boots, recovered.hard_state.lock
         node.identity = Identity(
@@ -158,8 +158,8 @@ class RaftHost:
         try:
             self.loop.open(Raft(node.server, options.raft, recovered, random, millis(node.loop)))
         except ValueError as error:  # a configuration in its log
-            raise UnusableStoreError(f"{options.directory}: {error}") from error
-        self.log_store.start(self._snapshot_loader.report)
+            raise UnusableStorageError(f"{options.directory}: {error}") from error
+        self.log_storage.start(self._snapshot_loader.report)
         self.health.recall()
 
     def start(self) -> None:
@@ -191,7 +191,7 @@ class RaftHost:
     async def close(self) -> None:
         """Closes the store after the queued writes."""
         self.peers.save_revisions()  # includes reports that came since the last write
-        await self.log_store.close()
+        await self.log_storage.close()
 
     # ---------------------------------------------------------------------------------- events and effects
 
@@ -227,7 +227,7 @@ class RaftHost:
             settle(read.key, read.index)
         for load in ready.loads:
             loading = (
-                self._snapshot_loader.load(load) if isinstance(load, LoadChunk) else self.log_store.load(load)
+                self._snapshot_loader.load(load) if isinstance(load, LoadChunk) else self.log_storage.load(load)
             )
             self.node.create_task(loading)
         self.notices.update(map(type, ready.notices))
@@ -242,7 +242,7 @@ class RaftHost:
             self.snapshots.write_begins(write.token, write.snapshot)
             backups = self.snapshots.backups.values()
             write = write._replace(kept=(*write.kept, *self.applier.unrestored, *backups))
-        self.log_store.write(self.peers.with_revisions(write))
+        self.log_storage.write(self.peers.with_revisions(write))
 
     def _on_persisted(self, token: int) -> None:
         if self.snapshots.writes:

@@ -1,6 +1,6 @@
-"""`LogStore`: opens the store of a node's log, writes to it in a thread of its own, reads it and closes it.
+"""`LogStorage`: opens the storage of a node's log, writes to it in a thread of its own, reads it and closes it.
 
-How it works. The event loop must never wait long for a disk. So `open_store` and `close_store` work in a
+How it works. The event loop must never wait long for a disk. So `open_storage` and `close_storage` work in a
 thread, and `LogWriter` has a thread that takes all queued writes at once: one write and one fsync serve
 everything that was submitted during the last one. Then it reports the highest token, and the core releases the
 messages that depended on these writes.
@@ -35,9 +35,9 @@ from casty.network.node import Node
 from casty.raft.events import EntriesLoaded, LoadEntries
 from casty.raft.log import UNLIMITED
 from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, Write
-from casty.storage.api import Store
-from casty.storage.files import FileStore
-from casty.storage.memory import MemoryStore
+from casty.storage.api import Storage
+from casty.storage.files import FileStorage
+from casty.storage.memory import MemoryStorage
 
 logger = logger_of(__name__)
 
@@ -51,18 +51,18 @@ PAUSE_SECONDS = 0.1
 """How long it does not wait after a write that took longer."""
 
 
-async def open_store(
+async def open_storage(
     directory: Path | None, node_id: NodeId | None, default: NodeId, log_bytes_max: int = UNLIMITED
-) -> tuple[Store, NodeId, Recovered]:
-    """The store, its node id, and its content. A store on disk is opened in a thread, because that may take
+) -> tuple[Storage, NodeId, Recovered]:
+    """The storage, its node id, and its content. A storage on disk is opened in a thread, because that may take
     long.
 
     `node_id` must match the directory. If it is None, the directory's own id is used, else `default`.
-    `log_bytes_max` is that of `Store.load`. Raises UnusableStoreError and StorageError. After an error or a
-    cancellation the store is closed.
+    `log_bytes_max` is that of `Storage.load`. Raises UnusableStorageError and StorageError. After an error or a
+    cancellation the storage is closed.
     """
     if directory is None:
-        memory = MemoryStore(platform.current().random)
+        memory = MemoryStorage(platform.current().random)
         return memory, node_id or default, memory.load(log_bytes_max)
     opening = run_in_thread(_open, directory, node_id, default, log_bytes_max)
     try:
@@ -73,16 +73,16 @@ async def open_store(
     return files, files.node_id, recovered
 
 
-async def close_store(store: Store, writer: LogWriter | None) -> bool:
-    """Closes the store after the queued writes. Returns False if the disk hangs.
+async def close_storage(storage: Storage, writer: LogWriter | None) -> bool:
+    """Closes the storage after the queued writes. Returns False if the disk hangs.
 
     In that case it closes when the disk continues. Until then no other process can use the directory.
     """
     if writer is None:
-        store.close()
+        storage.close()
         return True
     writer.stop()
-    closing = run_in_thread(_join_and_close, store, writer)
+    closing = run_in_thread(_join_and_close, storage, writer)
     done, _ = await asyncio.wait([closing], timeout=CLOSE_SECONDS)
     if done:
         closing.result()
@@ -91,24 +91,24 @@ async def close_store(store: Store, writer: LogWriter | None) -> bool:
 
 def _open(
     directory: Path, node_id: NodeId | None, default: NodeId, log_bytes_max: int
-) -> tuple[FileStore, Recovered]:
-    store = FileStore.open(directory, node_id, default_node_id=default)
+) -> tuple[FileStorage, Recovered]:
+    storage = FileStorage.open(directory, node_id, default_node_id=default)
     try:
-        return store, store.load(log_bytes_max)
+        return storage, storage.load(log_bytes_max)
     except BaseException:
-        store.close()
+        storage.close()
         raise
 
 
-def _close_again(opening: asyncio.Future[tuple[FileStore, Recovered]]) -> None:
-    """Closes a store that was opened after its caller was cancelled."""
+def _close_again(opening: asyncio.Future[tuple[FileStorage, Recovered]]) -> None:
+    """Closes a storage that was opened after its caller was cancelled."""
     if not opening.cancelled() and opening.exception() is None:
         opening.result()[0].close()
 
 
-def _join_and_close(store: Store, writer: LogWriter) -> None:
+def _join_and_close(storage: Storage, writer: LogWriter) -> None:
     writer.join()
-    store.close()
+    storage.close()
 
 
 class _Batch(NamedTuple):
@@ -121,14 +121,14 @@ class _Batch(NamedTuple):
 
 
 class LogWriter:
-    """Writes to a store in a thread of its own, in order, and reports to the event loop what is durable.
+    """Writes to a storage in a thread of its own, in order, and reports to the event loop what is durable.
 
     `durable` gets the highest token of each batch. `failed` gets the error that ends the thread, once.
     """
 
     def __init__(
         self,
-        store: Store,
+        storage: Storage,
         loop: asyncio.AbstractEventLoop,
         durable: Callable[[int], None],
         failed: Callable[[StorageError], None],
@@ -138,7 +138,7 @@ class LogWriter:
         self.slowest = 0.0
         """The seconds of the slowest write since this was last set to 0."""
         self._uptime = platform.current().uptime
-        self._store = store
+        self._storage = storage
         self._loop = loop
         self._durable = durable
         self._failed = failed
@@ -227,12 +227,12 @@ class LogWriter:
     def _write(self, batch: list[Write]) -> bool:
         began = self._uptime()
         try:
-            self._store.write(batch)
+            self._storage.write(batch)
         except StorageError as error:
             self._tell(self._failed, error)
             return False
-        except Exception as error:  # without this, a bug in the store would look like a slow disk
-            failure = StorageError(f"the store failed: {error!r}")
+        except Exception as error:  # without this, a bug in the storage would look like a slow disk
+            failure = StorageError(f"the storage failed: {error!r}")
             failure.__cause__ = error
             self._tell(self._failed, failure)
             return False
@@ -248,17 +248,17 @@ class LogWriter:
             pass
 
 
-class LogStore:
-    """The store of one node. It writes what the core asks for, and reads entries that have left the memory.
+class LogStorage:
+    """The storage of one node. It writes what the core asks for, and reads entries that have left the memory.
 
     `durable` gets the highest token of the writes that are durable.
     """
 
     def __init__(self, node: Node, loop: RaftLoop, durable: Callable[[int], None]) -> None:
-        self.store: Store | None = None
+        self.storage: Storage | None = None
         """None before `open` and after `close`."""
         self.writer: LogWriter | None = None
-        """None for a store in memory, which writes at once."""
+        """None for a storage in memory, which writes at once."""
         self.durations = Histogram()
         """Of the writes."""
         self._node = node
@@ -266,29 +266,29 @@ class LogStore:
         self._durable = durable
 
     async def open(self, default: NodeId) -> tuple[NodeId, Recovered]:
-        """See `open_store`."""
+        """See `open_storage`."""
         node, options = self._node, self._node.options
         memory = options.raft.log_memory_bytes
-        self.store, node_id, recovered = await open_store(options.directory, node.known_as, default, memory)
+        self.storage, node_id, recovered = await open_storage(options.directory, node.known_as, default, memory)
         return node_id, recovered
 
     def start(self, damaged: Callable[[Snapshot, str], None]) -> None:
         """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
         node = self._node
-        if isinstance(self.store, FileStore):
-            self.store.claims.may_wait = True
-            self.writer = LogWriter(self.store, node.loop, self._durable, node.failure.happen)
+        if isinstance(self.storage, FileStorage):
+            self.storage.claims.may_wait = True
+            self.writer = LogWriter(self.storage, node.loop, self._durable, node.failure.happen)
             self.writer.on_write = self.durations.observe
             self.writer.start()
             if node.options.scrub_rate is not None:
-                self.store.scrub(node.options.scrub_rate, damaged)
+                self.storage.scrub(node.options.scrub_rate, damaged)
 
     async def close(self) -> None:
-        """Closes the store after the queued writes."""
-        store, self.store = self.store, None
-        if isinstance(store, FileStore):
-            store.claims.may_wait = False
-        if store is not None and not await close_store(store, self.writer):
+        """Closes the storage after the queued writes."""
+        storage, self.storage = self.storage, None
+        if isinstance(storage, FileStorage):
+            storage.claims.may_wait = False
+        if storage is not None and not await close_storage(storage, self.writer):
             text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
             logger.error(text, self._node.known_as, CLOSE_SECONDS)
 
@@ -296,40 +296,40 @@ class LogStore:
         """Begins a write."""
         if self.writer is not None:
             self.writer.submit(write)
-        elif self.store is not None:
-            self.store.write([write])
+        elif self.storage is not None:
+            self.storage.write([write])
             self._durable(write.token)
 
     @property
     def damage(self) -> str:
         """What the scrubber has found in the log; empty if nothing."""
-        return self.store.damage if isinstance(self.store, FileStore) else ""
+        return self.storage.damage if isinstance(self.storage, FileStorage) else ""
 
     @property
     def verdict(self) -> str:
-        """See `FileStore.verdict`."""
-        return self.store.verdict if isinstance(self.store, FileStore) else ""
+        """See `FileStorage.verdict`."""
+        return self.storage.verdict if isinstance(self.storage, FileStorage) else ""
 
     async def keep_verdict(self, index: Index, verdict: str) -> None:
-        """See `FileStore.keep_verdict`. A failure ends Raft, like that of any write."""
-        if isinstance(self.store, FileStore):
+        """See `FileStorage.keep_verdict`. A failure ends Raft, like that of any write."""
+        if isinstance(self.storage, FileStorage):
             try:
-                await run_in_thread(self.store.keep_verdict, index, verdict)
+                await run_in_thread(self.storage.keep_verdict, index, verdict)
             except StorageError as error:
                 self._node.failure.happen(error)
 
-    def require_open(self) -> Store:
-        """The store. Raises StorageError if it is closed."""
-        if self.store is None:
-            raise StorageError("the store is closed")
-        return self.store
+    def require_open(self) -> Storage:
+        """The storage. Raises StorageError if it is closed."""
+        if self.storage is None:
+            raise StorageError("the storage is closed")
+        return self.storage
 
     async def entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """See `Store.read_entries`. A disk is read in a thread of its own."""
-        store = self.require_open()
-        if isinstance(store, MemoryStore):  # only one thread may use it
-            return store.read_entries(first, bytes_max)
-        return await run_in_thread(store.read_entries, first, bytes_max)
+        """See `Storage.read_entries`. A disk is read in a thread of its own."""
+        storage = self.require_open()
+        if isinstance(storage, MemoryStorage):  # only one thread may use it
+            return storage.read_entries(first, bytes_max)
+        return await run_in_thread(storage.read_entries, first, bytes_max)
 
     async def load(self, load: LoadEntries) -> None:
         """Gives the core the entries that it asks for.

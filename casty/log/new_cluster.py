@@ -26,7 +26,7 @@ from casty.raft.types import (
     Term,
     Write,
 )
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 
 ANCESTORS_BYTES_MAX = 32 * 16
 """A cluster remembers 32 ancestors, which fit a hello."""
@@ -47,7 +47,7 @@ def begin_new_cluster(
 
     `chunks` are the data of the snapshot. `log` yields the entries after it, or all without one, in parts that
     fit into memory. They are committed as soon as the node starts, because it is the only voter. The directory
-    must be empty or missing. Returns the id of the new cluster. Raises UnusableStoreError and StorageError.
+    must be empty or missing. Returns the id of the new cluster. Raises UnusableStorageError and StorageError.
     """
     if snapshot is None:
         log = iter(log)
@@ -57,7 +57,7 @@ def begin_new_cluster(
     old, old_index = snapshot.configuration, snapshot.last_included_index
     index = Index(max(int(platform.current().time() * INDEXES_PER_SECOND), old_index + 1))
     cluster_id = ClusterId(platform.current().random.randbytes(16))
-    store = FileStore.open(place, node_id)
+    store = FileStorage.open(place, node_id)
     try:
         me = (ServerId(node_id, store.load().store_id),)
         new = Configuration(cluster_id, me, ancestors=(old.cluster_id + old.ancestors)[:ANCESTORS_BYTES_MAX])

@@ -20,7 +20,7 @@ from casty.errors import (
 from casty.log.compatibility import Compatibility
 from casty.log.health import wall_clock
 from casty.log.log_storage import (
-    LogStore,
+    LogStorage,
 )
 from casty.log.loop import RaftLoop
 from casty.log.rollback import RollbackDetector
@@ -56,7 +56,7 @@ class RaftPeers(MeshObserver):
     """The other nodes, as far as Raft needs them."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, loop: RaftLoop, log_store: LogStore, compatibility: Compatibility
+        self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage, compatibility: Compatibility
     ) -> None:
         self.leader_observers: list[Callable[[], None]] = []
         """Called when this node knows another leader, or none."""
@@ -64,7 +64,7 @@ class RaftPeers(MeshObserver):
         self._node = node
         self._mesh = mesh
         self._loop = loop
-        self._log_store = log_store
+        self._log_storage = log_storage
         self._compatibility = compatibility
         self._log = LimitedLogger(logger, node.log_limiter)
         self._rollbacks = RollbackDetector()
@@ -289,13 +289,13 @@ class RaftPeers(MeshObserver):
     @property
     def revision(self) -> int | None:
         """The durable revision of this node's data directory; None without a directory (spec HELLO-10)."""
-        store = self._log_store.store
-        return store.revision if store is not None and self._log_store.writer is not None else None
+        store = self._log_storage.storage
+        return store.revision if store is not None and self._log_storage.writer is not None else None
 
     @property
     def readable_commands(self) -> bytes | None:
         """The commands that this node can read; None if it takes no part in Raft (spec PEER-16)."""
-        is_member = self._log_store.store is not None and self._node.identity.member
+        is_member = self._log_storage.storage is not None and self._node.identity.member
         return self._compatibility.readable if is_member else None
 
     def note_commands(self) -> None:
@@ -401,7 +401,7 @@ class RaftPeers(MeshObserver):
 
     def with_revisions(self, write: Write) -> Write:
         """The write, with the revisions that peers have reported since the last one."""
-        peers = self._rollbacks.to_write() if self._log_store.writer is not None else None
+        peers = self._rollbacks.to_write() if self._log_storage.writer is not None else None
         return write if peers is None else write._replace(peers=peers)
 
     def save_revisions(self) -> None:
@@ -411,7 +411,7 @@ class RaftPeers(MeshObserver):
         peers; they would write that in turn, and so on without end.
         """
         if (write := self.with_revisions(Write(0))).peers is not None:
-            self._log_store.write(write)
+            self._log_storage.write(write)
 
     def _notify_leader_observers(self) -> None:
         self._mesh.clients.announce()

@@ -18,7 +18,7 @@ from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.errors import StorageError
 from casty.log.health import Health
-from casty.log.log_storage import LogStore
+from casty.log.log_storage import LogStorage
 from casty.log.loop import RaftLoop
 from casty.log.snapshot_data import SnapshotData
 from casty.log.snapshotter import Snapshotter
@@ -30,15 +30,15 @@ logger = logger_of(__name__)
 
 
 class SnapshotFiles:
-    """Saves and reads the snapshots of a store."""
+    """Saves and reads the snapshots of a storage."""
 
-    def __init__(self, node: Node, loop: RaftLoop, log_store: LogStore) -> None:
+    def __init__(self, node: Node, loop: RaftLoop, log_storage: LogStorage) -> None:
         self._node = node
         self._loop = loop
-        self._log_store = log_store
+        self._log_storage = log_storage
         self.is_space_low: Callable[[], bool] = lambda: False
         self.backups: dict[int, Snapshot] = {}
-        """The snapshots that `casty backup` copies, by the number of the backup. The store keeps them."""
+        """The snapshots that `casty backup` copies, by the number of the backup. The storage keeps them."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
         """The writes of the log that name a snapshot and are not durable yet, by token."""
         self._waiting: tuple[Snapshot, asyncio.Future[None]] | None = None
@@ -46,21 +46,21 @@ class SnapshotFiles:
 
     def read(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
         """A part of the data. Blocks. Raises OSError."""
-        return self._log_store.require_open().read_chunk(snapshot, offset, size)
+        return self._log_storage.require_open().read_chunk(snapshot, offset, size)
 
     async def save(self, index: Index, data: SnapshotData) -> bool:
         """Saves the state after an entry. The core then drops the log entries that it replaces.
 
         Returns when the snapshot would survive a crash: a start ignores data that the log does not name.
         """
-        raft, store = self._loop.raft, self._log_store.store
-        if raft is None or store is None or raft.origin is None:
+        raft, storage = self._loop.raft, self._log_storage.storage
+        if raft is None or storage is None or raft.origin is None:
             return False
         term = raft.log.term_at(index)
         if term is None:  # a snapshot of the leader has replaced these entries
             return False
         snapshot = Snapshot(index, term, raft.origin, raft.configuration_at(index))
-        saved = await run_in_thread(store.save_snapshot, snapshot, self._within_limit(data), data.first)
+        saved = await run_in_thread(storage.save_snapshot, snapshot, self._within_limit(data), data.first)
         latest = raft.snapshot
         if latest is None or (latest != saved and latest.last_included_index <= index):
             self._waiting = saved, asyncio.get_running_loop().create_future()
@@ -119,7 +119,7 @@ class SnapshotLoader:
         try:
             data = await run_in_thread(self._read_verified, load)
         except StorageError:
-            return  # the store is closed
+            return  # the storage is closed
         except (OSError, ValueError) as error:
             await self._replace(load.snapshot, str(error))
         self._loop.post(ChunkLoaded(load, data))

@@ -177,5 +177,5 @@ def _of_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "disk_reserve_bytes": space["reserve"],
         "disk_low": space["is_low"],
         "fsync_pending_seconds": now["writing"],
-        "fsync_duration_seconds": parts.raft_host.log_store.durations,
+        "fsync_duration_seconds": parts.raft_host.log_storage.durations,
     }

@@ -1,1 +1,1 @@
-"""Durable storage for one Raft server: `FileStore` in a directory, `MemoryStore` for nodes without one."""
+"""Durable storage for one Raft server: `FileStorage` in a directory, `MemoryStorage` for nodes without one."""

@@ -1,4 +1,4 @@
-"""`Store`: the interface of durable storage for one Raft server: hard state, log and snapshot."""
+"""`Storage`: the interface of durable storage for one Raft server: hard state, log and snapshot."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from casty.raft.log import UNLIMITED
 from casty.raft.types import Entry, Index, Recovered, Snapshot, Write
 
 
-class Store(Protocol):
+class Storage(Protocol):
     """All methods block. Call them from one thread at a time, except `save_snapshot`, `read_entries` and
     `read_chunk`.
 
@@ -31,8 +31,8 @@ class Store(Protocol):
 
         It contains the newest entries that take about `log_bytes_max` on the wire, and a summary of the others.
 
-        Raises `UnusableStoreError` if the directory cannot be used; then nothing was changed, and the operator
-        must act. Raises `StorageError` if the disk fails.
+        Raises `UnusableStorageError` if the directory cannot be used; then nothing was changed, and the
+        operator must act. Raises `StorageError` if the disk fails.
         """
         ...
 

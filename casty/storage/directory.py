@@ -12,7 +12,7 @@ from pathlib import Path
 
 from casty.base import descriptors
 from casty.base.disk import Disk
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 from casty.storage.space import Claims
 
 PIECE_BYTES = 1 << 20
@@ -91,7 +91,7 @@ class Directory:
     """
 
     def __init__(self, path: Path, disk: Disk) -> None:
-        """Creates the directory if it is missing, and locks it. Raises UnusableStoreError if it is locked."""
+        """Creates the directory if it is missing, and locks it. Raises UnusableStorageError if it is locked."""
         self.path = path
         self.disk = disk
         self.claims = Claims(self._free)
@@ -104,7 +104,7 @@ class Directory:
             self._locks.append(disk.lock_file(path / _LOCK))
         except BlockingIOError as error:
             self.close()
-            raise UnusableStoreError(f"{path}: in use {self._holder()}; expected no other") from error
+            raise UnusableStorageError(f"{path}: in use {self._holder()}; expected no other") from error
         except BaseException:
             self.close()
             raise

@@ -1,4 +1,4 @@
-"""`FileStore`: a `Store` in a directory. The format and its rules are in storage.md.
+"""`FileStorage`: a `Storage` in a directory. The format and its rules are in storage.md.
 
 How it works. The log is a row of numbered segment files. `write` encodes all its writes as one record, appends
 it to the newest segment with one write and one fdatasync, and only then updates `_metadata`: the state without
@@ -32,7 +32,7 @@ from casty.base import platform
 from casty.base.disk import DEFAULT_SIZES, Disk, Sizes
 from casty.base.logs import logger_of
 from casty.base.platform import absolute
-from casty.errors import StorageError, UnusableStoreError
+from casty.errors import StorageError, UnusableStorageError
 from casty.raft.log import UNLIMITED, size_of
 from casty.raft.types import Entry, Index, NodeId, Recovered, Snapshot, SnapshotChunk, StoreId, Write
 from casty.storage import recovery, snapshots
@@ -63,8 +63,8 @@ VERDICT = "wrong-state"
 """The name of the file of STORE-21."""
 
 
-class FileStore:
-    """See `Store`. No other store can open the directory before `close`."""
+class FileStorage:
+    """See `Storage`. No other store can open the directory before `close`."""
 
     @classmethod
     def open(
@@ -77,11 +77,11 @@ class FileStore:
         disk: Disk | None = None,
         random_bytes: Callable[[int], bytes] | None = None,
         threaded: bool = True,
-    ) -> FileStore:
+    ) -> FileStorage:
         """Creates the directory if it is missing, and locks it. Call `load` next.
 
         If `node_id` is None, the store takes the id in the directory, or `default_node_id` for a new one.
-        Raises UnusableStoreError if another process uses the directory or its permissions are wrong, and
+        Raises UnusableStorageError if another process uses the directory or its permissions are wrong, and
         StorageError if the disk fails.
         """
         place, here = absolute(path), platform.current()
@@ -100,7 +100,7 @@ class FileStore:
             except BaseException:
                 directory.close()
                 raise
-        except UnusableStoreError:
+        except UnusableStorageError:
             raise
         except OSError as error:
             raise _refusal(place, error) from error
@@ -137,7 +137,7 @@ class FileStore:
 
     @property
     def revision(self) -> int:
-        """See `Store.revision`."""
+        """See `Storage.revision`."""
         return self._metadata.revision
 
     @property
@@ -154,12 +154,12 @@ class FileStore:
         return Space(*disk.space(path), log, snapshot.size if snapshot is not None else 0)
 
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
-        """See `Store.load`."""
+        """See `Storage.load`."""
         self._require_running()
         assert self._log is None, "a store is loaded once"
         try:
             return self._load(log_bytes_max)
-        except UnusableStoreError as error:
+        except UnusableStorageError as error:
             self._stopped = error
             raise
         except OSError as error:
@@ -167,7 +167,7 @@ class FileStore:
             raise self._stopped from error
 
     def write(self, writes: Sequence[Write]) -> None:
-        """See `Store.write`."""
+        """See `Storage.write`."""
         self._require_running()
         assert self._log is not None, "a store is loaded before it is written"
         if not writes:
@@ -194,7 +194,7 @@ class FileStore:
             raise StorageError(f"{self._directory.path}: {error}") from error
 
     def read_entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """See `Store.read_entries`."""
+        """See `Storage.read_entries`."""
         self._require_running()
         assert self._log is not None, "a store is loaded before it is read"
         entries: list[Entry] = []
@@ -218,7 +218,7 @@ class FileStore:
         chunks: Iterable[bytes],
         first: Callable[[], bytes | None] | None = None,
     ) -> Snapshot:
-        """See `Store.save_snapshot`."""
+        """See `Storage.save_snapshot`."""
         assert self._log is not None, "a store is loaded before it is written"
         with self._saved_changed:
             self._require_running()
@@ -241,7 +241,7 @@ class FileStore:
                 yield chunk
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """See `Store.read_chunk`."""
+        """See `Storage.read_chunk`."""
         return snapshots.read_chunk(self._directory, snapshot, offset, size)
 
     def scrub(
@@ -263,7 +263,7 @@ class FileStore:
         self._scrubber.start()
 
     def close(self) -> None:
-        """See `Store.close`. A second call does nothing."""
+        """See `Storage.close`. A second call does nothing."""
         with self._saved_changed:
             if self._closed:
                 return
@@ -436,5 +436,5 @@ _FIXED_BY_OWNER = frozenset(
 
 
 def _refusal(path: Path, error: OSError) -> StorageError:
-    kind = UnusableStoreError if error.errno in _FIXED_BY_OWNER else StorageError
+    kind = UnusableStorageError if error.errno in _FIXED_BY_OWNER else StorageError
     return kind(f"{path}: {error}")

@@ -1,4 +1,4 @@
-"""`MemoryStore`: the store of a node without a directory. Simulations can make it crash (spec STORE-15)."""
+"""`MemoryStorage`: the store of a node without a directory. Simulations can make it crash (spec STORE-15)."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from casty.raft.types import Entry, Index, Recovered, Snapshot, SnapshotChunk, S
 from casty.storage.replayed_state import NO_CHANGE, Change, Metadata, ReplayedState, change_of
 
 
-class MemoryStore:
-    """A `Store` in memory. It can lose the data that a real disk may lose.
+class MemoryStorage:
+    """A `Storage` in memory. It can lose the data that a real disk may lose.
 
     `write` calls `stage` and `sync`. Between the two, a simulation can call `crash` (a power cut), which may
     lose the staged writes. If only the process ends, the next `load` finds them and makes them durable.
@@ -28,7 +28,7 @@ class MemoryStore:
         self._begin()
 
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
-        """See `Store.load`. Call it first, and again after each crash, loss, failure or close."""
+        """See `Storage.load`. Call it first, and again after each crash, loss, failure or close."""
         self._stopped = None
         self._received.clear()
         self._apply(len(self._staged))
@@ -47,11 +47,11 @@ class MemoryStore:
 
     @property
     def revision(self) -> int:
-        """See `Store.revision`."""
+        """See `Storage.revision`."""
         return self._durable.revision
 
     def write(self, writes: Sequence[Write]) -> None:
-        """See `Store.write`."""
+        """See `Storage.write`."""
         self.stage(writes)
         self.sync()
 
@@ -79,7 +79,7 @@ class MemoryStore:
         self._apply(len(self._staged))
 
     def read_entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        """See `Store.read_entries`."""
+        """See `Storage.read_entries`."""
         self._require_running()
         start = stop = first - self._durable.first_index
         size = 0
@@ -94,7 +94,7 @@ class MemoryStore:
         chunks: Iterable[bytes],
         first: Callable[[], bytes | None] | None = None,
     ) -> Snapshot:
-        """See `Store.save_snapshot`."""
+        """See `Storage.save_snapshot`."""
         self._require_running()
         parts = list(chunks)
         if first is not None and (data := first()) is not None:
@@ -102,13 +102,13 @@ class MemoryStore:
         return self._save(snapshot, b"".join(parts))
 
     def read_chunk(self, snapshot: Snapshot, offset: int, size: int) -> bytes:
-        """See `Store.read_chunk`."""
+        """See `Storage.read_chunk`."""
         if snapshot not in self._data:
             raise FileNotFoundError(f"the snapshot up to entry {snapshot.last_included_index} was removed")
         return self._data[snapshot][offset : offset + size]
 
     def close(self) -> None:
-        """See `Store.close`. The next `load` finds the staged writes."""
+        """See `Storage.close`. The next `load` finds the staged writes."""
         self._stop("the store is closed")
 
     def crash(self, kept: int = 0) -> None:

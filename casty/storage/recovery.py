@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from casty.base.disk import Sizes
 from casty.base.logs import logger_of
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 from casty.raft.log import UNLIMITED
 from casty.raft.types import NodeId
 from casty.storage import snapshots
@@ -70,7 +70,7 @@ def read_owner(directory: Directory) -> Owner | None:
 def read_log(
     directory: Directory, node_id: NodeId, sizes: Sizes, log_bytes_max: int = UNLIMITED
 ) -> FoundLog | None:
-    """The log in the segments; None without segments. Raises UnusableStoreError. Changes nothing.
+    """The log in the segments; None without segments. Raises UnusableStorageError. Changes nothing.
 
     Only the newest entries up to about `log_bytes_max` stay in memory.
     """
@@ -129,7 +129,7 @@ _SEGMENT = re.compile(r"(\d{10})\.(?:open|log)")
 
 
 def _segment_names(directory: Directory) -> dict[int, str]:
-    """The segments' names by rising number. Raises UnusableStoreError if one is missing, also the newest."""
+    """The segments' names by rising number. Raises UnusableStorageError if one is missing, also the newest."""
     found = [(int(match[1]), name) for name in directory.names() if (match := _SEGMENT.fullmatch(name))]
     names = dict(found)
     if not names:
@@ -179,7 +179,7 @@ class _Reader:
         return NewestSegment(number, data, found)
 
     def require_all_entries(self, names: dict[int, str]) -> None:
-        """Raises UnusableStoreError if a part of the log is missing, because it was in an older segment."""
+        """Raises UnusableStorageError if a part of the log is missing, because it was in an older segment."""
         first, seen_from = self.replayed.metadata.first_index, self.replayed.seen_from
         if first < seen_from:
             missing = f"segment {min(names) - 1} is missing"
@@ -191,7 +191,7 @@ class _Reader:
         header = _segment_header(self._path, record)
         if header.node_id != self._node_id:
             whose = f"belongs to node {header.node_id} (store {header.store_id.hex()})"
-            raise UnusableStoreError(f"{self._directory.path}: {whose}; this is node {self._node_id}")
+            raise UnusableStorageError(f"{self._directory.path}: {whose}; this is node {self._node_id}")
         if self._owner is None:
             self._owner = Owner(header.node_id, header.store_id)
             before = Metadata(header.hard_state, header.snapshot, header.base, header.last_index)
@@ -238,5 +238,5 @@ def _segment_header(path: Path, record: Record) -> SegmentHeader:
         raise _corrupt(path, 0, str(error)) from error
 
 
-def _corrupt(path: Path, offset: int, text: str) -> UnusableStoreError:
+def _corrupt(path: Path, offset: int, text: str) -> UnusableStorageError:
     return damaged(path, f"corrupt at offset {offset}: {text}")

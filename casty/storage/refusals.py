@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 
 REMEDY: Final = (
     "if a majority of the other members works, move this node's directory away, start it with an empty one, "
@@ -24,12 +24,12 @@ class OtherFormatError(Exception):
         )
 
 
-def damaged(path: Path, what: str) -> UnusableStoreError:
+def damaged(path: Path, what: str) -> UnusableStorageError:
     """The error for a directory that has lost data (STORE-7)."""
-    return UnusableStoreError(f"{path}: {what}; {REMEDY}")
+    return UnusableStorageError(f"{path}: {what}; {REMEDY}")
 
 
-def of_other_format(path: Path, error: OtherFormatError) -> UnusableStoreError:
+def of_other_format(path: Path, error: OtherFormatError) -> UnusableStorageError:
     """The error for an intact directory that another version has written (STORE-3)."""
     back = "to change the version of a member, start it with another, empty directory and replace it"
-    return UnusableStoreError(f"{path}: {error}; {back}")
+    return UnusableStorageError(f"{path}: {error}; {back}")

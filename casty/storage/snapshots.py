@@ -16,7 +16,7 @@ from zlib import crc32
 
 from casty.base import platform
 from casty.base.disk import Disk
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 from casty.raft.types import Snapshot
 from casty.storage.directory import PIECE_BYTES, Directory, UnfinishedFile
 from casty.storage.record_codec import (
@@ -113,7 +113,7 @@ def save(
     chunks: Iterable[bytes],
     first: Callable[[], bytes | None] | None = None,
 ) -> Snapshot:
-    """See `Store.save_snapshot`."""
+    """See `Storage.save_snapshot`."""
     writer = begin(directory, snapshot)
     try:
         for chunk in chunks:
@@ -128,7 +128,7 @@ def save(
 
 
 def read_chunk(directory: Directory, snapshot: Snapshot, offset: int, size: int) -> bytes:
-    """See `Store.read_chunk`."""
+    """See `Storage.read_chunk`."""
     read = partial(directory.read, name_of(snapshot))
     begin = begin_of_data(read(0, ALIGNMENT_BYTES))
     return read(begin + offset, begin + offset + size)
@@ -169,7 +169,8 @@ def _chunks(read: Read, start: int) -> Iterator[bytes]:
 
 
 def check(directory: Directory, snapshot: Snapshot) -> None:
-    """Verifies the file of the snapshot. Raises UnusableStoreError if it is missing, corrupt or another one."""
+    """Verifies the file of the snapshot. Raises UnusableStorageError if it is missing, corrupt or another
+    one."""
     name = name_of(snapshot)
     try:
         found, _ = _verified(directory, name)
@@ -215,15 +216,15 @@ def name_file(path: Path, writer: SnapshotWriter, snapshot: Snapshot) -> None:
 
 
 def read_file(path: Path) -> tuple[Snapshot, Iterator[bytes]]:
-    """Verifies such a file. Returns the snapshot, and its data in chunks. Raises UnusableStoreError if it is no
-    snapshot, damaged or of another format, and OSError."""
+    """Verifies such a file. Returns the snapshot, and its data in chunks. Raises UnusableStorageError if it is
+    no snapshot, damaged or of another format, and OSError."""
     try:
         return verify(partial(Disk().read, path))
     except OtherFormatError as error:
-        raise UnusableStoreError(f"{path}: {error}") from error
+        raise UnusableStorageError(f"{path}: {error}") from error
     except ValueError as error:
         what = f"no backup, or a damaged one: {error}; use another copy, or an older backup"
-        raise UnusableStoreError(f"{path}: {what}") from error
+        raise UnusableStorageError(f"{path}: {what}") from error
 
 
 def data_reader(path: Path) -> Callable[[int, int], bytes]:

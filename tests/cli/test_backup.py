@@ -17,7 +17,7 @@ from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Se
 from casty.replicated.lease_table import LEASES
 from casty.replicated.store import ActorStore
 from casty.storage import snapshots
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
 from tests.support.snapshots import with_data
 
@@ -27,7 +27,7 @@ SNAPSHOT = with_data(Snapshot(Index(7), Term(3), OLD, Configuration(ClusterId(by
 
 def in_store(place: Path) -> tuple[Snapshot, bytes]:
     """The snapshot in the directory, and its data."""
-    store = FileStore.open(place, None)
+    store = FileStorage.open(place, None)
     try:
         snapshot = store.load().snapshot
         assert snapshot is not None

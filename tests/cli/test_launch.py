@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from casty import UnusableStoreError
+from casty import UnusableStorageError
 from casty.base._protocol import PROTOCOL_VERSION
 from casty.cli import main as cli
 from casty.cli.arguments import parse
@@ -241,7 +241,7 @@ def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_pa
 
 @pytest.mark.parametrize(
     ("error", "status"),
-    [(StorageError("on fire"), 74), (UnusableStoreError("corrupt"), 78), (OSError("in use"), 64)],
+    [(StorageError("on fire"), 74), (UnusableStorageError("corrupt"), 78), (OSError("in use"), 64)],
     ids=["disk", "directory", "port"],
 )
 def test_what_ends_a_node_decides_its_exit_status(

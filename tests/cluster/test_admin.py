@@ -13,7 +13,7 @@ import pytest
 
 import casty.testing
 from casty import ChangeRefusedError, CommitUncertainError, SystemStoppedError
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.testing import Cluster
 from tests.cluster.harness import (
     BOUND,
@@ -155,15 +155,15 @@ async def test_a_call_on_the_leader_ends_with_its_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader cannot commit the change, because its disk has stopped."""
-    write, go_on = FileStore.write, Event()
+    write, go_on = FileStorage.write, Event()
 
-    def stopped(store: FileStore, writes: Any) -> None:
+    def stopped(store: FileStorage, writes: Any) -> None:
         go_on.wait(BOUND)
         write(store, writes)
 
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         await append([alone], 1)
-        monkeypatch.setattr(FileStore, "write", stopped)
+        monkeypatch.setattr(FileStorage, "write", stopped)
         with pytest.raises(CommitUncertainError, match=r"within 0.05 s: node n1 has not finished"):
             await within(alone.change_members(["n1"], timeout=0.05))
         go_on.set()

@@ -15,7 +15,7 @@ from casty.base.platform import absolute
 from casty.cli.arguments import parse
 from casty.cli.node.settings import settings_from
 from casty.raft.types import NodeId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.harness import until
 from tests.network.test_tls import authority
 from tests.support import ROOT
@@ -81,7 +81,7 @@ def test_a_store_that_is_opened_by_itself_keeps_its_directory(
 ) -> None:
     """STORE-1."""
     monkeypatch.chdir(tmp_path)
-    store = FileStore.open("store", NodeId("n1"))
+    store = FileStorage.open("store", NodeId("n1"))
     monkeypatch.chdir("/")
     store.load()
     store.close()

@@ -20,10 +20,10 @@ from casty import (
     NodeUnreachableError,
     SystemStoppedError,
 )
-from casty.log.log_storage import open_store
+from casty.log.log_storage import open_storage
 from casty.network import connection as connection_module
 from casty.raft.types import NodeId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.actors import Counter, Echo, Mute, Total, spawned
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, pair, until, within
 from tests.support.peers import Listener, clogged, peer_of
@@ -278,20 +278,20 @@ async def test_a_cancelled_start_unlocks_the_directory(tmp_path: Path, monkeypat
     closed = threading.Event()
     reading = threading.Event()
     go_on = threading.Event()
-    load, close = FileStore.load, FileStore.close
+    load, close = FileStorage.load, FileStorage.close
 
-    def slow(store: FileStore, log_bytes_max: int) -> Any:
+    def slow(store: FileStorage, log_bytes_max: int) -> Any:
         reading.set()
         go_on.wait(BOUND)
         return load(store, log_bytes_max)
 
-    def noted(store: FileStore) -> None:
+    def noted(store: FileStorage) -> None:
         close(store)
         closed.set()
 
-    monkeypatch.setattr(FileStore, "load", slow)
-    monkeypatch.setattr(FileStore, "close", noted)
-    opening = asyncio.create_task(open_store(tmp_path / "d", None, NodeId("n")))
+    monkeypatch.setattr(FileStorage, "load", slow)
+    monkeypatch.setattr(FileStorage, "close", noted)
+    opening = asyncio.create_task(open_storage(tmp_path / "d", None, NodeId("n")))
     await until(reading.is_set)
     opening.cancel()
     with pytest.raises(asyncio.CancelledError):
@@ -299,6 +299,6 @@ async def test_a_cancelled_start_unlocks_the_directory(tmp_path: Path, monkeypat
     assert not closed.is_set()
     go_on.set()
     await until(closed.is_set)
-    store, node_id, _ = await open_store(tmp_path / "d", None, NodeId("other"))
+    store, node_id, _ = await open_storage(tmp_path / "d", None, NodeId("other"))
     assert node_id == "n"
     store.close()

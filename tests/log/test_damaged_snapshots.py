@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, leader_of, node, others, until
 
 
@@ -76,17 +76,17 @@ async def test_a_damaged_snapshot_is_replaced_before_it_is_needed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """STORE-28, STORE-17: the thread that reads the files again finds it. After an error, it is tried again."""
-    save, tries = FileStore.save_snapshot, 0
+    save, tries = FileStorage.save_snapshot, 0
 
-    def saving(store: FileStore, *snapshot: Any) -> Any:
+    def saving(store: FileStorage, *snapshot: Any) -> Any:
         nonlocal tries
         tries += 1
         if tries == 2:
             raise OSError(28, "no space left on device")
         return save(store, *snapshot)
 
-    monkeypatch.setattr(FileStore, "save_snapshot", saving)
-    monkeypatch.setattr(FileStore, "scrub", partialmethod(FileStore.scrub, pause_seconds=0.01))
+    monkeypatch.setattr(FileStorage, "save_snapshot", saving)
+    monkeypatch.setattr(FileStorage, "scrub", partialmethod(FileStorage.scrub, pause_seconds=0.01))
     async with cluster(1, each=durable(tmp_path), scrub_rate=1 << 30) as (alone,):
         Cart(alone)
         await put(alone, "before")

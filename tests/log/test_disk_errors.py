@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from casty import CommitUncertainError, StorageError, UnusableStoreError
-from casty.storage.files import FileStore
-from casty.storage.memory import MemoryStore
+from casty import CommitUncertainError, StorageError, UnusableStorageError
+from casty.storage.files import FileStorage
+from casty.storage.memory import MemoryStorage
 from tests.cluster.harness import BOUND, Cart, cluster, durable, node, until, within
 
 
@@ -30,13 +30,13 @@ class Failing:
         monkeypatch.setattr(kind, "write", failing)
 
 
-@pytest.mark.parametrize("kind", [FileStore, MemoryStore])
+@pytest.mark.parametrize("kind", [FileStorage, MemoryStorage])
 async def test_a_disk_error_ends_the_block_and_all_open_calls(
     kind: type, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PERSIST-4: `async with` and the open calls raise it, and nothing more is acknowledged."""
     disk = Failing(monkeypatch, kind)
-    directory = tmp_path / "d" if kind is FileStore else None
+    directory = tmp_path / "d" if kind is FileStorage else None
     begun: list[asyncio.Task[bool]] = []
     alone = node(size=1, node_id="n1", persistence_dir=directory)
     with pytest.raises(StorageError, match="on fire"):  # noqa: PT012 (the block is what raises)
@@ -56,7 +56,7 @@ async def test_a_disk_error_ends_the_block_and_all_open_calls(
 
 async def test_a_disk_error_ends_serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """PERSIST-4."""
-    disk = Failing(monkeypatch, FileStore)
+    disk = Failing(monkeypatch, FileStorage)
     disk.on = True
     alone = node(size=1, persistence_dir=tmp_path / "d")
     with pytest.raises(StorageError, match="on fire"):
@@ -67,7 +67,7 @@ async def test_a_disk_error_does_not_hide_the_error_of_the_block(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PERSIST-4: the block's own exception and an outside cancellation are raised."""
-    disk = Failing(monkeypatch, FileStore)
+    disk = Failing(monkeypatch, FileStorage)
     disk.on = True
     with pytest.raises(LookupError):  # noqa: PT012 (the block is what raises)
         async with node(size=1, persistence_dir=tmp_path / "d") as alone:
@@ -106,14 +106,14 @@ async def test_a_snapshot_that_cannot_be_saved_does_not_end_raft(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SNAP-9: nothing depends on it yet, and the next one may succeed."""
-    save, is_full = FileStore.save_snapshot, True
+    save, is_full = FileStorage.save_snapshot, True
 
-    def saving(store: FileStore, *snapshot: Any) -> Any:
+    def saving(store: FileStorage, *snapshot: Any) -> Any:
         if is_full:
             raise OSError(28, "no space left on device")
         return save(store, *snapshot)
 
-    monkeypatch.setattr(FileStore, "save_snapshot", saving)
+    monkeypatch.setattr(FileStorage, "save_snapshot", saving)
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         Cart(alone)
         assert await alone.append_command({"key": "k", "value": 1})
@@ -128,15 +128,15 @@ async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`$raft` snapshot in launch.md: "the answer comes when the snapshot is durable"."""
-    write, begun, go_on = FileStore.write, Event(), Event()
+    write, begun, go_on = FileStorage.write, Event(), Event()
 
-    def slow(store: FileStore, writes: Any) -> None:
+    def slow(store: FileStorage, writes: Any) -> None:
         if any(each.snapshot is not None for each in writes):
             begun.set()
             go_on.wait(BOUND)
         write(store, writes)
 
-    monkeypatch.setattr(FileStore, "write", slow)
+    monkeypatch.setattr(FileStorage, "write", slow)
     async with cluster(1, each=durable(tmp_path)) as (alone,):
         Cart(alone)
         assert await alone.append_command({"key": "k", "value": 1})
@@ -152,10 +152,10 @@ async def test_a_snapshot_is_taken_when_the_log_on_the_disk_names_it(
 async def test_a_node_does_not_start_with_an_unusable_directory(tmp_path: Path) -> None:
     """PERSIST-5: it is in use or belongs to another node. The lock ends with its process."""
     async with node(size=1, node_id="a", persistence_dir=tmp_path / "d"):
-        with pytest.raises(UnusableStoreError):
+        with pytest.raises(UnusableStorageError):
             await node(size=1, persistence_dir=tmp_path / "d").serve()
     other = node(size=1, node_id="b", persistence_dir=tmp_path / "d")
-    with pytest.raises(UnusableStoreError, match="b"):
+    with pytest.raises(UnusableStorageError, match="b"):
         await other.serve()
     starting = asyncio.create_task(node(size=1, persistence_dir=tmp_path / "d").serve())
     await asyncio.sleep(0)
@@ -168,5 +168,5 @@ async def test_a_node_does_not_start_with_an_unusable_directory(tmp_path: Path) 
                 async with node(size=1, persistence_dir=tmp_path / "d") as again:
                     assert again.node_id == "a"
                     break
-            except UnusableStoreError:
+            except UnusableStorageError:
                 await asyncio.sleep(0.01)  # the thread that opened it for the cancelled start is closing it

@@ -15,7 +15,7 @@ from casty import DiskStateMachine, DistributedActorSystem, LogPosition, Storage
 from casty.log import snapshot_data
 from casty.log.machines import StateMachines
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Snapshot, Term
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, node, set_core_options, until, within
 from tests.log.saving import restore
 
@@ -61,14 +61,14 @@ def member(
 async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """ACTOR-36, SNAP-8: the snapshot is read, sent, written and restored in parts, also at the next start."""
     sizes: list[int] = []
-    read = FileStore.read_chunk
+    read = FileStorage.read_chunk
 
-    def reading(store: FileStore, snapshot: Any, offset: int, size: int) -> bytes:
+    def reading(store: FileStorage, snapshot: Any, offset: int, size: int) -> bytes:
         sizes.append(size)
         return read(store, snapshot, offset, size)
 
     monkeypatch.setattr(snapshot_data, "CHUNK_BYTES", CHUNK)
-    monkeypatch.setattr(FileStore, "read_chunk", reading)
+    monkeypatch.setattr(FileStorage, "read_chunk", reading)
     one, two, again = (Lines(tmp_path / name) for name in ("one", "two", "again"))
     async with member(tmp_path / "n1", one, node_id="n1") as n1:
         for number in range(20):
@@ -119,7 +119,7 @@ async def test_a_state_in_chunks_stands_beside_others(
         machines.apply("lines", f"line {number}", LogPosition(1, 1, 0.0))
     expected = (tmp_path / "state").read_bytes()
     data = await machines.snapshot()
-    store = FileStore.open(tmp_path / "store", NodeId("n1"))
+    store = FileStorage.open(tmp_path / "store", NodeId("n1"))
     store.load()
     snapshot = store.save_snapshot(
         Snapshot(Index(1), Term(1), (), Configuration(ClusterId(b""), ())), data, data.first

@@ -32,7 +32,7 @@ from casty.monitoring.report import Report, State, conclusions, table
 from casty.raft.types import ClusterId, Index, NodeId
 from casty.replicated.session_client import SessionClient
 from casty.replicated.sessions import NOTHING, Applied, Done
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.testing import Cluster
 
 NAMES = ("n1", "n2", "n3")
@@ -257,7 +257,7 @@ async def test_a_disk_that_stops_telling_its_space_has_room(
     """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
     system = await cluster.start(3, setup)
     await fill(cluster)
-    monkeypatch.setattr(FileStore, "space", Mock(side_effect=OSError))
+    monkeypatch.setattr(FileStorage, "space", Mock(side_effect=OSError))
     for name in NAMES:
         cluster.resize_disk(name, 100 * SIZE)
     await asyncio.sleep(3)
@@ -320,6 +320,6 @@ async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
 
 def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.statvfs", Mock(side_effect=OSError))
-    with closing(FileStore.open(tmp_path, NodeId("n1"))) as store:
+    with closing(FileStorage.open(tmp_path, NodeId("n1"))) as store:
         store.load()  # it writes a record
         assert store.space().total == 0

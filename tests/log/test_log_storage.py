@@ -1,4 +1,4 @@
-"""`close_store`: a node ends in time although its disk hangs, and the store closes later."""
+"""`close_storage`: a node ends in time although its disk hangs, and the store closes later."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from casty import CommitUncertainError, UnusableStoreError
+from casty import CommitUncertainError, UnusableStorageError
 from casty.base.disk import Disk
 from casty.base.threads import run_in_thread
-from casty.log import log_storage as log_store
-from casty.storage.files import FileStore
+from casty.log import log_storage as log_storage
+from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, node, until, within
 
 
@@ -40,7 +40,7 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
     call: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Rule 24: the directory stays locked until the disk continues."""
-    monkeypatch.setattr(log_store, "CLOSE_SECONDS", 0.05)
+    monkeypatch.setattr(log_storage, "CLOSE_SECONDS", 0.05)
     stuck = Stuck(monkeypatch, call)
     async with node(size=1, node_id="n", persistence_dir=tmp_path) as system:
         system.set_apply_callback(lambda command: None)
@@ -57,7 +57,7 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
         outcomes = await asyncio.gather(*work, return_exceptions=True)
     assert "the disk of node n has hung for" in caplog.text
     assert isinstance(outcomes[0], CommitUncertainError) is (call == "sync_data")
-    with pytest.raises(UnusableStoreError, match="in use"):
+    with pytest.raises(UnusableStorageError, match="in use"):
         await node(size=1, persistence_dir=tmp_path).serve()
     stuck.is_stuck = False
     stuck.go_on.set()
@@ -66,8 +66,8 @@ async def test_a_shutdown_waits_a_limited_time_for_a_disk_that_hangs(
 
 def _is_free(path: Path) -> bool:
     try:
-        FileStore.open(path, None).close()
-    except UnusableStoreError:
+        FileStorage.open(path, None).close()
+    except UnusableStorageError:
         return False
     return True
 

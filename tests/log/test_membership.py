@@ -9,7 +9,7 @@ import pytest
 
 from casty import CommitUncertainError, SystemStoppedError
 from casty.raft.types import HardState, NodeId, ServerId, StoreId, Term, Write
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.actors import Echo
 from tests.cluster.harness import Recorder, append, cluster, meshed, node, others, until, within
 
@@ -79,7 +79,7 @@ async def test_nodes_that_only_join_form_no_cluster_and_hinder_none() -> None:
 
 async def test_a_node_that_has_voted_for_a_list_announces_its_size(tmp_path: Path) -> None:
     """FORM-5, HELLO-4: another option must not keep it from the cluster that it has promised to form."""
-    store = FileStore.open(tmp_path / "n1", NodeId("n1"))
+    store = FileStorage.open(tmp_path / "n1", NodeId("n1"))
     members = ServerId(NodeId("n1"), store.load().store_id), ServerId(NodeId("n2"), StoreId(bytes(16)))
     store.write([Write(1, HardState(Term(1), None, members))])
     store.close()

@@ -22,7 +22,7 @@ from casty import (
     SerializationError,
     StateMachine,
     StorageError,
-    UnusableStoreError,
+    UnusableStorageError,
 )
 from casty.cluster.admin import status
 from casty.log import divergence
@@ -315,7 +315,7 @@ async def test_a_member_does_not_go_back_to_an_earlier_version_of_the_protocol(t
         async with cluster(each=durable(tmp_path)) as nodes:
             assert await within((await leader_of(nodes)).append_command(1))
     old = node(**durable(tmp_path)(0))
-    with pytest.raises(UnusableStoreError, match="uses version 3 of the protocol; this server speaks only 2"):
+    with pytest.raises(UnusableStorageError, match="uses version 3 of the protocol; this server speaks only 2"):
         await old.serve()
 
 

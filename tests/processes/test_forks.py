@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from casty.raft.types import NodeId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.cluster.harness import BOUND, until
 from tests.processes.forker import WAYS
 from tests.processes.nodes import kv, node
@@ -48,7 +48,7 @@ def is_free(address: str, directory: str) -> bool:
     host, _, port = address.rpartition(":")
     try:
         socket.create_server((host, int(port))).close()
-        FileStore.open(Path(directory), NodeId("n1")).close()
+        FileStorage.open(Path(directory), NodeId("n1")).close()
     except OSError:
         return False
     return True

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from casty.raft.types import NodeId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.processes.nodes import BOUND, NodeProcess, node
 
 TIMES = ("--heartbeat-ms", "60", "--election-ms", "250")
@@ -130,7 +130,7 @@ def looked_at(directory: Path, scratch: Path) -> tuple[int, dict[str, int]]:
     """The revision of a directory, and those it remembers of others, from a copy that is looked at."""
     shutil.rmtree(scratch, ignore_errors=True)
     shutil.copytree(directory, scratch)
-    store = FileStore.open(scratch, NodeId(directory.name.removesuffix("-copy")))
+    store = FileStorage.open(scratch, NodeId(directory.name.removesuffix("-copy")))
     try:
         known: dict[str, int] = {peer.server.node_id: peer.revision for peer in store.load().peers}
         return store.revision - 1, known

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from casty.base.disk import Disk
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 from casty.raft.types import Recovered, Write
 from casty.storage.refusals import REMEDY
 from tests.storage.histories import append, commands
@@ -49,7 +49,7 @@ def refusal(path: Path) -> str:
     """Why the directory is refused, without path and remedy. Nothing was changed, and it is refused again."""
     before = contents_of(path)
     for _ in range(2):
-        with pytest.raises(UnusableStoreError) as refused:
+        with pytest.raises(UnusableStorageError) as refused:
             recovered_from(path)
     assert contents_of(path) == before
     text = str(refused.value)

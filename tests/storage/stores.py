@@ -9,9 +9,9 @@ from typing import Protocol
 
 from casty.base.disk import Disk, Sizes
 from casty.raft.types import Recovered
-from casty.storage.api import Store
-from casty.storage.files import FileStore
-from casty.storage.memory import MemoryStore
+from casty.storage.api import Storage
+from casty.storage.files import FileStorage
+from casty.storage.memory import MemoryStorage
 from casty.testing.sim.files import SimulatedDisk
 from tests.storage.histories import ME
 
@@ -45,7 +45,7 @@ class FailingDisk(Disk):
 class Machine(Protocol):
     """A place for one store, of which at most one is open."""
 
-    def open(self) -> Store:
+    def open(self) -> Storage:
         """The store as the next process opens it, not loaded yet."""
         ...
 
@@ -53,14 +53,14 @@ class Machine(Protocol):
 
 
 class MachineWithFiles:
-    """A `FileStore` on a real or a simulated disk."""
+    """A `FileStorage` on a real or a simulated disk."""
 
     def __init__(self, path: Path, disk: FailingDisk | SimulatedDisk) -> None:
         self.path = path
         self.disk = disk
         self.random = Random(0)
 
-    def open(self) -> Store:
+    def open(self) -> Storage:
         return file_store(self.disk, self.path, self.random)
 
     def fail_next_sync(self) -> None:
@@ -68,24 +68,24 @@ class MachineWithFiles:
 
 
 class MachineWithMemory:
-    """A `MemoryStore`, which is its own disk."""
+    """A `MemoryStorage`, which is its own disk."""
 
     def __init__(self) -> None:
-        self.store = MemoryStore(Random(0))
+        self.store = MemoryStorage(Random(0))
 
-    def open(self) -> Store:
+    def open(self) -> Storage:
         return self.store
 
     def fail_next_sync(self) -> None:
         self.store.fail_next_sync()
 
 
-def file_store(disk: Disk, path: Path = SOMEWHERE, random: Random | None = None) -> FileStore:
+def file_store(disk: Disk, path: Path = SOMEWHERE, random: Random | None = None) -> FileStorage:
     random_bytes = (random or Random(0)).randbytes
-    return FileStore.open(path, ME, sizes=SMALL, disk=disk, random_bytes=random_bytes, threaded=False)
+    return FileStorage.open(path, ME, sizes=SMALL, disk=disk, random_bytes=random_bytes, threaded=False)
 
 
-def loaded(machine: Machine) -> Store:
+def loaded(machine: Machine) -> Storage:
     store = machine.open()
     store.load()
     return store

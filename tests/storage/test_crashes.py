@@ -19,7 +19,7 @@ import pytest
 
 from casty.errors import StorageError
 from casty.raft.types import Recovered, StoreId, Write
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.testing.sim.files import SimulatedDisk, State, disk_with
 from tests.storage.histories import KNOWN, Account, append, command, commands, compact, hard_state, next_write
 from tests.storage.stores import file_store
@@ -129,7 +129,7 @@ def check_cuts_while_loading(disk: SimulatedDisk, recovered: Recovered, random: 
     file_store(disk).load()
 
 
-def check_use(store: FileStore, disk: SimulatedDisk, recovered: Recovered) -> None:
+def check_use(store: FileStorage, disk: SimulatedDisk, recovered: Recovered) -> None:
     """A write goes on where the crash has cut the log off, and a snapshot leaves nothing behind."""
     end = recovered.base.index + 1 + len(recovered.entries)
     store.write([append(end, command(b"used"))])

@@ -13,7 +13,7 @@ from random import Random
 import pytest
 
 from casty.raft.types import HardState, Index, LogBase, StoreId
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.storage.record_codec import FORMAT, SegmentHeader, pack, unpack_changes
 from casty.storage.records import Chain, RecordType, scan
 from casty.storage.replayed_state import Change
@@ -52,11 +52,11 @@ def test_a_missing_log_beside_a_snapshot_is_noticed(tmp_path: Path) -> None:
 def test_an_emptied_directory_is_another_store(tmp_path: Path) -> None:
     """STORE-1: it does not know what it has promised, so it must not be taken for the one that did."""
     path = tmp_path / "store"
-    store = FileStore.open(path, ME)
+    store = FileStorage.open(path, ME)
     before = store.load()
     store.close()
     (path / FIRST).unlink()
-    store = FileStore.open(path, ME)
+    store = FileStorage.open(path, ME)
     assert store.load().store_id != before.store_id
     store.close()
 

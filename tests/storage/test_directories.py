@@ -17,10 +17,10 @@ from pathlib import Path
 import pytest
 
 from casty.base.disk import Disk
-from casty.errors import StorageError, UnusableStoreError
+from casty.errors import StorageError, UnusableStorageError
 from casty.raft.types import HardState, NodeId, StoreId, Term, Write
 from casty.storage.directory import PIECE_BYTES, SYNC_BYTES, Directory
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
 from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, recovered_from, store_with
 from tests.storage.histories import KNOWN, ME, append, commands, compact, hard_state, snapshot
@@ -75,18 +75,22 @@ def test_a_large_file_is_synced_in_parts_and_nothing_of_it_is_lost(tmp_path: Pat
 def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
     """STORE-16: the refusal names the other, as far as it is known; and a lock file can be removed."""
     path = store_with(tmp_path / "store")
-    script = "import sys; from casty.storage.files import FileStore; FileStore.open(sys.argv[1], sys.argv[2])"
+    script = (
+        "import sys; from casty.storage.files import FileStorage; FileStorage.open(sys.argv[1], sys.argv[2])"
+    )
     store = file_store(Disk(), path)
     try:
         command_line = [sys.executable, "-c", script, str(path), ME]
         other = subprocess.run(command_line, capture_output=True, text=True, timeout=30, check=False)
-        assert f"UnusableStoreError: {path}: in use by process {os.getpid()}; expected no other" in other.stderr
+        assert (
+            f"UnusableStorageError: {path}: in use by process {os.getpid()}; expected no other" in other.stderr
+        )
         (path / "lock").unlink()
         other = subprocess.run(command_line, capture_output=True, text=True, timeout=30, check=False)
-        assert f"UnusableStoreError: {path}: in use by another process; expected no other" in other.stderr
+        assert f"UnusableStorageError: {path}: in use by another process; expected no other" in other.stderr
         (tmp_path / "linked").symlink_to(path)
         for place in (path, tmp_path / "linked"):
-            with pytest.raises(UnusableStoreError, match=rf"in use by this process \({os.getpid()}\)"):
+            with pytest.raises(UnusableStorageError, match=rf"in use by this process \({os.getpid()}\)"):
                 file_store(Disk(), place)
     finally:
         store.close()
@@ -103,7 +107,7 @@ def test_a_directory_locked_by_an_older_version_is_in_use(tmp_path: Path) -> Non
         fcntl.flock(file, fcntl.LOCK_EX)
         forked = f"in use by a child of process {ended}, which has ended"
         words = f"{forked}, or on another machine or in a container"
-        with pytest.raises(UnusableStoreError, match=words):
+        with pytest.raises(UnusableStorageError, match=words):
             file_store(Disk(), path)
     recovered_from(path)
 
@@ -121,7 +125,7 @@ def test_a_directory_that_cannot_be_locked_itself_is_locked_by_its_file(tmp_path
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(fcntl, "flock", flock)
         store = file_store(Disk(), path)
-        with pytest.raises(UnusableStoreError, match="in use by"):
+        with pytest.raises(UnusableStorageError, match="in use by"):
             file_store(Disk(), path)
         store.close()
         file_store(Disk(), path).close()
@@ -150,8 +154,8 @@ def test_a_directory_belongs_to_one_node(tmp_path: Path) -> None:
     """STORE-1: the refusal names both."""
     path = store_with(tmp_path / "store", hard_state(3))
     store_id = recovered_from(path).store_id
-    store = FileStore.open(path, NodeId("node-2"))
-    with pytest.raises(UnusableStoreError) as refused:
+    store = FileStorage.open(path, NodeId("node-2"))
+    with pytest.raises(UnusableStorageError) as refused:
         store.load()
     store.close()
     assert str(refused.value) == f"{path}: belongs to node node-1 (store {store_id.hex()}); this is node node-2"
@@ -162,7 +166,7 @@ def test_a_directory_remembers_its_node(tmp_path: Path) -> None:
     """STORE-1: the node id is needed only once; the default applies to a new directory."""
     path = tmp_path / "store"
     for given, default in ((None, ME), (None, NodeId("other")), (None, None), (ME, NodeId("other"))):
-        store = FileStore.open(path, given, default_node_id=default)
+        store = FileStorage.open(path, given, default_node_id=default)
         assert store.node_id == ME
         store.load()
         store.close()
@@ -176,15 +180,15 @@ def test_a_directory_that_does_not_say_whose_it_is_is_refused(tmp_path: Path, co
     path = store_with(tmp_path / "store")
     (path / FIRST).write_bytes(content)
     for _ in range(2):
-        with pytest.raises(UnusableStoreError, match=r"0000000001.open: corrupt at offset 0: "):
-            FileStore.open(path, None)
+        with pytest.raises(UnusableStorageError, match=r"0000000001.open: corrupt at offset 0: "):
+            FileStorage.open(path, None)
 
 
 def test_two_stores_have_different_ids(tmp_path: Path) -> None:
     """STORE-1: unless told otherwise, the system draws them."""
     ids: set[StoreId] = set()
     for name in ("a", "b"):
-        store = FileStore.open(tmp_path / name, ME)
+        store = FileStorage.open(tmp_path / name, ME)
         ids.add(store.load().store_id)
         store.close()
     assert len(ids) == 2
@@ -206,8 +210,8 @@ def test_a_file_is_not_a_directory(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_bytes(b"precious")
     for path in (file, file / "below"):
-        with pytest.raises(UnusableStoreError, match=rf"{re.escape(str(path))}: .*Not a directory"):
-            FileStore.open(path, ME)
+        with pytest.raises(UnusableStorageError, match=rf"{re.escape(str(path))}: .*Not a directory"):
+            FileStorage.open(path, ME)
     assert file.read_bytes() == b"precious"
 
 
@@ -218,8 +222,8 @@ def test_a_directory_that_may_not_be_used_is_refused(tmp_path: Path) -> None:
         def names(self, path: Path) -> list[str]:
             raise PermissionError(13, "permission denied", str(path))
 
-    store = FileStore.open(tmp_path / "store", ME, disk=Forbidden())
-    with pytest.raises(UnusableStoreError, match="permission denied"):
+    store = FileStorage.open(tmp_path / "store", ME, disk=Forbidden())
+    with pytest.raises(UnusableStorageError, match="permission denied"):
         store.load()
     with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
         store.load()
@@ -301,7 +305,7 @@ def test_recovery_is_one_line_of_the_log(tmp_path: Path, caplog: pytest.LogCaptu
 def test_the_default_sizes_work(tmp_path: Path) -> None:
     """STORE-5: a file grows in steps, and is read without its room."""
     path = tmp_path / "store"
-    store = FileStore.open(path, ME)
+    store = FileStorage.open(path, ME)
     store.load()
     sizes: set[int] = set()
     for index in range(1, 300):
@@ -309,7 +313,7 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
         sizes.add((path / FIRST).stat().st_size)
     store.close()
     assert sizes == {256 << 10, 512 << 10, 768 << 10}
-    store = FileStore.open(path, ME)
+    store = FileStorage.open(path, ME)
     assert len(store.load().entries) == 299
     store.close()
 

@@ -1,4 +1,4 @@
-"""`MemoryStore`: simulated power cuts, failed syncs and lost disks (STORE-15)."""
+"""`MemoryStorage`: simulated power cuts, failed syncs and lost disks (STORE-15)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 from casty.errors import StorageError
 from casty.raft.types import Recovered, Write
-from casty.storage.memory import MemoryStore
+from casty.storage.memory import MemoryStorage
 from tests.storage.histories import account, append, commands, hard_state, snapshot
 from tests.support.snapshots import save
 
 
-def memory_store() -> MemoryStore:
-    store = MemoryStore(Random(1))
+def memory_store() -> MemoryStorage:
+    store = MemoryStorage(Random(1))
     store.load()
     return store
 
@@ -96,12 +96,12 @@ def test_a_crashed_disk_is_used_only_after_it_was_loaded() -> None:
 
 def test_a_lost_disk_is_another_store() -> None:
     """STORE-15: its id is drawn from the random numbers it was given, so that a seed replays it."""
-    ids = [_ids_of_two_disks(MemoryStore(Random(seed))) for seed in (1, 1, 2)]
+    ids = [_ids_of_two_disks(MemoryStorage(Random(seed))) for seed in (1, 1, 2)]
     assert ids[0] == ids[1]
     assert len({*ids[0], *ids[2]}) == 4
 
 
-def _ids_of_two_disks(store: MemoryStore) -> tuple[bytes, bytes]:
+def _ids_of_two_disks(store: MemoryStorage) -> tuple[bytes, bytes]:
     first = store.load()
     store.write(STAGED)
     store.lose()

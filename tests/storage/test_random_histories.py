@@ -6,8 +6,8 @@ from random import Random
 
 from casty.raft.log import Log, size_of
 from casty.raft.types import EntryKind, Index, Recovered, Write
-from casty.storage.api import Store
-from casty.storage.memory import MemoryStore
+from casty.storage.api import Storage
+from casty.storage.memory import MemoryStorage
 from tests.storage.histories import Account, account, next_write
 from tests.storage.stores import Machine, loaded
 from tests.support import seeds
@@ -23,8 +23,8 @@ def next_batch(random: Random, so_far: Account) -> list[Write]:
     return batch
 
 
-def read_some(random: Random, store: Store, so_far: Account) -> None:
-    """Reads entries from any index on, as `Store.read_entries` promises it."""
+def read_some(random: Random, store: Storage, so_far: Account) -> None:
+    """Reads entries from any index on, as `Storage.read_entries` promises it."""
     first, bytes_max = random.randint(1, so_far.last_index + 1), random.choice((1, 500, 1 << 20))
     entries = store.read_entries(Index(first), bytes_max)
     assert list(entries) == [so_far.log[first + place] for place in range(len(entries))]
@@ -92,7 +92,7 @@ def test_a_memory_disk_keeps_a_first_part_of_what_was_not_synced(seed: int) -> N
     """STORE-15: as much as it was told to, whatever was staged; and all that was synced."""
     random = Random(seed)
     durable: list[Write] = []
-    store = MemoryStore(random)
+    store = MemoryStorage(random)
     recovered: Recovered = store.load()
     for _ in range(60):
         staged: list[Write] = []

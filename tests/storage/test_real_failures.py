@@ -13,7 +13,7 @@ import pytest
 
 from casty.base.disk import Disk, sync_calls
 from casty.errors import StorageError
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.storage.directories import contents_of, output_of
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
@@ -22,12 +22,12 @@ from tests.support.snapshots import save
 UNTIL_FULL = """
 import resource, signal, sys
 from casty.errors import StorageError
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.base.disk import Sizes
 from tests.storage.histories import ME, append, commands
 
 path, limit = sys.argv[1], int(sys.argv[2])
-store = FileStore.open(path, ME, sizes=Sizes(1 << 20, 1024))
+store = FileStorage.open(path, ME, sizes=Sizes(1 << 20, 1024))
 store.load()
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)  # the kernel then answers EFBIG
 unlimited = resource.getrlimit(resource.RLIMIT_FSIZE)
@@ -58,7 +58,7 @@ def test_a_full_disk_is_final_and_leaves_what_was_promised(tmp_path: Path, limit
     what = re.escape(f"{path}: 0000000001.open: writing ") + r"\d+ bytes at offset \d+: "
     assert re.fullmatch(what + r"\[Errno 27\] File too large", first)
     assert second == f"nothing was done; the store has stopped: {first}"
-    store = FileStore.open(path, ME)
+    store = FileStorage.open(path, ME)
     entries = store.load().entries
     assert len(entries) - int(promised) in (0, 1)
     store.write([append(len(entries) + 1, *commands(1))])
@@ -172,7 +172,7 @@ def test_old_files_are_removed_while_writes_go_on(tmp_path: Path) -> None:
             super().unlink(path)
 
     path = tmp_path / "store"
-    store = FileStore.open(path, ME, disk=HangingDisk())
+    store = FileStorage.open(path, ME, disk=HangingDisk())
     store.load()
     store.write([append(1, *commands(5)), compact(2)])
     store.write([compact(4)])
@@ -198,7 +198,7 @@ def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
 
     disk = HangingDisk()
     path = tmp_path / "store"
-    store = FileStore.open(path, ME, disk=disk)
+    store = FileStorage.open(path, ME, disk=disk)
     store.load()
     store.write([append(1, *commands(9))])
     save(store, snapshot(3))

@@ -12,7 +12,7 @@ import pytest
 
 from casty.base.disk import Sizes
 from casty.raft.types import Snapshot
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.storage.segments import closed_names
 from tests.storage.histories import ME, append, commands, compact
 
@@ -20,9 +20,9 @@ FAST = 1 << 40
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[FileStore]:
+def store(tmp_path: Path) -> Iterator[FileStorage]:
     """A store with three closed segments and a snapshot."""
-    made = FileStore.open(tmp_path / "store", ME, sizes=Sizes(4096, 1024))
+    made = FileStorage.open(tmp_path / "store", ME, sizes=Sizes(4096, 1024))
     made.load()
     for index in range(1, 16):
         made.write([append(index, *commands(1, 900))])
@@ -59,7 +59,7 @@ def flip(path: Path, offset: int) -> None:
 
 
 def test_a_damaged_segment_is_named_with_its_file_and_offset(
-    store: FileStore, tmp_path: Path, caplog: pytest.LogCaptureFixture, errors: threading.Event
+    store: FileStorage, tmp_path: Path, caplog: pytest.LogCaptureFixture, errors: threading.Event
 ) -> None:
     """STORE-17: once for each file, however often it is read again; the store goes on."""
     path = tmp_path / "store"
@@ -72,7 +72,7 @@ def test_a_damaged_segment_is_named_with_its_file_and_offset(
     store.write([append(16, *commands(1))])
 
 
-def test_a_damaged_snapshot_is_reported(store: FileStore, tmp_path: Path) -> None:
+def test_a_damaged_snapshot_is_reported(store: FileStorage, tmp_path: Path) -> None:
     """STORE-17, STORE-28: each time, because it can be replaced."""
     flip(next((tmp_path / "store").glob("*.snap")), 1500)
     reports: Queue[tuple[Snapshot, str]] = Queue()
@@ -87,7 +87,7 @@ def unexpected(snapshot: Snapshot, why: str) -> None:
 
 
 def test_what_is_whole_is_passed_over(
-    store: FileStore, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    store: FileStorage, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """STORE-17: files that are removed meanwhile, and the segment that is written, are no damage."""
     read, done = store._directory.read_uncached, threading.Semaphore(0)
@@ -106,7 +106,7 @@ def test_what_is_whole_is_passed_over(
     assert caplog.messages == []
 
 
-def test_a_store_that_is_closed_is_not_read_any_more(store: FileStore) -> None:
+def test_a_store_that_is_closed_is_not_read_any_more(store: FileStorage) -> None:
     """STORE-17: however slowly it was being read."""
     store.scrub(1, unexpected, pause_seconds=0.001)
     [scrubber] = [thread for thread in threading.enumerate() if thread.name == "casty-scrubber"]

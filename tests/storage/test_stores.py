@@ -1,4 +1,4 @@
-"""The interface `Store`: all stores give the same results."""
+"""The interface `Storage`: all stores give the same results."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import pytest
 
 from casty.errors import StorageError
 from casty.raft.types import HardState, Index, LogBase, PeerRevision, Recovered, Term, Write
-from casty.storage.api import Store
-from casty.storage.files import FileStore
-from casty.storage.memory import MemoryStore
+from casty.storage.api import Storage
+from casty.storage.files import FileStorage
+from casty.storage.memory import MemoryStorage
 from tests.storage.histories import (
     SERVERS,
     account,
@@ -40,10 +40,10 @@ def expected(machine: Machine, *writes: Write) -> Recovered:
     return account(*writes).recovered(found(machine).store_id)
 
 
-@pytest.mark.parametrize("kind", [FileStore, MemoryStore])
-def test_a_store_has_the_methods_of_the_contract(kind: type[FileStore | MemoryStore]) -> None:
+@pytest.mark.parametrize("kind", [FileStorage, MemoryStorage])
+def test_a_store_has_the_methods_of_the_contract(kind: type[FileStorage | MemoryStorage]) -> None:
     """STORE-2: with the parameters it names, and none more."""
-    contract = {name: member for name, member in vars(Store).items() if not name.startswith("_")}
+    contract = {name: member for name, member in vars(Storage).items() if not name.startswith("_")}
     methods = ["close", "load", "read_chunk", "read_entries", "revision", "save_snapshot", "write"]
     assert sorted(contract) == methods
     assert isinstance(vars(kind)["revision"], property)

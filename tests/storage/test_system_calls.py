@@ -15,7 +15,7 @@ pytestmark = pytest.mark.needs("strace")
 SCRIPT = """
 import os, sys
 from casty.raft.types import Write
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.base.disk import Sizes
 from tests.support.snapshots import save
 from tests.storage.histories import ME, append, commands, compact, hard_state, snapshot
@@ -23,7 +23,7 @@ from tests.storage.histories import ME, append, commands, compact, hard_state, s
 def say(what):
     os.write(1, (what + chr(10)).encode())
 
-store = FileStore.open(sys.argv[1], ME, sizes=Sizes(8192, 1024), threaded=False)
+store = FileStorage.open(sys.argv[1], ME, sizes=Sizes(8192, 1024), threaded=False)
 store.load()
 for index in range(1, 40):
     say("write")
@@ -138,10 +138,10 @@ def test_a_store_is_durable_before_it_is_used(calls: list[str]) -> None:
 FAILING = """
 import sys
 from casty.errors import StorageError
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from tests.storage.histories import ME, append, commands
 
-store = FileStore.open(sys.argv[1], ME)
+store = FileStorage.open(sys.argv[1], ME)
 store.load()
 for index in range(1, 9):
     try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from zlib import crc32
 
 from casty.raft.types import Snapshot
-from casty.storage.api import Store
+from casty.storage.api import Storage
 
 DATA: dict[Snapshot, bytes] = {}
 
@@ -17,11 +17,11 @@ def with_data(snapshot: Snapshot, data: bytes) -> Snapshot:
     return made
 
 
-def save(store: Store, snapshot: Snapshot) -> None:
+def save(store: Storage, snapshot: Snapshot) -> None:
     """Saves it in the store."""
     assert store.save_snapshot(snapshot._replace(size=0, checksum=0), [DATA[snapshot]]) == snapshot
 
 
-def data_in(store: Store, snapshot: Snapshot | None) -> bytes | None:
+def data_in(store: Storage, snapshot: Snapshot | None) -> bytes | None:
     """What the store has as its data."""
     return None if snapshot is None else store.read_chunk(snapshot, 0, snapshot.size + 1)

@@ -17,7 +17,7 @@ from casty.cli.admin.status import look_at_one_cluster
 from casty.cli.admin.verify import verify
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.errors import CastyError, UnusableStoreError
+from casty.errors import CastyError, UnusableStorageError
 from casty.log.new_cluster import begin_new_cluster
 from casty.log.snapshot_data import read_chunks
 from casty.monitoring.report import GONE, Report, State
@@ -26,7 +26,7 @@ from casty.network.options import checked_node_id
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
 from casty.storage import snapshots
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty_console import complain
 
 PART_BYTES = 1 << 20
@@ -109,7 +109,7 @@ def _may_be_replaced(file: Path) -> bool:
     """Whether the file is empty, or a backup."""
     try:
         return not file.stat().st_size or bool(snapshots.read_file(file))
-    except UnusableStoreError:
+    except UnusableStorageError:
         return False
 
 
@@ -139,7 +139,7 @@ def _restore(arguments: argparse.Namespace) -> int:
     snapshot, chunks = snapshots.read_file(absolute(arguments.file, "the file"))
     place = absolute(arguments.directory, "the directory")
     if place.exists() and _files(place):
-        raise UnusableStoreError(f"{place}: not empty; expected an empty directory, or none")
+        raise UnusableStorageError(f"{place}: not empty; expected an empty directory, or none")
     begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, ())
     _give(_files(place), place.stat())
     print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
@@ -153,22 +153,22 @@ def _recover(arguments: argparse.Namespace) -> int:
         arguments.directory, "the directory"
     ).resolve()  # behind a symbolic link, and on the same disk
     if not (segments := _segments(place)):
-        raise UnusableStoreError(f"{place}: not the data directory of a node")
+        raise UnusableStorageError(f"{place}: not the data directory of a node")
     if place.is_mount():
-        raise UnusableStoreError(
+        raise UnusableStorageError(
             f"{place}: a mount point cannot be renamed; copy its files to another directory, recover that one, "
             "and put the result here"
         )
     new, old = place.with_name(f"{place.name}.new"), place.with_name(f"{place.name}.before-recovery")
     for other in (new, old):
         if other.exists():
-            raise UnusableStoreError(f"{other}: left by an earlier recovery; move it away first")
+            raise UnusableStorageError(f"{other}: left by an earlier recovery; move it away first")
     owner, folder = segments[0].stat(), place.stat()
-    store = FileStore.open(place, None)
+    store = FileStorage.open(place, None)
     try:
         found = store.load(PART_BYTES)
         if not found.last_index:
-            raise UnusableStoreError(f"{place}: has no log; start the node as a new one")
+            raise UnusableStorageError(f"{place}: has no log; start the node as a new one")
         print(
             f"{arguments.directory}: node {store.node_id} has the log up to entry {found.last_index:,}.\n"
             "What only the other nodes had is lost. What was not committed yet may take effect.\n"
@@ -194,7 +194,7 @@ def _recover(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _log_after(store: FileStore, index: Index) -> Iterator[Sequence[Entry]]:
+def _log_after(store: FileStorage, index: Index) -> Iterator[Sequence[Entry]]:
     """The entries after `index`, in parts."""
     while part := store.read_entries(Index(index + 1), PART_BYTES):
         yield part

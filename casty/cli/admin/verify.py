@@ -9,7 +9,7 @@ from pathlib import Path
 
 from casty.base.sorted_map import SortedMap
 from casty.base.text import in_units, printable
-from casty.errors import UnusableStoreError
+from casty.errors import UnusableStorageError
 from casty.log.requests import REPLICAS
 from casty.log.snapshot_data import read_chunks, read_contents
 from casty.monitoring.report import counted
@@ -32,7 +32,9 @@ def verify(path: Path) -> int:
         actors.restore(read_chunks(read, *states.get(REPLICAS, (0, 0))))
         stored, last = list(_actor_lines(actors.data)), _date(time / 1000) if time else "has no time"
     except (ValueError, TypeError, OverflowError) as error:
-        raise UnusableStoreError(f"{path}: its checksums are right, but its content is not: {error}") from None
+        raise UnusableStorageError(
+            f"{path}: its checksums are right, but its content is not: {error}"
+        ) from None
     cluster = snapshot.configuration
     lines = [
         f"{path.name} is intact: the state after entry {snapshot.last_included_index:,}",

@@ -22,7 +22,7 @@ from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import StorageError, UnusableStoreError
+from casty.errors import StorageError, UnusableStorageError
 from casty_console import complain
 
 logger = logger_of(__name__)
@@ -66,7 +66,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         event_loop.run(_serve(_live(system, settings, app, prepare), system, settings), settings.event_loop)
     except ApplicationError as error:
         return _report(error)
-    except UnusableStoreError as error:
+    except UnusableStorageError as error:
         complain(f"casty node: {error}")
         return EXIT_CONFIG
     except StorageError as error:

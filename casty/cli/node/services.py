@@ -227,7 +227,7 @@ class Introspection(Actor[dict[str, Any]]):
             if begin > log.memory_base:
                 entries = log.between(begin, end)
             else:
-                entries = (await host.log_store.entries(begin, 1 << 20))[: end - begin + 1]
+                entries = (await host.log_storage.entries(begin, 1 << 20))[: end - begin + 1]
             for index, entry in enumerate(entries, begin):
                 digest = hashlib.sha256(entry.kind.encode() + b"\0" + entry.data).hexdigest()
                 rows.append([index, entry.term, digest])

@@ -11,7 +11,7 @@ from casty.cli.admin.status import look_at_one_cluster
 from casty.cluster.admin import ACTOR
 from casty.log.new_cluster import begin_new_cluster
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
-from casty.storage.files import FileStore
+from casty.storage.files import FileStorage
 from casty.testing.sim.process import Host
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service
 from tests.simulation.apps.work import burst
@@ -72,7 +72,7 @@ def recover(world: World) -> None:
 
 def _read_directory() -> Remains:
     """As `casty recover`."""
-    store = FileStore.open(DIRECTORY, None)
+    store = FileStorage.open(DIRECTORY, None)
     try:
         found = store.load()
         snapshot = found.snapshot

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
 from typing import Any, NoReturn
 
-from casty import CastyError, DistributedActorSystem, Lease, LogPosition, StorageError, UnusableStoreError
+from casty import CastyError, DistributedActorSystem, Lease, LogPosition, StorageError, UnusableStorageError
 from casty.testing.history import History
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers
@@ -114,7 +114,7 @@ class World(Computers[Node]):
             return
         self.failures.append(str(error))
         has_excuse = program.may_fail or program.host.disk.has_failed or self.may_lack_types
-        if not isinstance(error, StorageError) or isinstance(error, UnusableStoreError) or not has_excuse:
+        if not isinstance(error, StorageError) or isinstance(error, UnusableStorageError) or not has_excuse:
             self.violate("a node ends only for a reason", f"{program.name}: {error!r}")
 
     def start(self, host: Host) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from casty.raft.events import LostData
 from casty.raft.types import ServerId
-from casty.storage.memory import MemoryStore
+from casty.storage.memory import MemoryStorage
 from tests.simulation.core.cluster_model import has_quorum
 from tests.simulation.core.log_hash_chain import Remembered
 from tests.simulation.core.tally import Tally
@@ -63,7 +63,7 @@ STRICT = frozenset(
 class OldCopy:
     """A disk as it was at some moment, and what the observer knew of it then."""
 
-    store: MemoryStore
+    store: MemoryStorage
     memory: Remembered
     revision: int
     verdict: str

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from casty.errors import StorageError
 from casty.raft.types import NodeId, ServerId, Write
-from casty.storage.memory import MemoryStore
+from casty.storage.memory import MemoryStorage
 from tests.simulation.core.plan import host_options
 from tests.simulation.core.process import Process
 
@@ -33,12 +33,12 @@ class Clock:
 
 
 class Disk:
-    """A `MemoryStore` whose syncs take time: what arrives during one is made durable by the next."""
+    """A `MemoryStorage` whose syncs take time: what arrives during one is made durable by the next."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
         self.random = Random(f"disk {world.plan.seed} {name}")
-        self.store = MemoryStore(self.random)
+        self.store = MemoryStorage(self.random)
         self.stalled_until = 0
         self.fails_next = False
         self._waiting: list[Write] = []

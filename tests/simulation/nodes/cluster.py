@@ -6,7 +6,7 @@ import logging
 from itertools import combinations
 from random import Random
 
-from casty import UnusableStoreError
+from casty import UnusableStorageError
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers, TraceHandler
 from casty.testing.sim.network import Network
@@ -66,7 +66,7 @@ class Cluster(Computers[Member]):
             self.history.violate("a program ends as it should", f"{program.name}: {error!r}")
         if program.failure is not None:
             self.history.counts["failed disks"] += 1
-            if not program.process.host.disk.has_failed or isinstance(program.failure, UnusableStoreError):
+            if not program.process.host.disk.has_failed or isinstance(program.failure, UnusableStorageError):
                 self.history.violate("only disks fail", f"{program.name}: {program.failure!r}")
         self._require_nothing_left(program.name, program.process)
 
