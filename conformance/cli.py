@@ -13,8 +13,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, cast
 
-from casty_console import complain, is_lost, program
 from conformance.case import GROUPS, Case, Layer, load
+from conformance.console import complain, is_lost, program
 from conformance.suite.settings import MODEL_SECONDS, Settings
 
 FAILED = 1

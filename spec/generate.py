@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 SPEC = Path(__file__).resolve().parent
-sys.path[:0] = [str(SPEC.parent), str(SPEC.parent / "tools")]  # so that it runs from any directory
+sys.path.insert(0, str(SPEC.parent))  # so that it runs from any directory
 
-from casty_console import complain, program  # noqa: E402
+from conformance.console import complain, program  # noqa: E402
 from spec.tools import constants, dissector, pitfalls, protocol, schemas, semantics, tables, vectors  # noqa: E402
 
 DIFF_LINES_MAX = 12

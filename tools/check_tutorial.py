@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
-from casty_console import program
+from casty.cli.console import program
 
 PAGE = Path(__file__).resolve().parent.parent / "casty" / "docs" / "tutorial.md"
 FILE = re.compile(r"<!-- file: (\S+) -->\n```python\n(.*?)```", re.DOTALL)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from check_tutorial import follow
 
-from casty_console import program
+from casty.cli.console import program
 
 ROOT = Path(__file__).resolve().parent.parent
 

@@ -15,10 +15,10 @@ import casty.errors
 import conformance.cli
 import wire_dump.arguments
 from casty import ActorSystem, CastyError, DistributedActorSystem, connect
+from casty.cli.console import complain, program
 from casty.cli.node.settings import Settings
 from casty.client.client import ClientParts
 from casty.monitoring.metrics import METRICS
-from casty_console import complain, program
 
 FOLDER = Path(__file__).resolve().parent.parent / "casty" / "docs" / "reference"
 NOTE = "<!-- Written by tools/references.py. Change the code, not this page. -->"

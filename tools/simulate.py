@@ -33,7 +33,7 @@ from typing import NamedTuple, override
 # At the end, so that `PYTHONPATH` can select another library, as the mutants do.
 sys.path.append(str(Path(__file__).resolve().parent.parent))
 
-from casty_console import program
+from casty.cli.console import program
 from tests.simulation.core.plan import VARIATION
 from tests.simulation.core.run import Outcome, run_seed
 from tests.simulation.core.states import POSSIBLE, Situation

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from importlib.util import find_spec
 
 from casty.cli.arguments import parse
+from casty.cli.console import complain, program
 from casty.cli.exit_status import EXIT_INTERRUPTED, EXIT_UNSUPPORTED
-from casty_console import complain, program
 
 
 @program

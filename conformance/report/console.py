@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, TextIO
 
-from casty_console import is_coloured, is_live
 from conformance.case import GROUPS, Case
+from conformance.console import is_coloured, is_live
 from conformance.outcome import Outcome, State
 from conformance.report.text import WIDTH, failure, printable
 

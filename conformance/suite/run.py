@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from casty_console import complain
 from conformance.case import Case, load
+from conformance.console import complain
 from conformance.outcome import ExpectationFailed, State
 from conformance.report.console import Console
 from conformance.report.files import forget_reports, write_reports

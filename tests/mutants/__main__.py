@@ -29,8 +29,8 @@ from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from casty.cli.console import program
 from casty.cli.node.services import CAPABILITIES
-from casty_console import program
 from conformance.case import Layer, load
 from conformance.harness.env import READY_SECONDS
 from conformance.harness.node.fork_server import ForkServer

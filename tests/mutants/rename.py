@@ -19,7 +19,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from casty_console import complain, program
+from casty.cli.console import complain, program
 from tests.mutants.edits import DriftError, Library
 from tests.mutants.table import APPS, NODES, SIMULATOR, SUITE, load
 

@@ -38,7 +38,7 @@ LAYERS = (
     {"casty.client", "casty.metrics"},
     {"casty"},
     {"casty.otel"},
-    {"casty.cli.exit_status"},
+    {"casty.cli.exit_status", "casty.cli.console"},
     {"casty.cli.arguments", "casty.cli.child"},
     {"casty.cli.node"},
     {"casty.cli.admin", "casty.cli.demo", "casty.cli.dev"},
@@ -162,6 +162,16 @@ def test_imports_point_to_lower_layers() -> None:
         edge for edge in upwards if [_part(end)[1] for end in edge] == ["casty.log", "casty.replicated"]
     }
     assert upwards - of_old_engine == set(UPWARDS)
+
+
+def test_the_library_and_the_suite_import_nothing_else_of_the_project() -> None:
+    """Each works without the other, and without `tools/`, `spec/` and `tests/`."""
+    project = {"casty", "conformance", "spec", "tests", "tools"}
+    project |= {path.stem for path in (ROOT / "tools").iterdir()}
+    edges = {(name, found.of.partition(".")[0]) for name in MODULES for found in _imports(name)}
+    foreign = {(by, of) for by, of in edges if of in project and of != by.partition(".")[0]}
+    of_wire_dump = {(by, of) for by, of in foreign if by.startswith("wire_dump.") and of == "conformance"}
+    assert foreign - of_wire_dump == {("conformance.adapters.casty", "casty")}  # it is under test
 
 
 def test_there_are_no_import_cycles() -> None:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from casty.cli.console import PLAIN, argument, complain, is_coloured, json_text
 from casty.cli.demo.view import LiveView, PlainView, Row, open_view
-from casty_console import PLAIN, argument, complain, is_coloured, json_text
 from tests.support import ROOT, syntax_tree
 
 DATA = ROOT / "tests" / "tools" / "wire_dump" / "data"

@@ -21,7 +21,7 @@ from bench.results import Figure, Result
 from bench.systems import CASTY, LEAST, PEERS, ROOT, MissingError, System, version_of
 from bench.table import table_of
 from bench.worker import Options
-from casty_console import complain, program
+from casty.cli.console import complain, program
 from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130

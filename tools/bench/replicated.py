@@ -24,7 +24,7 @@ from child import Child, read_line, start
 
 from bench.results import Figure
 from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, connect
-from casty_console import program
+from casty.cli.console import program
 
 ACTORS: Final = 1_000_000
 """The targets are for this many actors, and for a tenth as many rows and timers."""

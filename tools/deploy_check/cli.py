@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from casty_console import complain, program
+from casty.cli.console import complain, program
 from deploy_check import files, live, programs, static
 from stress.nodes import CheckError
 

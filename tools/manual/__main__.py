@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from casty_console import complain, program
+from casty.cli.console import complain, program
 from manual.pages import Site
 
 HERE = Path(__file__).resolve().parent

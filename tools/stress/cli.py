@@ -23,7 +23,7 @@ import traceback
 from collections.abc import Sequence
 from pathlib import Path
 
-from casty_console import program
+from casty.cli.console import program
 from stress.actors import run as actors
 from stress.load import run as load
 from stress.members import run as members

@@ -21,7 +21,7 @@ from child import read_line
 from casty import TLS, DistributedActorSystem
 from casty.base import platform
 from casty.base.disk import Disk
-from casty_console import program
+from casty.cli.console import program
 
 
 class SlowDisk(Disk):

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from casty_console import argument
+from conformance.console import argument
 from wire_dump.read.sources import Kind
 from wire_dump.select.fields import ABOUT, ALIASES
 

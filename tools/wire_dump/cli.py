@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from importlib import import_module
 from typing import Final
 
-from casty_console import complain, is_lost, program
+from conformance.console import complain, is_lost, program
 from wire_dump.arguments import EXIT_INTERRUPTED, EXIT_IO, EXIT_NO_INPUT, EXIT_USAGE, parse
 from wire_dump.errors import SourceError, UsageError
 

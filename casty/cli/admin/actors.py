@@ -10,13 +10,13 @@ from typing import Any, Final
 
 from casty.base.text import clipped, printable
 from casty.cli.admin.values import value_text
+from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
 from casty.log.requests import REPLICAS
 from casty.monitoring.report import counted, outbox_summary
 from casty.replicated.layout import KEPT, address_of
 from casty.replicated.reads import Message, checked
-from casty_console import complain
 
 LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. A later time is shown as this one."""

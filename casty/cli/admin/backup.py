@@ -15,6 +15,7 @@ from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
 from casty.cli.admin.status import look_at_one_cluster
 from casty.cli.admin.verify import verify
+from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStorageError
@@ -27,7 +28,6 @@ from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
-from casty_console import complain
 
 PART_BYTES = 1 << 20
 """How much of a log is in memory at a time."""

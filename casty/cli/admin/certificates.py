@@ -21,9 +21,9 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from casty.base.node_ids import NODE_ID_FORM, is_node_id
+from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_DISK, EXIT_USAGE
 from casty.network.roles import Role
-from casty_console import complain
 
 AUTHORITY_DAYS: Final = 3650
 

@@ -16,6 +16,7 @@ from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import look, rendered, show_status
+from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_UNCERTAIN, EXIT_UNREACHABLE, EXIT_USAGE
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
@@ -24,7 +25,6 @@ from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, Com
 from casty.monitoring.report import Report, Status, several_clusters
 from casty.network.tls import Certificates
 from casty.replicated.session_client import PAUSE_SECONDS
-from casty_console import complain
 
 FIND_ATTEMPTS = 5
 """How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""

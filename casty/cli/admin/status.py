@@ -7,11 +7,11 @@ import asyncio
 import json
 import time
 
+from casty.cli.console import is_coloured, is_live
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ChangeRefusedError
 from casty.monitoring.report import Report, conclusions, several_clusters, table
 from casty.monitoring.survey import survey
-from casty_console import is_coloured, is_live
 
 WATCH_SECONDS = 2.0
 """Between two reports of `--watch`."""

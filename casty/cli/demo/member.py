@@ -5,11 +5,11 @@ from __future__ import annotations
 import sys
 
 from casty.cli.arguments import parse
+from casty.cli.console import program
 from casty.cli.demo.bank import Account, Auditor
 from casty.cli.node import signals
 from casty.cli.node.run import run_node
 from casty.cluster.system import DistributedActorSystem
-from casty_console import program
 
 
 async def _prepare(system: DistributedActorSystem) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from casty.base.platform import absolute
+from casty.cli.console import complain
 from casty.cli.demo.bank import ACCOUNTS, DELAY_SECONDS, OPENING_BALANCE, Statement
 from casty.cli.demo.load import Load
 from casty.cli.demo.process import NodeProcess
@@ -22,7 +23,6 @@ from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import ActorUnavailableError, AskTimeoutError, CastyError
-from casty_console import complain
 
 FIRST = ("n1", "n2", "n3")
 """The machines at the beginning. At the end others have taken their places."""

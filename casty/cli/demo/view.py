@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, TextIO
 
-from casty_console import is_coloured, is_live
+from casty.cli.console import is_coloured, is_live
 
 
 @dataclass(frozen=True, slots=True)

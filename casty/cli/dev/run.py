@@ -20,11 +20,11 @@ from typing import Final
 from casty.base.platform import absolute
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
+from casty.cli.console import complain, is_coloured
 from casty.cli.dev.cluster import HELP, CommandError, LocalCluster
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import checked_name
 from casty.cli.node.settings import Settings
-from casty_console import complain, is_coloured
 
 COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
 _OWN_SETTINGS: Final = {"app", "node_id", "data_dir", "host", "port", "http", "seeds", "n", "exit_on_eof"}

@@ -15,6 +15,7 @@ from typing import Any
 from casty import __version__
 from casty.base import _protocol as p
 from casty.base.logs import logger_of
+from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import OPTIONS, Application, ApplicationError, is_inside_setup, load
@@ -23,7 +24,6 @@ from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.system import DistributedActorSystem
 from casty.errors import StorageError, UnusableStorageError
-from casty_console import complain
 
 logger = logger_of(__name__)
 

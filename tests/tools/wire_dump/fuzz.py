@@ -19,7 +19,7 @@ from contextlib import contextmanager, nullcontext
 from types import FrameType
 from typing import Final
 
-from casty_console import complain, program
+from conformance.console import complain, program
 from conformance.trace.invariants import Checker, attribution
 from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow

@@ -7,7 +7,7 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterator
 
-from casty_console import is_coloured, json_text
+from conformance.console import is_coloured, json_text
 from conformance.trace.invariants import Checker, Violation
 from conformance.trace.record import Marked, Raw
 from conformance.wire.hexdump import hexdump

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from casty_console import complain
+from conformance.console import complain
 from conformance.wire.message import check as problems_of
 from conformance.wire.problem import PayloadError
 from wire_dump.arguments import EXIT_FOUND, EXIT_UNREADABLE

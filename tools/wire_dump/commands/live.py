@@ -15,7 +15,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from casty_console import complain
+from conformance.console import complain
 from conformance.harness.connection import split_address
 from conformance.harness.proxy.relay import Relay
 from conformance.trace.pcap import Pcap, Pcapng, PcapWriter

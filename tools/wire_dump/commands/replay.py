@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import zip_longest
 from typing import Final
 
-from casty_console import complain
+from conformance.console import complain
 from conformance.harness.connection import split_address
 from conformance.harness.replayer import Pairing, Step, decoded, differences
 from conformance.harness.replayer import replay as send_again

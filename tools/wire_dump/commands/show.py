@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
-from casty_console import is_coloured
+from conformance.console import is_coloured
 from conformance.trace.record import Closed, Marked, Opened
 from wire_dump.arguments import EXIT_UNREADABLE
 from wire_dump.errors import UsageError

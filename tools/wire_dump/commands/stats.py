@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from math import log
 from typing import Any, Final
 
-from casty_console import json_text
 from conformance import _protocol as p
+from conformance.console import json_text
 from conformance.trace.record import Closed, Opened
 from conformance.wire.problem import PayloadError
 from wire_dump.commands.show import status_of

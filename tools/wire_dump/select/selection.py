@@ -7,7 +7,7 @@ import sys
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 
-from casty_console import complain
+from conformance.console import complain
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.naming import parse_names
 from wire_dump.read.sources import Kind, Source, open_source

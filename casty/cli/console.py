@@ -1,7 +1,10 @@
 """Standard streams for all programs of the project: `casty`, `conformance`, `wire-dump`, and the scripts.
 
 An output may lack characters, be closed or full, or lose its reader. No program may end with a traceback
-because of this. The module is separate because the library and the suite do not import each other.
+because of this.
+
+The library and the suite do not import each other, so `conformance/console.py` is a symbolic link to this file.
+It must import only the standard library.
 """
 
 from __future__ import annotations

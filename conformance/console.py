@@ -1,0 +1,1 @@
+../casty/cli/console.py
