@@ -62,7 +62,7 @@ def follow(programs: Path, folder: Path) -> None:
     port, http, page = next(ports), next(ports), PAGE.read_text(encoding="utf-8")
     page = re.sub(r":800(\d)", lambda found: f":{port + int(found[1]) - 1}", page)
     page = page.replace("sleep(0.2)", "sleep(0.02)").replace(
-        "--data-dir", f"--port {port} --http {http} --data-dir"
+        "--persistence-dir", f"--port {port} --http {http} --persistence-dir"
     )
     for name, code in FILE.findall(page):
         (folder / name).write_text(code, encoding="utf-8")

@@ -81,8 +81,17 @@ def check_node(python: Path, folder: Path) -> None:
     casty = python.with_name("casty")
     described = json.loads(run(casty, "node", "--describe"))
     node = subprocess.Popen(
-        [casty, "node", "--size", "1", "--data-dir", str(folder / "data"), "--log-level", "warning"],
-        env={**os.environ, "CF_EXIT_ON_EOF": "1"},
+        [
+            casty,
+            "node",
+            "--expected-cluster-size",
+            "1",
+            "--persistence-dir",
+            str(folder / "data"),
+            "--log-level",
+            "warning",
+        ],
+        env={**os.environ, "CASTY_EXIT_ON_EOF": "1"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         cwd=folder,

@@ -7,7 +7,6 @@ import argparse
 import inspect
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import asdict
 from pathlib import Path
 
 import casty.cli.arguments
@@ -16,7 +15,7 @@ import conformance.cli
 import wire_dump.arguments
 from casty import ActorSystem, CastyError, DistributedActorSystem, connect
 from casty.cli.console import complain, program
-from casty.cli.node.settings import Settings
+from casty.cli.node.settings import SETTINGS
 from casty.client.client import ClientParts
 from casty.monitoring.metrics import METRICS
 
@@ -56,12 +55,11 @@ def _keywords(function: Callable[..., object], described: object) -> Iterator[st
 
 
 def _node_settings() -> Iterator[Sequence[str]]:
-    defaults = asdict(Settings())
-    for action in _arguments(_commands(casty.cli.arguments._parser())["node"][0]):
-        variable = f"`CF_{action.dest.upper()}`" if action.dest in (*defaults, "config") else ""
-        default = defaults.get(action.dest, action.default)
-        is_set = default not in (None, []) and default is not False
-        yield _spelling(action), variable, f"`{default}`" if is_set else "", _help(action)
+    actions = {action.dest: action for action in _commands(casty.cli.arguments._parser())["node"][0]._actions}
+    for name, setting in SETTINGS.items():
+        is_set = setting.default not in (None, ()) and setting.default is not False
+        default = f"`{setting.default}`" if is_set else ""
+        yield _spelling(actions[name]), f"`{setting.variable}`", default, setting.help
 
 
 def options() -> Iterator[str]:
@@ -74,9 +72,12 @@ def options() -> Iterator[str]:
     yield "\n## `connect` and `connect_blocking`\n"
     yield from _keywords(ClientParts, connect)
     yield "\n## `casty node`\n"
-    yield "A flag overrides the variable, and the variable overrides the file of `--config`. A key in that"
-    yield "file is the variable in lower case, without `CF_`. A variable for a switch is 0 or 1. A list has"
-    yield "commas. The conformance suite sets [more variables](../../../spec/launch.md#the-command).\n"
+    yield "A setting has one name and one unit: the keyword `persistence_dir` is the flag `--persistence-dir`,"
+    yield "the variable `CASTY_PERSISTENCE_DIR`, and the key `persistence_dir` in the file of `--config`."
+    yield "The settings `tls_*` are the arguments of `TLS`, and `http` is that of `serve_http`.\n"
+    yield "A flag overrides the variable, and the variable overrides the file. A variable for a switch is 0 or"
+    yield "1. A list has commas. The conformance suite has [its own variables](../../../spec/launch.md),"
+    yield "which begin with `CF_`. Each of them, also an empty one, hides the variable of this table.\n"
     yield from table(("flag", "variable", "default", "meaning"), _node_settings())
 
 

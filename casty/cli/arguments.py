@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from casty import __version__
 from casty.cli.exit_status import EXIT_USAGE
+from casty.cli.node.settings import LOG_LEVELS, SETTINGS, TLS_FILES, Setting
 
 
 def parse(arguments: Sequence[str] | None = None) -> argparse.Namespace:
@@ -38,86 +39,69 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-_LEVELS = ("debug", "info", "warning", "error")
-_APP = "module:function; the function gets the system before its start"
-
-
 def _add_dev(dev: argparse.ArgumentParser) -> None:
     dev.epilog = (
         "While it runs, type: kill [NODE] or stop [NODE] (default: the leader), start [NODE] (default: all "
         "that are down), restart [NODE] (default: one after the other, with your new code), status, quit."
     )
-    dev.add_argument("app", metavar="APP", help=_APP)
+    dev.add_argument(
+        "app", metavar="APP", help="module:function; the function gets the system before its start"
+    )
     dev.add_argument("--port", type=int, default=8001, help="the first of three ports (8001; 0: free ones)")
     dev.add_argument("--http", type=int, default=9401, help="the same for the nodes' pages (9401)")
-    dev.add_argument("--data-dir", help="keep the data here (default: delete it at the end)")
+    dev.add_argument(
+        "--persistence-dir", metavar="DIR", help="keep the data here (default: delete it at the end)"
+    )
     dev.add_argument(
         "--run",
         action="append",
         default=[],
         metavar="CMD",
-        help="also run this command, with the addresses in CF_SEEDS; the end of the last one ends everything",
+        help="also run this command, with the addresses in CASTY_SEEDS; the end of the last one ends all",
     )
-    dev.add_argument("--log-level", default="warning", choices=_LEVELS, help="for Casty's own lines (warning)")
+    dev.add_argument(
+        "--log-level", default="warning", choices=LOG_LEVELS, help="for Casty's own lines (warning)"
+    )
 
 
 def _add_node(node: argparse.ArgumentParser) -> None:
-    node.add_argument("app", nargs="?", metavar="APP", help=f"{_APP} (default: a key-value store)")
-    node.add_argument(
-        "--node-id", help="permanent name of the node (default: the name stored in its directory)"
+    node.epilog = (
+        "Each setting may also be a variable: --persistence-dir is CASTY_PERSISTENCE_DIR, and APP is CASTY_APP."
     )
-    node.add_argument("--data-dir", help="directory for its log and snapshots (default: only in memory)")
-    node.add_argument("--host", help="address to listen on (127.0.0.1)")
-    node.add_argument("--port", help="port to listen on (0: a free one)")
-    node.add_argument(
-        "--advertise", help="address that other nodes get, if it differs from the one listened on"
-    )
-    node.add_argument("--seeds", help="addresses of other nodes, separated by commas")
-    node.add_argument("--size", dest="n", help="number of members of the cluster (3)")
-    node.add_argument(
-        "--join-only",
-        action="store_true",
-        default=None,  # None, so that the environment and the file can set it
-        help="wait to be added to a cluster, and never form one",
-    )
-    node.add_argument("--heartbeat-ms", help="heartbeat interval (300)")
-    node.add_argument("--election-ms", help="election timeouts are drawn from one to two times this (1000)")
-    node.add_argument("--cluster", help="the cluster's name (casty)")
-    node.add_argument(
-        "--kept-entries", help="log entries to keep behind a snapshot, for nodes that lack only a few"
-    )
-    node.add_argument(
-        "--replace-lost-disks",
-        action="store_true",
-        default=None,  # None, so that the environment and the file can set it
-        help="as leader, replace members that come back with an empty directory",
-    )
-    node.add_argument("--snapshot-every", help="take a snapshot after so many entries (100000; 0: never)")
-    node.add_argument("--seed", help="seed for random numbers, except those of identities")
-    node.add_argument(
-        "--skip-entry",
-        action="append",
-        metavar="INDEX:TERM:CHECKSUM",
-        help="do not apply this log entry, which no member can read; give it to every member",
-    )
-    node.add_argument(
-        "--tls-cert", metavar="FILE", help="certificate of the node (PEM); the node then uses TLS only"
-    )
-    node.add_argument("--tls-key", metavar="FILE", help="key of that certificate")
-    node.add_argument("--tls-ca", metavar="FILE", help="authority that signs the nodes' certificates")
-    node.add_argument(
-        "--tls-check-node-id",
-        action="store_true",
-        default=None,  # None, so that the environment and the file can set it
-        help="demand that certificates name the node id",
-    )
-    node.add_argument("--http", metavar="[HOST:]PORT", help="serve probes, metrics and a page (on 127.0.0.1)")
-    node.add_argument("--event-loop", help="uvloop or asyncio (auto: uvloop if it is installed)")
-    node.add_argument("--config", help="a JSON file with the same settings")
+    for setting in SETTINGS.values():
+        _add_setting(node, setting)
     node.add_argument(
         "--describe", action="store_true", help="print the capabilities of this node as JSON, and exit"
     )
-    node.add_argument("--log-level", default="info", choices=_LEVELS, help="for Casty's own lines (info)")
+
+
+def _add_setting(parser: argparse.ArgumentParser, setting: Setting) -> None:
+    """A flag that is not given is None, so that the environment and the file can set it."""
+    match setting.default:
+        case None if setting.name == "app":
+            parser.add_argument(setting.name, nargs="?", metavar=setting.metavar, help=setting.help)
+        case None:
+            parser.add_argument(setting.flag, metavar=setting.metavar, help=setting.help)
+        case False:
+            parser.add_argument(setting.flag, action="store_true", default=None, help=setting.help)
+        case ():
+            parser.add_argument(setting.flag, action=_Join, metavar=setting.metavar, help=setting.help)
+        case default:
+            parser.add_argument(setting.flag, metavar=setting.metavar, help=f"{setting.help} ({default})")
+
+
+class _Join(argparse.Action):
+    """Joins the values of a repeated flag with commas, so that the last one does not hide the others."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        before = getattr(namespace, self.dest)
+        setattr(namespace, self.dest, f"{before},{values}" if before else values)
 
 
 def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
@@ -172,12 +156,8 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
 
 def _add_connection(parser: argparse.ArgumentParser) -> None:
     """The options that lead to a cluster. The environment and the file of a node have them, too."""
-    parser.add_argument("--seeds", help="addresses of nodes of the cluster, separated by commas")
-    parser.add_argument("--cluster", help="the cluster's name (casty)")
-    parser.add_argument("--tls-cert", metavar="FILE", help="certificate for the connection (PEM)")
-    parser.add_argument("--tls-key", metavar="FILE", help="key of that certificate")
-    parser.add_argument("--tls-ca", metavar="FILE", help="authority that signs the nodes' certificates")
-    parser.add_argument("--config", help="a JSON file with these settings, as for `casty node`")
+    for name in ("seeds", "cluster", *TLS_FILES, "config"):
+        _add_setting(parser, SETTINGS[name])
     parser.add_argument("--node-id", help="name for the connection (default: the certificate's, and a number)")
 
 

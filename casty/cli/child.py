@@ -39,7 +39,7 @@ class Child(asyncio.SubprocessProtocol):
             lambda: cls(show),
             *command,
             stderr=asyncio.subprocess.STDOUT,
-            env={**os.environ, "CF_EXIT_ON_EOF": "1", "PYTHONUNBUFFERED": "1", **environment},
+            env={**os.environ, "CASTY_EXIT_ON_EOF": "1", "PYTHONUNBUFFERED": "1", **environment},
             start_new_session=True,
         )
         return child

@@ -27,7 +27,7 @@ def unreadable(index: Index, entry: Entry, why: str) -> str:
     return (
         f"entry {index} cannot be decoded on this node: {why}. If others can read it, this member "
         "lacks a type, or has another version of it: correct that and start the node again. If no member can, "
-        f"give every member skip_entries=[{name!r}] (casty node: --skip-entry {name}) and start them again"
+        f"give every member skip_entries=[{name!r}] (casty node: --skip-entries {name}) and start them again"
     )
 
 
@@ -37,7 +37,7 @@ def failed_here(index: Index, entry: Entry, why: str) -> str:
     return (
         f"entry {index} cannot be applied on this node: {why}. Correct that and start the node again. If the "
         f"command stops every member, give every member skip_entries=[{name!r}] "
-        f"(casty node: --skip-entry {name})"
+        f"(casty node: --skip-entries {name})"
     )
 
 

@@ -10,7 +10,7 @@ import { readMessage, writeMessage, RAFT_REQUESTS } from './messages.mjs';
 import { Raft } from './raft.mjs';
 
 const STEP_MS = 10;
-const MORE = Number(process.env.CASTY_SEEDS ?? 1); // as in the tests in Python
+const MORE = Number(process.env.CASTY_TEST_SEEDS ?? 1); // as in the tests in Python
 const seedsOf = (usual, few) => (MORE > 1 ? usual * MORE : few); // CI asks for more
 
 function generator(seed) {

@@ -23,7 +23,7 @@ from tests.support import DOCS
 [SHOP] = re.findall(r"```python\n(.*?)```", (DOCS / "guides" / "application.md").read_text(), re.DOTALL)
 ASK = """
 import casty, os, shop, sys
-with casty.connect_blocking(os.environ["CF_SEEDS"].split(",")) as client:
+with casty.connect_blocking(os.environ["CASTY_SEEDS"].split(",")) as client:
     sys.exit(6 + client.ref("cart/ann", shop.Cart).ask("tea", timeout=60))
 """
 MISTAKES = [
@@ -197,7 +197,7 @@ def test_a_second_interrupt_kills_a_command_that_does_not_end(shop: Path) -> Non
 @pytest.mark.slow
 @pytest.mark.processes
 def test_dev_names_the_variables_that_its_nodes_inherit(shop: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("CF_TLS_CERT", "n1.pem")
-    monkeypatch.setenv("CF_SEEDS", "10.0.0.1:8001")
+    monkeypatch.setenv("CASTY_TLS_CERT", "n1.pem")
+    monkeypatch.setenv("CASTY_SEEDS", "10.0.0.1:8001")
     with dev() as run:
-        run.say("", "from your environment: CF_TLS_CERT\n", "n1 has not started")
+        run.say("", "from your environment: CASTY_TLS_CERT\n", "n1 has not started")

@@ -21,7 +21,7 @@ from casty.cli.arguments import parse
 from casty.cli.node import run as launch
 from casty.cli.node.run import IMPLEMENTATION
 from casty.cli.node.services import CAPABILITIES
-from casty.cli.node.settings import Settings, settings_from
+from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.errors import StorageError
 from tests.cluster.harness import BOUND, client, until
 from tests.network.test_tls import authority
@@ -82,8 +82,8 @@ def test_a_node_prints_ready_ends_on_sigterm_and_keeps_its_id(tmp_path: Path) ->
 
     async def main() -> None:
         data, size = (
-            ("--data-dir", str(tmp_path / "d")),
-            ("--size", "1", "--election-ms", "100", "--heartbeat-ms", "30"),
+            ("--persistence-dir", str(tmp_path / "d")),
+            ("--expected-cluster-size", "1", "--election-timeout", "0.1", "--heartbeat-interval", "0.03"),
         )
         async with started("--node-id", "n1", *data, *size) as node:
             ready = await node.ready()
@@ -164,9 +164,9 @@ def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
                 assert out == ("" if expected else json.dumps(launch.description()) + "\n")
 
         await asyncio.gather(
-            check(0, "--data-dir", "x", "--describe", CF_N="nonsense"),
+            check(0, "--persistence-dir", "x", "--describe", CF_N="nonsense"),
             check(64, "--bogus"),
-            check(78, "--data-dir", str(tmp_path / "file")),
+            check(78, "--persistence-dir", str(tmp_path / "file")),
             check(127, CF_CAPS="introspect,flying"),
         )
 
@@ -176,15 +176,23 @@ def test_the_exit_status_tells_the_kind_of_error(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (["--size", "three"], 64, "--size must be a whole number from 1 to 64, not 'three'"),
-        (["--size", "0"], 64, "--size must be a whole number from 1 to 64, not 0"),
+        (
+            ["--expected-cluster-size", "three"],
+            64,
+            "--expected-cluster-size must be a whole number from 1 to 64, not 'three'",
+        ),
+        (
+            ["--expected-cluster-size", "0"],
+            64,
+            "--expected-cluster-size must be a whole number from 1 to 64, not 0",
+        ),
         (["--seeds", "nowhere"], 64, "host:port"),
         (["--node-id", "no id"], 64, "not 'no id'"),
         (["--host", "192.0.2.1"], 64, "cannot listen on 192.0.2.1:0"),
         (["--config", "{}/none.json"], 64, "none.json"),
         (["--config", "{}/list.json"], 64, "must hold a JSON object, not list"),
         (["--config", "{}/text.json"], 64, "Expecting value"),
-        (["--data-dir", "{}/list.json"], 78, "list.json"),
+        (["--persistence-dir", "{}/list.json"], 78, "list.json"),
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
@@ -225,18 +233,21 @@ def test_settings_come_from_the_command_line_the_environment_and_the_file(tmp_pa
         "CF_ELECTION_MS": "99",
         "CF_HOST": "",
     }
-    settings = _started_with("--size", "4", "--port", "12", **environment)
-    assert settings == Settings(
-        n=4, cluster="f", seeds=["c:3"], heartbeat_ms=20, election_ms=99, port=12, host="127.0.0.1"
+    assert _started_with("--expected-cluster-size", "4", "--port", "12", **environment) == Settings(
+        config=str(file),
+        expected_cluster_size=4,
+        cluster="f",
+        seeds=("c:3",),
+        heartbeat_interval=0.02,
+        election_timeout=0.099,
+        port=12,
     )
-    every = {f"CF_{name.upper()}": "" for name in Settings.__dataclass_fields__}
-    assert _started_with("--data-dir", "", "--advertise", "", **every) == Settings()
-    assert _started_with("--node-id", "", "--size", "", CF_NODE_ID="n1", CF_N="5") == Settings(
-        node_id="n1", n=5
-    )
+    every = {name: "" for each in SETTINGS.values() for name in (each.variable, each.suite_variable)}
+    assert _started_with("--persistence-dir", "", "--advertise", "", **every) == Settings()
+    assert _started_with("--node-id", "", CF_NODE_ID="n1") == Settings(node_id="n1")
     assert _started_with(
         CF_CAPS="a,,b", CF_SEEDS="x:1,", CF_EXIT_ON_EOF="1", CF_SNAPSHOT_EVERY="9"
-    ) == Settings(caps=["a", "b"], seeds=["x:1"], exit_on_eof=True, snapshot_every=9)
+    ) == Settings(caps=("a", "b"), seeds=("x:1",), exit_on_eof=True, snapshot_every=9)
 
 
 @pytest.mark.parametrize(
@@ -252,7 +263,10 @@ def test_what_ends_a_node_decides_its_exit_status(
     async def prepare(system: object) -> None:
         raise error
 
-    assert launch.run_node(parse(["node", "--size", "1", "--log-level", "error"]), prepare) == status
+    assert (
+        launch.run_node(parse(["node", "--expected-cluster-size", "1", "--log-level", "error"]), prepare)
+        == status
+    )
     assert str(error) in capsys.readouterr().err
 
 
@@ -260,7 +274,7 @@ def test_the_help_lists_the_commands(capsys: pytest.CaptureFixture[str]) -> None
     """spec/launch.md."""
     assert cli.main(["node", "--describe"]) == 0
     assert json.loads(capsys.readouterr().out)["impl"] == IMPLEMENTATION
-    for arguments, status in ((["--version"], 0), ([], 64), (["fly"], 64), (["node", "--log-level", "x"], 64)):
+    for arguments, status in ((["--version"], 0), ([], 64), (["fly"], 64), (["node", "--bogus"], 64)):
         with pytest.raises(SystemExit) as ended:
             cli.main(arguments)
         assert ended.value.code == status
@@ -271,7 +285,9 @@ def test_a_node_of_this_library_joins_one_in_another_process() -> None:
 
     async def main() -> None:
         async with client(node_id="here", cluster="casty") as here:  # noqa: SIM117 (reads in the order it happens)
-            async with started("--node-id", "there", "--seeds", str(here.listen), "--size", "1") as node:
+            async with started(
+                "--node-id", "there", "--seeds", str(here.listen), "--expected-cluster-size", "1"
+            ) as node:
                 await node.ready()
                 await until(lambda: "there" in here.peers)
                 assert await (await here.lookup("$echo", timeout=BOUND)).ask([1, "x"]) == [1, "x"]
@@ -289,7 +305,7 @@ def test_a_node_uses_tls_with_the_given_certificate(tmp_path: Path) -> None:
         theirs = ca.issue("there")
         files = ("--tls-cert", str(theirs.cert), "--tls-key", str(theirs.key), "--tls-check-node-id")
         async with client(node_id="here", cluster="casty", tls=ca.issue("here")) as here:
-            told = ("--node-id", "there", "--seeds", str(here.listen), "--size", "1", *files)
+            told = ("--node-id", "there", "--seeds", str(here.listen), "--expected-cluster-size", "1", *files)
             async with started(*told, CF_TLS_CA=str(theirs.ca)) as there:
                 address = (await there.ready())["listen"]
                 await until(lambda: "there" in here.peers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import re
@@ -10,19 +11,27 @@ from typing import Any
 
 import pytest
 
+from casty import DistributedActorSystem
 from casty.base._protocol import MEMBERS_MAX
 from casty.cli import main as cli
 from casty.cli.arguments import parse
 from casty.cli.exit_status import EXIT_CONFIG, EXIT_USAGE
-from casty.cli.node.settings import Settings, settings_from
+from casty.cli.node.run import run_node
+from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.raft import configuration
 from tests.cluster.harness import node
 
 NOBODY = 65534
 
 BAD: dict[str, tuple[list[str], str]] = {
-    "size 0": (["--size", "0"], "--size must be a whole number from 1 to 64, not 0"),
-    "size of words": (["--size", "three"], "--size must be a whole number from 1 to 64, not 'three'"),
+    "size 0": (
+        ["--expected-cluster-size", "0"],
+        "--expected-cluster-size must be a whole number from 1 to 64, not 0",
+    ),
+    "size of words": (
+        ["--expected-cluster-size", "three"],
+        "--expected-cluster-size must be a whole number from 1 to 64, not 'three'",
+    ),
     "size too large": (["CF_N=65"], "CF_N must be a whole number from 1 to 64, not 65"),
     "size too long": (["CF_N=" + "9" * 5000], "CF_N must be a whole number from 1 to 64, not '999"),
     "port": (["--port", "65536"], "--port must be a whole number from 0 to 65535, not 65536"),
@@ -37,26 +46,37 @@ BAD: dict[str, tuple[list[str], str]] = {
     "node id too long": (["CF_NODE_ID=" + "n" * 65], "CF_NODE_ID: a node id is 1 to 64"),
     "cluster": (["CF_CLUSTER=" + "c" * 256], "CF_CLUSTER: a cluster's name is 1 to 255 bytes"),
     "cluster of bytes": (["CF_CLUSTER=\udcff"], "CF_CLUSTER must be text, not '\\udcff'"),
-    "heartbeat": (["--heartbeat-ms", "0"], "--heartbeat-ms must be a whole number from 1 to 3600000, not 0"),
-    "election": (["--election-ms", "1.5"], "--election-ms must be a whole number from 1"),
+    "heartbeat": (
+        ["--heartbeat-interval", "0"],
+        "--heartbeat-interval must be a number of seconds from 0.001 to 3600, not '0'",
+    ),
+    "election": (["CASTY_ELECTION_TIMEOUT=nan"], "CASTY_ELECTION_TIMEOUT must be a number of seconds from"),
+    "election of the suite": (
+        ["CF_ELECTION_MS=1.5"],
+        "CF_ELECTION_MS must be a whole number from 1 to 3600000",
+    ),
     "election below heartbeat": (
-        ["--election-ms", "200", "CF_HEARTBEAT_MS=250"],
-        "CF_HEARTBEAT_MS must be less than --election-ms, not 250 and 200",
+        ["--election-timeout", "0.2", "CF_HEARTBEAT_MS=250"],
+        "CF_HEARTBEAT_MS must be less than --election-timeout, not 0.25 s and 0.2 s",
     ),
     "election below the default": (
-        ["--election-ms", "300"],
-        "the default heartbeat_ms must be less than --election-ms, not 300 and 300",
+        ["--election-timeout", "0.3"],
+        "the default heartbeat_interval must be less than --election-timeout, not 0.3 s and 0.3 s",
     ),
+    "log level": (["CASTY_LOG_LEVEL=loud"], "CASTY_LOG_LEVEL: a log level is one of debug, info"),
     "snapshots": (["--snapshot-every", "-1"], "--snapshot-every must be a whole number from 0"),
-    "entry to skip": (["--skip-entry", "5:x"], "--skip-entry: an entry to skip is named INDEX:TERM:CHECKSUM"),
+    "entry to skip": (
+        ["--skip-entries", "5:x"],
+        "--skip-entries: an entry to skip is named INDEX:TERM:CHECKSUM",
+    ),
     "one of two": (["CF_SKIP_ENTRY=5:1:9a0b1c2d,6"], "CF_SKIP_ENTRY: an entry to skip is named INDEX:TERM"),
     "two of one index": (
-        ["--skip-entry", "5:1:9a0b1c2d", "--skip-entry", "5:2:9a0b1c2d"],
+        ["--skip-entries", "5:1:9a0b1c2d", "--skip-entries", "5:2:9a0b1c2d"],
         "skip_entries names two entries of one index: 5:1:9a0b1c2d and 5:2:9a0b1c2d",
     ),
     "event loop": (
-        ["CF_EVENT_LOOP=trio"],
-        "CF_EVENT_LOOP: an event loop is one of auto, uvloop, asyncio",
+        ["CASTY_EVENT_LOOP=trio"],
+        "CASTY_EVENT_LOOP: an event loop is one of auto, uvloop, asyncio",
     ),
     "seed": (["CF_SEED=many"], "CF_SEED must be a whole number from"),
     "a certificate alone": (
@@ -100,12 +120,12 @@ BAD_FILES: dict[str, tuple[bytes | object, str]] = {
 def outcome(
     arguments: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> tuple[int, str]:
-    """The exit status and the one line on standard error; `CF_X=…` among the arguments is set instead."""
+    """The exit status and the one line on standard error; a variable among the arguments is set instead."""
     for argument in arguments:
         name, equals, value = argument.partition("=")
-        if name.startswith("CF_") and equals:
+        if name.startswith(("CF_", "CASTY_")) and equals:
             monkeypatch.setenv(name, value)
-    status = cli.main(["node", *(each for each in arguments if not each.startswith("CF_"))])
+    status = cli.main(["node", *(each for each in arguments if not each.startswith(("CF_", "CASTY_")))])
     out, err = capsys.readouterr()
     assert out == ""
     assert err.startswith("casty node: ")
@@ -165,7 +185,7 @@ def test_an_unusable_directory_is_named(
     """PERSIST-5: exit status 78."""
     (tmp_path / "file").write_text("not a directory")
     place = str(tmp_path)
-    status, line = outcome(["--data-dir", data_dir.replace("{}", place)], monkeypatch, capsys)
+    status, line = outcome(["--persistence-dir", data_dir.replace("{}", place)], monkeypatch, capsys)
     assert status == EXIT_CONFIG
     assert words.replace("{}", place) in line
 
@@ -181,7 +201,7 @@ def test_a_directory_of_another_user_is_named(
             above.chmod(above.stat().st_mode | 0o011)
         os.seteuid(NOBODY)
     try:
-        status, line = outcome(["--data-dir", str(tmp_path / "d")], monkeypatch, capsys)
+        status, line = outcome(["--persistence-dir", str(tmp_path / "d")], monkeypatch, capsys)
     finally:
         if is_super:
             os.seteuid(0)
@@ -229,12 +249,76 @@ def test_valid_values_of_every_kind(tmp_path: Path) -> None:
     environment = {"CF_NODE_ID": "", "CF_TLS_CA": "c", "CF_TLS_CHECK_NODE_ID": "1"}
     assert settings_from(parse(["node", "--config", str(file)]), environment) == Settings(
         node_id="f",
-        n=5,
-        seeds=["a:1", "[::1]:2"],
+        config=str(file),
+        expected_cluster_size=5,
+        seeds=("a:1", "[::1]:2"),
         exit_on_eof=True,
-        seed=-7,
+        random_seed=-7,
         tls_cert="a",
         tls_key="b",
         tls_ca="c",
         tls_check_node_id=True,
     )
+
+
+KEYWORDS: dict[str, Any] = {
+    "host": "127.0.0.2",
+    "port": 8001,
+    "seeds": ("a:1", "b:2"),
+    "expected_cluster_size": 5,
+    "node_id": "n1",
+    "persistence_dir": "/var/lib/shop",
+    "advertise": "n1:8001",
+    "cluster": "shop",
+    "join_only": True,
+    "heartbeat_interval": 0.25,
+    "election_timeout": 2.5,
+    "snapshot_every": 7,
+    "kept_entries": 0,
+    "replace_lost_disks": True,
+    "random_seed": 0,
+    "skip_entries": ("5:1:9a0b1c2d", "6:1:9a0b1c2d"),
+}
+
+
+@pytest.mark.parametrize("source", ["command line", "environment", "file"])
+def test_a_setting_has_the_name_and_the_unit_of_its_keyword(
+    source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arguments = ["node"]
+    if source == "file":
+        (tmp_path / "config.json").write_text(json.dumps(KEYWORDS))
+        monkeypatch.setenv("CASTY_CONFIG", str(tmp_path / "config.json"))
+    for name, value in KEYWORDS.items():
+        text = ",".join(value) if isinstance(value, tuple) else str(value)
+        flag = f"--{name.replace('_', '-')}"
+        if source == "environment":
+            monkeypatch.setenv(f"CASTY_{name.upper()}", text)
+        elif source == "command line":
+            arguments.append(flag if value is True else f"{flag}={text}")
+    given: dict[str, object] = {}
+
+    def create(**keywords: object) -> None:
+        given.update(keywords)
+        raise ValueError("it must not start")
+
+    monkeypatch.setattr("casty.cli.node.run.DistributedActorSystem", create)
+    assert run_node(parse(arguments)) == EXIT_USAGE
+    assert given == KEYWORDS | {"tls": None}
+
+
+def test_a_setting_has_the_default_of_its_keyword() -> None:
+    keywords = inspect.signature(DistributedActorSystem).parameters
+    names = KEYWORDS.keys() - {"host", "port"}  # Python demands them
+    assert {name: SETTINGS[name].default for name in names} == {name: keywords[name].default for name in names}
+
+
+def test_a_node_under_test_ignores_the_seeds_of_a_real_cluster() -> None:
+    """The suite passes on the variables of its user."""
+    assert settings_from(parse(["node"]), {"CASTY_SEEDS": "real:8001", "CF_SEEDS": ""}).seeds == ()
+
+
+def test_a_command_reads_only_its_own_variables() -> None:
+    """Kubernetes sets such a CASTY_PORT in all pods if a service is named casty."""
+    environment = {"CASTY_SEEDS": "a:1", "CASTY_PORT": "tcp://10.0.0.1:8001"}
+    assert settings_from(parse(["status"]), environment) == Settings(seeds=("a:1",))

@@ -66,7 +66,7 @@ async def test_what_is_wrong_is_said_and_changes_nothing(tmp_path: Path) -> None
 
 async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
     """TRANSFER-2: the capability `members` is not needed for that. The command asks the others who leads."""
-    async with node(tmp_path, "--size", "2", *STABLE) as n1:
+    async with node(tmp_path, "--expected-cluster-size", "2", *STABLE) as n1:
         await n1.ready()
         settings = ("CF_NODE_ID=n2", "CF_N=2", "CF_ELECTION_MS=60000", f"CF_SEEDS={n1.listen}")
         under = ("env", f"PYTHONPATH={MINIMAL}", *settings)
@@ -80,7 +80,7 @@ async def test_a_node_without_operations_can_take_over(tmp_path: Path) -> None:
 
 async def test_a_learner_gets_a_vote_and_loses_it(tmp_path: Path) -> None:
     """MEMBERS-7: each command prints the members as they are afterwards."""
-    async with node(tmp_path, "--size", "1", *STABLE) as n1:
+    async with node(tmp_path, "--expected-cluster-size", "1", *STABLE) as n1:
         await n1.ready()
         seeds = ("--seeds", n1.listen)
         await casty_until(0, "status", *seeds)

@@ -110,13 +110,13 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch: pytest.Monke
     assert absolute("a/~") == Path("/a/~")
     assert absolute("./~") == Path("/~")
     (tmp_path / "settings.json").write_text("{}")
-    arguments = parse(["node", "--data-dir=~/store", "--config=~/settings.json"])
-    assert settings_from(arguments, {}).data_dir == "~/store"
+    arguments = parse(["node", "--persistence-dir=~/store", "--config=~/settings.json"])
+    assert settings_from(arguments, {}).persistence_dir == "~/store"
     words = "must be a path, not '~no-such-user/x': there is no such home directory"
     with pytest.raises(ValueError, match=f"^persistence_dir {words}"):
         DistributedActorSystem("127.0.0.1", 0, persistence_dir="~no-such-user/x")
-    with pytest.raises(ValueError, match=f"^CF_DATA_DIR: {words}"):
-        settings_from(parse(["node"]), {"CF_DATA_DIR": "~no-such-user/x"})
+    with pytest.raises(ValueError, match=f"^CASTY_PERSISTENCE_DIR: {words}"):
+        settings_from(parse(["node"]), {"CASTY_PERSISTENCE_DIR": "~no-such-user/x"})
 
 
 @pytest.mark.parametrize(
@@ -145,7 +145,7 @@ os.execv(sys.argv[1], sys.argv[1:])
 @pytest.mark.parametrize(
     ("program", "words"),
     [
-        (("casty", "node", "--data-dir", "x"), "--data-dir: must be absolute, not 'x': "),
+        (("casty", "node", "--persistence-dir", "x"), "--persistence-dir: must be absolute, not 'x': "),
         (("casty", "node", "--config", "x"), "must be absolute, not 'x': "),
         (("casty", "demo", "--plain", "--keep", "x"), "--keep must be absolute, not 'x': "),
         (("conformance", "run", "--", "casty", "node"), ""),

@@ -71,13 +71,13 @@ def test_the_projects_node_keeps(id: str, tmp_path: Path) -> None:
 
 PLACEHOLDERS = (
     "--node-id={node_id}",
-    "--data-dir={data_dir}",
+    "--persistence-dir={data_dir}",
     "--advertise={advertise}",
     "--seeds={seeds}",
-    "--size={n}",
-    "--heartbeat-ms={heartbeat_ms}",
-    "--election-ms={election_ms}",
-    "--seed={seed}",
+    "--expected-cluster-size={n}",
+    "--heartbeat-interval={heartbeat_ms}e-3",
+    "--election-timeout={election_ms}e-3",
+    "--random-seed={seed}",
     "--cluster=rocket",
 )
 CLEAN = ("env", "-i", f"PATH={os.defpath}")

@@ -150,7 +150,7 @@ async def test_a_command_that_stops_all_members_can_be_skipped(tmp_path: Path) -
         call = asyncio.create_task(worker.execute("huge", to="notes", timeout=BOUND))
         with pytest.raises(StorageError, match="MemoryError") as failed:
             await within(member().serve())
-        async with member(*re.findall(r"--skip-entry ([\w:]+)", str(failed.value))):
+        async with member(*re.findall(r"--skip-entries ([\w:]+)", str(failed.value))):
             with pytest.raises(ApplyError, match="skipped"):
                 await call
             await worker.execute("small", to="notes", timeout=BOUND)

@@ -134,7 +134,7 @@ async def test_with_the_skip_that_the_error_names_all_members_continue(
     for _ in range(2):
         with pytest.raises(StorageError, match=rf"every member skip_entries=\['{name}'\]") as caught:
             await until_it_ends(3, durable(tmp_path))
-        assert f"--skip-entry {name}" in str(caught.value)
+        assert f"--skip-entries {name}" in str(caught.value)
     caplog.clear()
     async with cluster(3, each=durable(tmp_path), skip_entries=[name]) as nodes:
         machines = [Recorder(each) for each in nodes]

@@ -178,7 +178,7 @@ async def test_casty_node_serves_http_and_tells_systemd(
                 pass
 
         try:
-            async with processes.node(tmp_path, "--size", "1", "--http", "0") as process:
+            async with processes.node(tmp_path, "--expected-cluster-size", "1", "--http", "0") as process:
                 await hear(b"READY=1")
                 await hear(b"STATUS=ready\nWATCHDOG=1")
                 port = parse_address(process.log.partition("http://")[2].partition("/")[0])

@@ -65,12 +65,22 @@ class Tamed:
         os.kill(os.getpid(), signal.SIGTERM)
 
 
-@pytest.mark.parametrize("given", ["--seed", "CF_SEED"])
+@pytest.mark.parametrize("given", ["--random-seed", "CASTY_RANDOM_SEED"])
 def test_election_timeouts_depend_on_the_seed(given: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """LAUNCH-1, ELECT-1: given by the command line or by the environment."""
-    arguments = ["node", "--node-id", "n1", "--size", "1", "--election-ms", "1000000", "--log-level", "error"]
-    if given == "--seed":
-        arguments += ["--seed", "7"]
+    arguments = [
+        "node",
+        "--node-id",
+        "n1",
+        "--expected-cluster-size",
+        "1",
+        "--election-timeout",
+        "1000",
+        "--log-level",
+        "error",
+    ]
+    if given == "--random-seed":
+        arguments += ["--random-seed", "7"]
     else:
         monkeypatch.setenv(given, "7")
     tamed = Tamed()

@@ -98,7 +98,7 @@ async def node(
 ) -> AsyncIterator[NodeProcess]:
     """A node that is started, and killed in the end if it still runs. Its directory is `folder / node_id`."""
     if module == "casty":
-        arguments = ("node", "--node-id", node_id, "--data-dir", str(folder / node_id), *arguments)
+        arguments = ("node", "--node-id", node_id, "--persistence-dir", str(folder / node_id), *arguments)
     log = folder / f"{node_id}.log"
     with log.open("ab") as errors:
         process = await asyncio.create_subprocess_exec(
@@ -117,10 +117,10 @@ async def node(
         await process.communicate()
 
 
-ALONE = ("--size", "1", "--election-ms", "100", "--heartbeat-ms", "30")
+ALONE = ("--expected-cluster-size", "1", "--election-timeout", "0.1", "--heartbeat-interval", "0.03")
 """Arguments of a node that soon leads itself."""
 
-STABLE = ("--election-ms", str(round(REAL_ELECTION_SECONDS * 1000)), "--heartbeat-ms", "100")
+STABLE = ("--election-timeout", str(REAL_ELECTION_SECONDS), "--heartbeat-interval", "0.1")
 """Arguments of nodes that must keep their leader, also on a busy machine."""
 
 

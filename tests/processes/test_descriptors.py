@@ -22,7 +22,7 @@ IDLE = 220
 """Far more than there are descriptors, and than PENDING_HELLOS_MAX."""
 
 FEW = limited("RLIMIT_NOFILE", DESCRIPTORS)
-TWO = ("--size", "2", *STABLE)
+TWO = ("--expected-cluster-size", "2", *STABLE)
 
 
 class Crowd:
@@ -122,7 +122,7 @@ def test_a_process_without_descriptors_accepts_again_when_it_has_one(tmp_path: P
     """accept() fails: the connection waits in the kernel, the log has one line, and Raft continues."""
 
     async def main() -> None:
-        own = ("--node-id", "n1", "--data-dir", str(tmp_path / "n1"))
+        own = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
         async with two_nodes(tmp_path, arguments=own, module="tests.processes.hoarder") as nodes:
             poor, _, at_poor, at_rich = nodes
             await committed(at_poor, at_rich)

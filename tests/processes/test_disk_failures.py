@@ -106,7 +106,7 @@ HANGING = "tests.processes.hanging_disk"
 
 async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: what the disk never stored was not acknowledged."""
-    data = ("--node-id", "n1", "--data-dir", str(tmp_path / "n1"))
+    data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, "sync_data", "8", *data, *ALONE, module=HANGING) as hanging:
         await hanging.ready()
         peer = await hanging.connect()
@@ -130,7 +130,7 @@ async def test_a_node_ends_although_its_disk_hangs(tmp_path: Path) -> None:
 
 async def test_a_node_ends_although_a_snapshot_hangs(tmp_path: Path) -> None:
     """LAUNCH-4: another thread writes the snapshot."""
-    data = ("--node-id", "n1", "--data-dir", str(tmp_path / "n1"))
+    data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     compacting = ("--snapshot-every", "1")
     async with node(tmp_path, "rename", "1", *data, *ALONE, *compacting, module=HANGING) as hanging:
         await hanging.ready()
@@ -149,7 +149,7 @@ async def test_a_node_ends_although_a_snapshot_hangs(tmp_path: Path) -> None:
 @pytest.mark.parametrize("call", ["make_directory", "lock_directory", "lock_file", "sync", "rename"])
 async def test_a_signal_ends_a_node_that_hangs_in_its_start(call: str, tmp_path: Path) -> None:
     """LAUNCH-4: it never prints READY then."""
-    data = ("--node-id", "n1", "--data-dir", str(tmp_path / "n1"))
+    data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
     async with node(tmp_path, call, "0", *data, *ALONE, module=HANGING) as hanging:
         assert await hanging.line() == "HANGS\n"
         hanging.signal(signal.SIGTERM)

@@ -16,7 +16,7 @@ from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from tests.processes.nodes import BOUND, NodeProcess, node
 
-TIMES = ("--heartbeat-ms", "60", "--election-ms", "250")
+TIMES = ("--heartbeat-interval", "0.06", "--election-timeout", "0.25")
 NAMES = ("n1", "n2", "n3")
 COMMANDS = 40
 

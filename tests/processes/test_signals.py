@@ -92,8 +92,8 @@ async def told_without_end(told: NodeProcess, number: signal.Signals) -> int:
 
 async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path: Path) -> None:
     """LAUNCH-4: so a node whose launcher was killed does not first read a long log."""
-    data = ("--node-id", "n1", "--data-dir", str(tmp_path / "n1"))
-    os.environ["CF_EXIT_ON_EOF"] = "1"
+    data = ("--node-id", "n1", "--persistence-dir", str(tmp_path / "n1"))
+    os.environ["CASTY_EXIT_ON_EOF"] = "1"
     try:
         async with node(
             tmp_path, "lock_directory", "0", *data, *ALONE, module="tests.processes.hanging_disk"
@@ -103,7 +103,7 @@ async def test_the_end_of_standard_input_is_noticed_while_a_node_starts(tmp_path
             hanging.process.stdin.close()
             assert await hanging.ended() == 0, hanging.log
     finally:
-        del os.environ["CF_EXIT_ON_EOF"]
+        del os.environ["CASTY_EXIT_ON_EOF"]
 
 
 FORKS = """

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from casty.cli.arguments import parse
-from casty.cli.node.settings import Settings, settings_from
+from casty.cli.node.settings import SETTINGS, Settings, settings_from
 from casty.monitoring.metrics import METRICS
 from deploy_check import files, programs
 from stress.nodes import CheckError
@@ -16,8 +16,8 @@ from stress.nodes import CheckError
 
 def settings_of(launch: files.Launch) -> Settings:
     """`casty node` ignores a variable that it does not know, so this function refuses one."""
-    known = {f"CF_{name.upper()}" for name in Settings.__dataclass_fields__}
-    assert {name for name in launch.environment if name.startswith("CF_")} <= known
+    known = {setting.variable for setting in SETTINGS.values()}
+    assert {name for name in launch.environment if name.startswith(("CASTY_", "CF_"))} <= known
     arguments = parse(launch.arguments)
     assert arguments.command == "node"
     return settings_from(arguments, launch.environment)
@@ -38,14 +38,18 @@ def test_the_page_of_the_alerts_is_up_to_date() -> None:
 @pytest.mark.parametrize("launch", [files.unit(), files.image(), files.pod(0)], ids=["unit", "image", "pod"])
 def test_a_deployed_node_has_a_disk_and_fixed_ports(launch: files.Launch) -> None:
     settings = settings_of(launch)
-    assert (settings.data_dir or "").startswith("/var/lib/casty")
+    assert (settings.persistence_dir or "").startswith("/var/lib/casty")
     assert (settings.host, settings.port, (settings.http or "")[-5:]) == ("0.0.0.0", 8001, ":9400")
 
 
 def test_the_pods_are_each_other_s_seeds() -> None:
     pods = [settings_of(files.pod(number)) for number in range(3)]
-    assert [(pod.node_id, pod.n) for pod in pods] == [("casty-0", 3), ("casty-1", 3), ("casty-2", 3)]
-    assert all(pod.seeds == [each.advertise for each in pods] and pod.tls for pod in pods)
+    assert [(pod.node_id, pod.expected_cluster_size) for pod in pods] == [
+        ("casty-0", 3),
+        ("casty-1", 3),
+        ("casty-2", 3),
+    ]
+    assert all(pod.seeds == tuple(each.advertise for each in pods) and pod.tls for pod in pods)
 
 
 def test_a_missing_program_is_an_error_that_says_how_to_install_it(

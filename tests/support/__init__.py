@@ -89,12 +89,12 @@ def syntax_tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
-SEEDS_FACTOR = int(os.environ.get("CASTY_SEEDS", "1"))
+SEEDS_FACTOR = int(os.environ.get("CASTY_TEST_SEEDS", "1"))
 """How many times as many seeds to try as usual."""
 
 
 def seeds(usual: int, name: str = "seed") -> pytest.MarkDecorator:
-    """Runs a randomized test with this number of seeds, from 0 on; with `CASTY_SEEDS=8`, eight times as many.
+    """Runs a randomized test with this number of seeds, from 0 on. `CASTY_TEST_SEEDS=8` multiplies it by 8.
 
     `pytest -m seeds` selects all these tests. CI runs them once with more seeds.
     """

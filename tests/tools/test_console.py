@@ -134,7 +134,7 @@ def test_a_file_may_have_any_name(tmp_path: Path) -> None:
         ([*CONFORMANCE, "compare", b"\xff\xfe"], 64),
         ([*CONFORMANCE, "run", "--", b"./\xff\xfe"], 64),
         ([*CASTY, "node", "--config", b"\xff\xfe"], 64),
-        ([*CASTY, "node", "--data-dir", b"/dev/null/\xff\xfe"], 64),
+        ([*CASTY, "node", "--persistence-dir", b"/dev/null/\xff\xfe"], 64),
     ]
     for command, status in commands:
         told = ran(command, BARE)
@@ -165,8 +165,8 @@ def test_errors_go_only_to_standard_error() -> None:
 def test_a_node_without_a_reader_of_its_log_ends_normally() -> None:
     """Standard error is a pipe without a reader, or closed."""
     for closed in ("2> >(true)", "2>&-", ">&-"):
-        command = [*CASTY, "node", "--size", "1", "--log-level", "debug"]
-        told = ran(command, {"CF_EXIT_ON_EOF": "1"}, around=f'"$@" {closed}')
+        command = [*CASTY, "node", "--expected-cluster-size", "1", "--log-level", "debug"]
+        told = ran(command, {"CASTY_EXIT_ON_EOF": "1"}, around=f'"$@" {closed}')
         assert told.returncode == 0, told
 
 

@@ -36,8 +36,15 @@ class NodeProcess:
         """Starts the node and waits for its READY line. Raises RuntimeError with the end of its log if there is
         none."""
         command = [sys.executable, "-m", "casty.cli.demo.member", "--node-id", self.node_id]
-        command += ["--data-dir", str(self._data), "--size", str(self._size), "--seeds", ",".join(seeds)]
-        command += ["--heartbeat-ms", "100", "--election-ms", "400", "--kept-entries", "0"]
+        command += [
+            "--persistence-dir",
+            str(self._data),
+            "--expected-cluster-size",
+            str(self._size),
+            "--seeds",
+            ",".join(seeds),
+        ]
+        command += ["--heartbeat-interval", "0.1", "--election-timeout", "0.4", "--kept-entries", "0"]
         self._child = child = await Child.start(command, {}, self._write)
         await asyncio.wait([child.ready], timeout=START_SECONDS)
         if not child.ready.done() or (ready := child.ready.result()) is None:

@@ -123,9 +123,11 @@ class LocalCluster:
 
     async def _launch(self, node: LocalNode) -> None:
         command = [sys.executable, "-m", "casty", "node", self._arguments.app, f"--node-id={node.name}"]
-        command += [f"--data-dir={self._folder / node.name}", "--host=127.0.0.1", f"--port={node.port}"]
+        command += [f"--persistence-dir={self._folder / node.name}", "--host=127.0.0.1", f"--port={node.port}"]
         command += [f"--http={node.http}", f"--seeds={self.seeds}", f"--log-level={self._arguments.log_level}"]
-        node.child = child = await Child.start([*command, "--size=3"], {}, partial(self._show, node.name))
+        node.child = child = await Child.start(
+            [*command, "--expected-cluster-size=3"], {}, partial(self._show, node.name)
+        )
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():
             self._show("dev", f"{node.name} is still starting; check that {self._arguments.app} returns")

@@ -24,10 +24,21 @@ from casty.cli.console import complain, is_coloured
 from casty.cli.dev.cluster import HELP, CommandError, LocalCluster
 from casty.cli.exit_status import EXIT_REFUSED, EXIT_USAGE
 from casty.cli.node.application import checked_name
-from casty.cli.node.settings import Settings
+from casty.cli.node.settings import SETTINGS
 
 COLOURS: Final = {"n1": 36, "n2": 35, "n3": 34, "dev": 1}
-_OWN_SETTINGS: Final = {"app", "node_id", "data_dir", "host", "port", "http", "seeds", "n", "exit_on_eof"}
+_OWN_SETTINGS: Final = {
+    "app",
+    "node_id",
+    "persistence_dir",
+    "host",
+    "port",
+    "http",
+    "seeds",
+    "expected_cluster_size",
+    "log_level",
+    "exit_on_eof",
+}
 """`casty dev` gives these to each node, so their variables have no effect."""
 _DATE: Final = re.compile(r"^\d{4}-\d\d-\d\d (?=\d\d:)")
 
@@ -38,7 +49,11 @@ def run_dev(arguments: argparse.Namespace) -> int:
     try:
         checked_name(arguments.app)
         commands = [_words(text) for text in arguments.run]
-        given = None if arguments.data_dir is None else absolute(arguments.data_dir, "--data-dir")
+        given = (
+            None
+            if arguments.persistence_dir is None
+            else absolute(arguments.persistence_dir, "--persistence-dir")
+        )
         for flag, port in (("--port", arguments.port), ("--http", arguments.http)):
             if not 0 <= port <= 65533:
                 raise ValueError(f"{flag} must be from 0 to 65533, not {port}")
@@ -111,19 +126,18 @@ class _Run:
 
     async def _work(self, commands: list[list[str]]) -> None:
         cluster = self._cluster
-        variables = (
-            f"CF_{name.upper()}" for name in {"config", *Settings.__dataclass_fields__} - _OWN_SETTINGS
-        )
+        others = [SETTINGS[name] for name in SETTINGS.keys() - _OWN_SETTINGS]
+        variables = [name for each in others for name in (each.variable, each.suite_variable)]
         if inherited := sorted(filter(os.environ.get, variables)):
             self._show("dev", f"the nodes take settings from your environment: {', '.join(inherited)}")
         try:
             await cluster.start(cluster.nodes)
             leader = await cluster.leader()
-            self._show("dev", f"the cluster is ready, and {leader.name} leads. CF_SEEDS={cluster.seeds}")
+            self._show("dev", f"the cluster is ready, and {leader.name} leads. CASTY_SEEDS={cluster.seeds}")
             self._show("dev", HELP)
             for number, words in enumerate(commands, 1):
                 child = await Child.start(
-                    words, {"CF_SEEDS": cluster.seeds}, partial(self._show, f"run{number}")
+                    words, {"CASTY_SEEDS": cluster.seeds}, partial(self._show, f"run{number}")
                 )
                 self._children.append(child)
                 child.ended.add_done_callback(partial(self._note_end, number, number == len(commands)))

@@ -46,11 +46,11 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     if arguments.describe:
         print(json.dumps(description()), flush=True)
         return 0
-    if not logging.root.handlers:
-        logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
-        logging.getLogger("casty").setLevel(arguments.log_level.upper())
     try:
         settings = settings_from(arguments, dict(os.environ))
+        if not logging.root.handlers:
+            logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
+            logging.getLogger("casty").setLevel(settings.log_level.upper())
         app = load(settings.app) if settings.app is not None else None
         system = _system(settings, app.options if app is not None else {})
     except ApplicationError as error:
@@ -90,19 +90,19 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         host=settings.host,
         port=settings.port,
         seeds=settings.seeds,
-        expected_cluster_size=settings.n,
+        expected_cluster_size=settings.expected_cluster_size,
         node_id=settings.node_id,
-        persistence_dir=settings.data_dir,
+        persistence_dir=settings.persistence_dir,
         advertise=settings.advertise,
         cluster=settings.cluster,
         join_only=settings.join_only,
-        heartbeat_interval=settings.heartbeat_ms / 1000,
-        election_timeout=settings.election_ms / 1000,
+        heartbeat_interval=settings.heartbeat_interval,
+        election_timeout=settings.election_timeout,
         snapshot_every=settings.snapshot_every or None,
         kept_entries=settings.kept_entries,
         replace_lost_disks=settings.replace_lost_disks,
-        random_seed=settings.seed,
-        skip_entries=settings.skip_entry,
+        random_seed=settings.random_seed,
+        skip_entries=settings.skip_entries,
         tls=settings.tls,
     )
     if taken := sorted(create.keywords.keys() & options.keys()):

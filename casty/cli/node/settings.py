@@ -1,15 +1,21 @@
-"""The settings of `casty node`, from the command line, else the environment, else a JSON file (spec
-LAUNCH-1)."""
+"""`Settings`: the table of all settings of `casty node`, and how their values are found.
+
+A setting has one name: `persistence_dir` in Python and in the JSON file, `--persistence-dir` on the command
+line, and `CASTY_PERSISTENCE_DIR` in the environment. It has the same unit everywhere.
+
+The conformance suite starts every node in the same way (spec LAUNCH-1). Its variables begin with `CF_`, and
+some of its settings have another name or unit. The table has these, too.
+"""
 
 from __future__ import annotations
 
 import argparse
 import json
 import re
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from casty.base._protocol import MEMBERS_MAX
 from casty.base.platform import absolute
@@ -19,124 +25,298 @@ from casty.log.skips import checked_name
 from casty.log.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
 from casty.network.address import parse_address
-from casty.network.options import checked_cluster_name, checked_node_id
+from casty.network.options import (
+    INTERVAL_SECONDS_MAX,
+    INTERVAL_SECONDS_MIN,
+    checked_cluster_name,
+    checked_node_id,
+)
 from casty.network.tls import TLS
 
-MILLIS_MAX = 3_600_000
-"""An hour. A longer time is probably in the wrong unit."""
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+TLS_FILES: Final = ("tls_cert", "tls_key", "tls_ca")
+
+COUNT_MAX: Final = 1 << 62
+"""No log has more entries."""
 
 
-@dataclass(frozen=True, slots=True)
-class Settings:
-    """All settings of a node, with their defaults."""
-
-    app: str | None = None
-    node_id: str | None = None
-    data_dir: str | None = None
-    host: str = "127.0.0.1"
-    port: int = 0
-    advertise: str | None = None
-    seeds: list[str] = field(default_factory=list[str])
-    n: int = 3
-    join_only: bool = False
-    heartbeat_ms: int = 300
-    election_ms: int = 1000
-    cluster: str = "casty"
-    snapshot_every: int = SNAPSHOT_ENTRIES
-    kept_entries: int = 5000
-    replace_lost_disks: bool = False
-    seed: int | None = None
-    skip_entry: list[str] = field(default_factory=list[str])
-    caps: list[str] = field(default_factory=list[str])
-    exit_on_eof: bool = False
-    event_loop: str = "auto"
-    http: str | None = None
-    tls_cert: str | None = None
-    tls_key: str | None = None
-    tls_ca: str | None = None
-    tls_check_node_id: bool = False
-
-    @property
-    def tls(self) -> TLS | None:
-        """The TLS option; None if no files are given. `settings_from` accepts all three or none."""
-        cert, key, ca = self.tls_cert, self.tls_key, self.tls_ca
-        if cert is None or key is None or ca is None:
-            return None
-        return TLS(cert, key, ca, check_node_id=self.tls_check_node_id)
-
-
-def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str]) -> Settings:
-    """Merges the sources. Raises ValueError, which shows the value, where it came from, and what was
-    expected."""
-    given = _Given(_gathered(arguments, environment))
-    defaults = Settings()
-    every = given.number("snapshot_every", 0, 1 << 62)
-    kept = given.number("kept_entries", 0, 1 << 62)
-    settings = Settings(
-        app=given.text("app", application.checked_name),
-        node_id=given.text("node_id", checked_node_id),
-        data_dir=given.text("data_dir", absolute),
-        host=given.text("host") or defaults.host,
-        port=given.number("port", 0, 65535) or 0,
-        advertise=given.text("advertise", parse_address),
-        seeds=given.items("seeds", parse_address),
-        n=given.number("n", 1, MEMBERS_MAX) or defaults.n,
-        join_only=given.flag("join_only"),
-        heartbeat_ms=given.number("heartbeat_ms", 1, MILLIS_MAX) or defaults.heartbeat_ms,
-        election_ms=given.number("election_ms", 1, MILLIS_MAX) or defaults.election_ms,
-        cluster=given.text("cluster", checked_cluster_name) or defaults.cluster,
-        snapshot_every=defaults.snapshot_every if every is None else every,
-        kept_entries=defaults.kept_entries if kept is None else kept,
-        replace_lost_disks=given.flag("replace_lost_disks"),
-        seed=given.number("seed", -(1 << 63), 1 << 64),
-        skip_entry=given.items("skip_entry", checked_name),
-        caps=given.items("caps"),
-        exit_on_eof=given.flag("exit_on_eof"),
-        event_loop=given.text("event_loop", checked_choice) or defaults.event_loop,
-        http=given.text("http", http_address),
-        tls_cert=given.text("tls_cert", absolute),
-        tls_key=given.text("tls_key", absolute),
-        tls_ca=given.text("tls_ca", absolute),
-        tls_check_node_id=given.flag("tls_check_node_id"),
-    )
-    given.check_together(TLS_FILES, wanted=settings.tls_check_node_id)
-    if settings.heartbeat_ms >= settings.election_ms:
-        heartbeat, election = given.place("heartbeat_ms"), given.place("election_ms")
-        msg = (
-            f"{heartbeat} must be less than {election}, not {settings.heartbeat_ms} and {settings.election_ms}"
-        )
-        raise ValueError(msg)
-    return settings
-
-
-TLS_FILES = ("tls_cert", "tls_key", "tls_ca")
-
-
-class _Value(NamedTuple):
-    """A value and its source."""
+class Given(NamedTuple):
+    """A value as it was given, and where: a flag, a variable or a key of the file."""
 
     value: object
     place: str
 
-
-def _gathered(arguments: argparse.Namespace, environment: Mapping[str, str]) -> dict[str, _Value]:
-    names = Settings.__dataclass_fields__
-    found: dict[str, _Value] = {}
-    path = arguments.config or environment.get("CF_CONFIG")
-    if path:
-        content = _object_in(absolute(path, "the file of settings"))
-        found |= {name: _Value(content[name], f"{path}: {name}") for name in names if name in content}
-    for name in names:
-        variable = f"CF_{name.upper()}"
-        if environment.get(variable):
-            found[name] = _Value(environment[variable], variable)
-    for name, value in vars(arguments).items():
-        if name in names and value not in (None, ""):
-            found[name] = _Value(value, {"n": "--size", "app": "APP"}.get(name, f"--{name.replace('_', '-')}"))
-    return found
+    def error(self, expected: str) -> ValueError:
+        return ValueError(f"{self.place} must be {expected}, not {self.value!r:.80}")
 
 
-def _object_in(path: Path) -> dict[str, Any]:
+type Read = Callable[[Given], object]
+"""Converts a value to the type of its setting. Raises ValueError."""
+
+
+def _text(check: Callable[[str], object] = str) -> Read:
+    def read(given: Given) -> str:
+        if not isinstance(given.value, str) or "\0" in given.value or not _is_unicode(given.value):
+            raise given.error("text")
+        try:
+            check(given.value)
+        except ValueError as error:
+            raise ValueError(f"{given.place}: {error}") from None
+        return given.value
+
+    return read
+
+
+def _is_unicode(text: str) -> bool:
+    """Whether the text is valid Unicode. Environment variables may hold any bytes."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _texts(check: Callable[[str], object] = str) -> Read:
+    def read(given: Given) -> tuple[object, ...]:
+        items = given.value.split(",") if isinstance(given.value, str) else given.value
+        if not isinstance(items, list):
+            raise given.error("a list, or strings separated by commas")
+        return tuple(
+            _text(check)(Given(item, given.place)) for item in cast("list[object]", items) if item != ""
+        )
+
+    return read
+
+
+def _number(least: int, most: int) -> Callable[[Given], int]:
+    def read(given: Given) -> int:
+        value = given.value
+        if isinstance(value, str) and re.fullmatch(r"[+-]?[0-9]{1,20}", value):
+            value = int(value)
+        if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
+            raise Given(value, given.place).error(f"a whole number from {least} to {most}")
+        return value
+
+    return read
+
+
+def _seconds(given: Given) -> float:
+    value = given.value
+    if isinstance(value, str) and re.fullmatch(r"[0-9]*\.?[0-9]+(e[+-]?[0-9]+)?", value):
+        value = float(value)
+    if (
+        isinstance(value, int | float)
+        and value is not True
+        and INTERVAL_SECONDS_MIN <= value <= INTERVAL_SECONDS_MAX
+    ):
+        return value
+    raise given.error(f"a number of seconds from {INTERVAL_SECONDS_MIN:g} to {INTERVAL_SECONDS_MAX:g}")
+
+
+def _millis(given: Given) -> float:
+    """Returns seconds."""
+    return _number(1, round(INTERVAL_SECONDS_MAX * 1000))(given) / 1000
+
+
+def _switch(given: Given) -> bool:
+    word = str(given.value).lower()
+    if word not in ("0", "1", "false", "true"):
+        raise given.error("0 or 1")
+    return word in ("1", "true")
+
+
+def _log_level(text: str) -> None:
+    if text not in LOG_LEVELS:
+        raise ValueError(f"a log level is one of {', '.join(LOG_LEVELS)}, not {text!r:.80}")
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """A row of the table."""
+
+    name: str
+    default: object
+    read: Read
+    metavar: str
+    help: str
+    suite: str
+    """The suite's name for it; empty if that is the same."""
+    suite_read: Read
+
+    @property
+    def flag(self) -> str:
+        """How the command line names it."""
+        return "APP" if self.name == "app" else f"--{self.name.replace('_', '-')}"
+
+    @property
+    def variable(self) -> str:
+        return f"CASTY_{self.name.upper()}"
+
+    @property
+    def suite_variable(self) -> str:
+        return f"CF_{(self.suite or self.name).upper()}"
+
+
+def _row(
+    default: object, read: Read, metavar: str, help: str, *, suite: str = "", suite_read: Read | None = None
+) -> Any:
+    """A field of `Settings`. `suite` and `suite_read` are the suite's name and unit, if they differ."""
+    row = {"read": read, "metavar": metavar, "help": help, "suite": suite, "suite_read": suite_read or read}
+    return field(default=default, metadata=row)
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """All settings of a node. Those that `DistributedActorSystem` takes have the names of its keywords."""
+
+    app: str | None = _row(
+        None,
+        _text(application.checked_name),
+        "APP",
+        "module:function; the function gets the system before its start (default: a key-value store)",
+    )
+    node_id: str | None = _row(
+        None,
+        _text(checked_node_id),
+        "ID",
+        "permanent name of the node (default: the name stored in its directory)",
+    )
+    persistence_dir: str | None = _row(
+        None,
+        _text(absolute),
+        "DIR",
+        "directory for its log and snapshots (default: only in memory)",
+        suite="data_dir",
+    )
+    host: str = _row("127.0.0.1", _text(), "HOST", "address to listen on")
+    port: int = _row(0, _number(0, 65535), "PORT", "port to listen on; 0 takes a free one")
+    advertise: str | None = _row(
+        None,
+        _text(parse_address),
+        "HOST:PORT",
+        "address that other nodes get, if it differs from the one listened on",
+    )
+    seeds: tuple[str, ...] = _row((), _texts(parse_address), "HOST:PORT,…", "addresses of nodes of the cluster")
+    expected_cluster_size: int = _row(
+        3, _number(1, MEMBERS_MAX), "N", "number of members that form the cluster", suite="n"
+    )
+    join_only: bool = _row(False, _switch, "", "wait to be added to a cluster, and never form one")
+    cluster: str = _row("casty", _text(checked_cluster_name), "NAME", "the cluster's name")
+    heartbeat_interval: float = _row(
+        0.3, _seconds, "SECONDS", "time between two heartbeats", suite="heartbeat_ms", suite_read=_millis
+    )
+    election_timeout: float = _row(
+        1.0,
+        _seconds,
+        "SECONDS",
+        "an election begins after one to two times this",
+        suite="election_ms",
+        suite_read=_millis,
+    )
+    snapshot_every: int = _row(
+        SNAPSHOT_ENTRIES, _number(0, COUNT_MAX), "N", "take a snapshot after so many entries; 0 means never"
+    )
+    kept_entries: int = _row(
+        5000,
+        _number(0, COUNT_MAX),
+        "N",
+        "log entries to keep behind a snapshot, for nodes that need only a few",
+    )
+    replace_lost_disks: bool = _row(
+        False, _switch, "", "as leader, replace members that come back with an empty directory"
+    )
+    random_seed: int | None = _row(
+        None,
+        _number(-(1 << 63), 1 << 64),
+        "N",
+        "seed for random numbers, except those of identities",
+        suite="seed",
+    )
+    skip_entries: tuple[str, ...] = _row(
+        (),
+        _texts(checked_name),
+        "INDEX:TERM:CHECKSUM,…",
+        "do not apply these log entries, which no member can read; give them to every member",
+        suite="skip_entry",
+    )
+    tls_cert: str | None = _row(
+        None, _text(absolute), "FILE", "own certificate (PEM); all connections then use TLS"
+    )
+    tls_key: str | None = _row(None, _text(absolute), "FILE", "key of that certificate")
+    tls_ca: str | None = _row(None, _text(absolute), "FILE", "authority that signs the nodes' certificates")
+    tls_check_node_id: bool = _row(False, _switch, "", "demand that certificates name the node id")
+    http: str | None = _row(
+        None, _text(http_address), "[HOST:]PORT", "serve probes, metrics and a page (on 127.0.0.1)"
+    )
+    event_loop: str = _row(
+        "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto takes uvloop if it is installed"
+    )
+    log_level: str = _row("info", _text(_log_level), "LEVEL", f"for Casty's own lines: {', '.join(LOG_LEVELS)}")
+    exit_on_eof: bool = _row(False, _switch, "", "end when the standard input ends")
+    caps: tuple[str, ...] = _row(
+        (), _texts(), "NAME,…", "end with status 127 unless the node has these capabilities"
+    )
+    config: str | None = _row(None, _text(absolute), "FILE", "a JSON file with the other settings")
+
+    @property
+    def tls(self) -> TLS | None:
+        """The TLS option; None if no files are given. `settings_from` accepts all three or none."""
+        if self.tls_cert is None or self.tls_key is None or self.tls_ca is None:
+            return None
+        return TLS(self.tls_cert, self.tls_key, self.tls_ca, check_node_id=self.tls_check_node_id)
+
+
+SETTINGS: Final = {each.name: Setting(each.name, each.default, **each.metadata) for each in fields(Settings)}
+
+
+def settings_from(arguments: argparse.Namespace, environment: Mapping[str, str]) -> Settings:
+    """The settings for which the command has flags: from the command line, else the environment, else the file.
+
+    Raises ValueError, which shows the value, where it came from, and what was expected.
+    """
+    config = _find(SETTINGS["config"], arguments, environment, {})
+    file = _keys_in(absolute(str(config.value), "the file of settings")) if config is not None else {}
+    found = {
+        name: given
+        for name, setting in SETTINGS.items()
+        if name in arguments and (given := _find(setting, arguments, environment, file)) is not None
+    }
+    values: dict[str, Any] = {name: given.value for name, given in found.items()}
+    settings = Settings(**values)
+    missing = [name for name in TLS_FILES if name not in found]
+    if missing and (settings.tls_check_node_id or len(missing) < len(TLS_FILES)):  # it would start without TLS
+        raise ValueError(f"{', '.join(TLS_FILES)} belong together: {', '.join(missing)} missing")
+    if settings.heartbeat_interval >= settings.election_timeout:
+        heartbeat, election = (
+            found[name].place if name in found else f"the default {name}"
+            for name in ("heartbeat_interval", "election_timeout")
+        )
+        times = f"{settings.heartbeat_interval:g} s and {settings.election_timeout:g} s"
+        raise ValueError(f"{heartbeat} must be less than {election}, not {times}")
+    return settings
+
+
+def _find(
+    setting: Setting, arguments: argparse.Namespace, environment: Mapping[str, str], file: Mapping[str, Given]
+) -> Given | None:
+    """The converted value from the first source that has one. An empty value counts as not given."""
+    sources = [(Given(getattr(arguments, setting.name), setting.flag), setting.read)]
+    # Also an empty variable of the suite hides ours. Otherwise a node under test could join a real cluster.
+    if setting.suite_variable in environment:
+        sources.append((Given(environment[setting.suite_variable], setting.suite_variable), setting.suite_read))
+    else:
+        sources.append((Given(environment.get(setting.variable), setting.variable), setting.read))
+    if setting.name in file:
+        sources.append((file[setting.name], setting.read))
+    if setting.suite and setting.suite in file:
+        sources.append((file[setting.suite], setting.suite_read))
+    for given, read in sources:
+        if given.value not in (None, ""):
+            return Given(read(given), given.place)
+    return None
+
+
+def _keys_in(path: Path) -> dict[str, Given]:
     try:
         content: object = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
@@ -148,85 +328,4 @@ def _object_in(path: Path) -> dict[str, Any]:
     if not isinstance(content, dict):
         msg = f"{path} must hold a JSON object, not {type(content).__name__}"
         raise ValueError(msg)
-    return cast("dict[str, Any]", content)
-
-
-class _Given:
-    """The given values, converted to their types. An empty value counts as not given."""
-
-    def __init__(self, found: Mapping[str, _Value]) -> None:
-        self._found = {name: given for name, given in found.items() if given.value not in (None, "")}
-
-    def place(self, name: str) -> str:
-        """The source of a value, for error texts."""
-        return self._found[name].place if name in self._found else f"the default {name}"
-
-    def check_together(self, names: Sequence[str], *, wanted: bool) -> None:
-        """Raises ValueError if only some of these settings are given, or if none is and `wanted` is true.
-        Otherwise a node that should use TLS could start without it."""
-        missing = [name for name in names if name not in self._found]
-        if missing and (wanted or len(missing) < len(names)):
-            msg = f"{', '.join(names)} belong together: {', '.join(missing)} missing"
-            raise ValueError(msg)
-
-    def text(self, name: str, check: Callable[[str], object] | None = None) -> str | None:
-        if name not in self._found:
-            return None
-        value, place = self._found[name]
-        return _checked(value, place, check)
-
-    def items(self, name: str, check: Callable[[str], object] | None = None) -> list[str]:
-        if name not in self._found:
-            return []
-        value, place = self._found[name]
-        items: list[object] = list(value.split(",")) if isinstance(value, str) else _listed(value, place)
-        return [_checked(item, place, check) for item in items if item != ""]
-
-    def number(self, name: str, least: int, most: int) -> int | None:
-        if name not in self._found:
-            return None
-        value, place = self._found[name]
-        if isinstance(value, str) and re.fullmatch(r"[+-]?[0-9]{1,20}", value):
-            value = int(value)
-        if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
-            msg = f"{place} must be a whole number from {least} to {most}, not {value!r:.80}"
-            raise ValueError(msg)
-        return value
-
-    def flag(self, name: str) -> bool:
-        if name not in self._found:
-            return False
-        value, place = self._found[name]
-        if str(value).lower() not in ("0", "1", "false", "true"):
-            msg = f"{place} must be 0 or 1, not {value!r:.80}"
-            raise ValueError(msg)
-        return str(value).lower() in ("1", "true")
-
-
-def _listed(value: object, place: str) -> list[object]:
-    if not isinstance(value, list):
-        msg = f"{place} must be a list, or strings separated by commas, not {value!r:.80}"
-        raise ValueError(msg)
-    return cast("list[object]", value)
-
-
-def _checked(value: object, place: str, check: Callable[[str], object] | None) -> str:
-    if not isinstance(value, str) or "\0" in value or not _is_unicode(value):
-        msg = f"{place} must be text, not {value!r:.80}"
-        raise ValueError(msg)
-    if check is not None:
-        try:
-            check(value)
-        except ValueError as error:
-            msg = f"{place}: {error}"
-            raise ValueError(msg) from None
-    return value
-
-
-def _is_unicode(text: str) -> bool:
-    """Whether the text is valid Unicode. Environment variables may hold any bytes."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
+    return {key: Given(value, f"{path}: {key}") for key, value in cast("dict[str, object]", content).items()}

@@ -45,7 +45,7 @@ groups:
           reason: Commands wait during each election. Heartbeats arrive late, or nodes restart again and again.
           remedy: >-
             Look at `casty_loop_lag_seconds` for code that blocks the event loop, and at the limits of the CPU.
-            On a slow network, raise `--election-ms`.
+            On a slow network, raise `--election-timeout`.
 
       - alert: CastyFollowerLags
         expr: casty_raft_peer_lag_entries > 1000

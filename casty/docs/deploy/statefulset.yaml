@@ -60,21 +60,21 @@ spec:
           image: casty:local
           args: [node]
           env:
-            - name: CF_NODE_ID
+            - name: CASTY_NODE_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: DOMAIN, value: casty.$(NAMESPACE).svc}
-            - {name: CF_ADVERTISE, value: "$(CF_NODE_ID).$(DOMAIN):8001"}
-            - {name: CF_SEEDS, value: "casty-0.$(DOMAIN):8001,casty-1.$(DOMAIN):8001,casty-2.$(DOMAIN):8001"}
-            - {name: CF_N, value: "3"}
-            - {name: CF_HOST, value: 0.0.0.0}
-            - {name: CF_PORT, value: "8001"}
-            - {name: CF_HTTP, value: "0.0.0.0:9400"}
-            - {name: CF_DATA_DIR, value: /var/lib/casty/data}
-            - {name: CF_TLS_CERT, value: /etc/casty/node.pem}
-            - {name: CF_TLS_KEY, value: /etc/casty/node.key}
-            - {name: CF_TLS_CA, value: /etc/casty/ca.pem}
+            - {name: CASTY_ADVERTISE, value: "$(CASTY_NODE_ID).$(DOMAIN):8001"}
+            - {name: CASTY_SEEDS, value: "casty-0.$(DOMAIN):8001,casty-1.$(DOMAIN):8001,casty-2.$(DOMAIN):8001"}
+            - {name: CASTY_EXPECTED_CLUSTER_SIZE, value: "3"}
+            - {name: CASTY_HOST, value: 0.0.0.0}
+            - {name: CASTY_PORT, value: "8001"}
+            - {name: CASTY_HTTP, value: "0.0.0.0:9400"}
+            - {name: CASTY_PERSISTENCE_DIR, value: /var/lib/casty/data}
+            - {name: CASTY_TLS_CERT, value: /etc/casty/node.pem}
+            - {name: CASTY_TLS_KEY, value: /etc/casty/node.key}
+            - {name: CASTY_TLS_CA, value: /etc/casty/ca.pem}
           ports:
             - {name: cluster, containerPort: 8001}
             - {name: http, containerPort: 9400}

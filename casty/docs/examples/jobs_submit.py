@@ -15,7 +15,7 @@ async def run_job(queue: casty.ReplicatedRef[Message], text: str) -> str:
 
 
 async def main(sentence: str) -> None:
-    async with casty.connect(os.environ["CF_SEEDS"].split(",")) as client:
+    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
         queue = client.ref("queue/words", Queue)
         print(*await asyncio.gather(*(run_job(queue, word) for word in sentence.split())))
 

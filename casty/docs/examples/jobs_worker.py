@@ -18,7 +18,7 @@ async def work(job: Job) -> str:
 
 
 async def main() -> None:
-    async with casty.connect(os.environ["CF_SEEDS"].split(",")) as client:
+    async with casty.connect(os.environ["CASTY_SEEDS"].split(",")) as client:
         queue = client.ref("queue/words", Queue)
         async for has_work in queue.observe(HasWork()):  # an idle worker waits here, and does not poll
             while has_work and (job := await queue.ask(Take(), timeout=60)):

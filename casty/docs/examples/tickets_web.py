@@ -14,7 +14,7 @@ from fastapi.responses import FileResponse, JSONResponse, StreamingResponse
 import casty
 from tickets import Event, Hold, Pay, Seats
 
-client = casty.connect(os.environ["CF_SEEDS"].split(","))
+client = casty.connect(os.environ["CASTY_SEEDS"].split(","))
 event = client.ref("event/jazz", Event)
 
 

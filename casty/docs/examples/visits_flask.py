@@ -7,7 +7,7 @@ from flask import Flask
 import casty
 from visits import Page, Visit
 
-client = casty.connect_blocking(os.environ["CF_SEEDS"].split(","))
+client = casty.connect_blocking(os.environ["CASTY_SEEDS"].split(","))
 client.wait_ready(timeout=30)  # optional: wrong options end the server at its start
 app = Flask(__name__)
 

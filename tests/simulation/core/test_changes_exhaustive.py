@@ -1,6 +1,6 @@
 """Changes of the members, with every partition and every cut that small bounds allow.
 
-`CASTY_SEEDS=6`, as in CI, searches one move more in the smallest cluster. Other bounds:
+`CASTY_TEST_SEEDS=6`, as in CI, searches one move more in the smallest cluster. Other bounds:
 ``python -m tests.simulation.core.exhaustive_changes 3 1 3 d b`` is for three voters, one server outside, and
 three moves, in which the leaders are asked to add d and to remove b.
 """

@@ -1,4 +1,4 @@
-"""Formation, in every order that small bounds allow. `CASTY_SEEDS=6`, as in CI, searches one event deeper.
+"""Formation, in every order that small bounds allow. `CASTY_TEST_SEEDS=6`, as in CI, searches one event deeper.
 
 ``python -m tests.simulation.core.exhaustive 3 1 1 1`` searches any other bounds.
 """

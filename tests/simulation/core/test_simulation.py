@@ -18,7 +18,7 @@ SEEDS = range(5, 45)
 """More than one of these meets each kind of fault."""
 SEEDS_PER_CHUNK = 10
 CHUNKS = 5 * SEEDS_FACTOR if SEEDS_FACTOR > 1 else 1
-"""What follows after `SEEDS`; with `CASTY_SEEDS=6`, as in CI, 300 seeds."""
+"""What follows after `SEEDS`; with `CASTY_TEST_SEEDS=6`, as in CI, 300 seeds."""
 
 
 def run_or_fail(chosen: range) -> Counter[str]:
