@@ -81,14 +81,16 @@ class FileStorage:
         """Creates the directory if it is missing, and locks it. Call `load` next.
 
         If `node_id` is None, the store takes the id in the directory, or `default_node_id` for a new one.
-        Raises UnusableStorageError if another process uses the directory or its permissions are wrong, and
-        StorageError if the disk fails.
+        Raises UnusableStorageError if another process uses the directory, if it has another format, or if its
+        permissions are wrong, and StorageError if the disk fails.
         """
         place, here = absolute(path), platform.current()
         sizes = sizes or here.segment_sizes or DEFAULT_SIZES
         random_bytes = random_bytes or here.random.randbytes
+        disk = disk or here.disk or Disk()
         try:
-            directory = Directory(place, disk or here.disk or Disk())
+            recovery.check_format(place, disk)
+            directory = Directory(place, disk)
             try:
                 node_id = node_id or _remembered(directory) or default_node_id
                 assert node_id is not None, "a new store needs the id of its node"

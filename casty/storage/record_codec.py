@@ -28,8 +28,9 @@ from casty.raft.types import (
 from casty.storage.refusals import OtherFormatError
 from casty.storage.replayed_state import Change
 
-FORMAT = 4
-"""The version of the file format. Raise it if an older version would misread the new files."""
+FORMAT = 5
+"""The version of the files. Raise it if two versions of Casty would misread each other's records, commands or
+snapshots."""
 
 
 class SegmentHeader(NamedTuple):

@@ -9,13 +9,13 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-from casty.base.disk import Sizes
+from casty.base.disk import Disk, Sizes
 from casty.base.logs import logger_of
 from casty.errors import UnusableStorageError
 from casty.raft.log import UNLIMITED
 from casty.raft.types import NodeId
 from casty.storage import snapshots
-from casty.storage.directory import Directory
+from casty.storage.directory import PIECE_BYTES, Directory
 from casty.storage.record_codec import SegmentHeader, unpack_changes, unpack_segment_header
 from casty.storage.records import Record, RecordType, Scan, scan, scan_one
 from casty.storage.refusals import OtherFormatError, damaged, of_other_format
@@ -51,6 +51,25 @@ class FoundLog(NamedTuple):
     unclosed: list[int]
     """Older segments that still have the name of an open one, because of a crash."""
     newest: NewestSegment
+
+
+def check_format(path: Path, disk: Disk) -> None:
+    """Raises UnusableStorageError if the oldest segment has another format. Any other problem is left to
+    `read_log`.
+
+    It needs no lock, because a header never changes. Taking the lock would change the file `lock`.
+    """
+    try:
+        oldest = path / min(filter(_SEGMENT.fullmatch, disk.names(path)))
+        record, _ = scan_one(disk.read(oldest, 0, PIECE_BYTES))
+    except (OSError, ValueError):  # also without any segment
+        return
+    try:
+        unpack_segment_header(record.payload)
+    except OtherFormatError as error:
+        raise of_other_format(oldest, error) from error
+    except ValueError:
+        return
 
 
 def read_owner(directory: Directory) -> Owner | None:
@@ -200,7 +219,6 @@ class _Reader:
             self.replayed = ReplayedState(before, self._log_bytes_max)
             self._checksum = header.previous_checksum
         expected = segment_header(self._owner, number, self._checksum, self.replayed.metadata)
-        expected = expected._replace(format=header.format)
         for field, found, wanted in zip(header._fields, header, expected, strict=True):
             if found != wanted:
                 text = f"{field} is {found!r}; expected {wanted!r} after the segments before"

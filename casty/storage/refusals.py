@@ -17,7 +17,8 @@ class OtherFormatError(Exception):
     """A header is intact, but of a format that this version does not read."""
 
     def __init__(self, found: int, readable: int) -> None:
-        which = "a newer" if found > readable else "an older"
+        self.is_older = found < readable
+        which = "an older" if self.is_older else "a newer"
         super().__init__(
             f"has format {found}, and this version of Casty reads format {readable}. "
             f"Keep it: {which} version wrote it, so use that version"
@@ -31,5 +32,8 @@ def damaged(path: Path, what: str) -> UnusableStorageError:
 
 def of_other_format(path: Path, error: OtherFormatError) -> UnusableStorageError:
     """The error for an intact directory that another version has written (STORE-3)."""
-    back = "to change the version of a member, start it with another, empty directory and replace it"
-    return UnusableStorageError(f"{path}: {error}; {back}")
+    if error.is_older:
+        remedy = "this version cannot convert it: start a new cluster with empty directories, and copy the data"
+    else:
+        remedy = "to change the version of a member, start it with another, empty directory and replace it"
+    return UnusableStorageError(f"{path}: {error}; {remedy}")

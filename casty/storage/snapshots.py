@@ -175,9 +175,7 @@ def check(directory: Directory, snapshot: Snapshot) -> None:
     try:
         found, _ = _verified(directory, name)
     except FileNotFoundError as error:
-        if not _convert_older(directory, snapshot):
-            raise damaged(directory.path / name, "missing; the log refers to it") from error
-        return
+        raise damaged(directory.path / name, "missing; the log refers to it") from error
     if found != snapshot:
         what = f"corrupt: header at offset 0 is of {found}; the log refers to {snapshot}"
         raise damaged(directory.path / name, what)
@@ -190,17 +188,6 @@ def _verified(directory: Directory, name: str) -> tuple[Snapshot, Iterator[bytes
         raise of_other_format(directory.path / name, error) from error
     except ValueError as error:
         raise damaged(directory.path / name, f"corrupt: {error}") from error
-
-
-def _convert_older(directory: Directory, snapshot: Snapshot) -> bool:
-    """Saves a snapshot of an older format, whose file has another name, in the present one."""
-    for name in _names(directory):
-        if name[:_DIGITS] == name_of(snapshot)[:_DIGITS]:
-            found, chunks = _verified(directory, name)
-            if found == snapshot:
-                save(directory, snapshot, chunks)
-                return True
-    return False
 
 
 def begin_file(path: Path, snapshot: Snapshot) -> SnapshotWriter:

@@ -189,7 +189,7 @@ HEADER = SegmentHeader(FORMAT, ME, StoreId(b"s" * 16), 1, 0, HardState(), None, 
         ([(RecordType.CHANGES, pack([]))], 0, "record of type CHANGES; expected SEGMENT"),
         ([(RecordType.SEGMENT, b"\x07")], 0, "not the header of a segment: "),
         ([(RecordType.SEGMENT, b"\x92\xc0\xc0")], 0, "not the header of a segment: format is None"),
-        ([(RecordType.SEGMENT, b"\x92\x04\xc0")], 0, "not enough values to unpack"),
+        ([(RecordType.SEGMENT, b"\x92\x05\xc0")], 0, "not enough values to unpack"),
         ([(RecordType.SEGMENT, b"\x99")], 0, ""),
         ([(RecordType.SEGMENT, pack(HEADER))] * 2, 64, "record of type SEGMENT; expected CHANGES"),
         (
@@ -220,19 +220,19 @@ def test_whole_records_that_say_nonsense_are_refused(
 def test_an_unknown_format_is_named_before_anything_else(tmp_path: Path) -> None:
     """STORE-3: what follows in the file may be what this version does not know."""
     path = store_with(tmp_path / "store")
-    newer = Chain().append(RecordType.SEGMENT, b"\x93\x05\xc0\xc0")
-    (path / FIRST).write_bytes(newer + b"whatever version 5 writes")
+    newer = Chain().append(RecordType.SEGMENT, b"\x93\x06\xc0\xc0")
+    (path / FIRST).write_bytes(newer + b"whatever version 6 writes")
     assert refusal(path) == (
-        "0000000001.open: has format 5, and this version of Casty reads format 4. Keep it: "
+        "0000000001.open: has format 6, and this version of Casty reads format 5. Keep it: "
         "a newer version wrote it, so use that version; to change the version of a member, start it with "
         "another, empty directory and replace it"
     )
 
 
-@pytest.mark.parametrize(("number", "which"), [(1, "an older"), (5, "a newer")])
+@pytest.mark.parametrize(("number", "which"), [(4, "an older"), (6, "a newer")])
 def test_a_snapshot_of_another_format_is_not_called_corrupt(tmp_path: Path, number: int, which: str) -> None:
     """STORE-3: an operator would delete it."""
     header = Chain().append(RecordType.SNAPSHOT, bytes([0x91, number]))
     text = damaged_snapshot(tmp_path, header, rest=slice(0))
-    assert text.startswith(f"has format {number}, and this version of Casty reads format 4.")
+    assert text.startswith(f"has format {number}, and this version of Casty reads format 5.")
     assert f"{which} version wrote it" in text

@@ -97,8 +97,8 @@ def test_a_directory_is_used_by_one_process(tmp_path: Path) -> None:
     assert subprocess.run(command_line, capture_output=True, timeout=30, check=False).returncode == 0
 
 
-def test_a_directory_locked_by_an_older_version_is_in_use(tmp_path: Path) -> None:
-    """STORE-16: such a version locks the file alone; what the file says was true of another process once."""
+def test_a_directory_whose_file_alone_is_locked_is_in_use(tmp_path: Path) -> None:
+    """STORE-16: as by another machine on NFS. What the file says was true of another process once."""
     path = store_with(tmp_path / "store")
     with (path / "lock").open("r+") as file:
         ended = 2**22 + 1  # above every process id, so no later process can have it

@@ -1,0 +1,72 @@
+"""A data directory or a backup of Casty 0.2 is refused with a clear error, and no byte of it changes (STORE-3).
+
+Casty 0.2.0 wrote the files in the archive: one node with replicated actors was backed up, and later killed.
+"""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from casty.cli.exit_status import EXIT_CONFIG
+from casty.cli.main import main
+from casty.errors import UnusableStorageError
+from casty.testing import check_backup
+from tests.cli.commands import casty, casty_until
+from tests.processes.nodes import ALONE, node
+
+WORDS = "has format 4, and this version of Casty reads format 5. Keep it: an older version wrote it"
+
+
+def state_of(folder: Path) -> dict[Path, object]:
+    """The times also show a file that was made and removed, or written again with the same bytes."""
+    return {
+        path: (path.read_bytes() if path.is_file() else None, path.stat().st_mtime_ns)
+        for path in (folder, *folder.rglob("*"))
+    }
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Iterator[Path]:
+    """A folder with `data` and `backup`. The test fails if anything in it changes."""
+    folder = tmp_path / "old"
+    with tarfile.open(Path(__file__).with_name("written_by_0_2.tar.gz")) as archive:
+        archive.extractall(folder, filter="data")
+    before = state_of(folder)
+    yield folder
+    assert state_of(folder) == before
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "node --persistence-dir {}/data",
+        "node --persistence-dir {}/data --node-id n1",
+        "recover {}/data --new-cluster --yes",
+        "restore {}/backup {}/new --node-id n1",
+        "backup --verify {}/backup",
+    ],
+)
+def test_a_command_refuses_them(command: str, old: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main([word.replace("{}", str(old)) for word in command.split()]) == EXIT_CONFIG
+    out, err = capsys.readouterr()
+    assert (out, err.count("\n")) == ("", 1)
+    assert WORDS in err
+
+
+def test_check_backup_refuses_the_backup(old: Path) -> None:
+    with pytest.raises(UnusableStorageError, match=WORDS):
+        check_backup(old / "backup", lambda system: None)
+
+
+@pytest.mark.processes
+async def test_a_new_backup_does_not_replace_the_old_one(old: Path, tmp_path: Path) -> None:
+    """It may be the only way back to the older version."""
+    async with node(tmp_path, *ALONE) as n1:
+        await n1.ready()
+        await casty_until(0, "status", n1.listen)
+        done = await casty("backup", str(old / "backup"), "--seeds", n1.listen)
+    assert done.status == 64
