@@ -78,12 +78,11 @@ def test_the_chart_shows_the_fastest_first() -> None:
 
 
 def test_a_run_of_one_group_keeps_the_others_in_the_chart(tmp_path: Path) -> None:
-    """The group `client` comes first, and its measurement of execute does not replace the group `log`."""
     file = tmp_path / "a.svg"
     file.write_bytes((ROOT / "casty" / "docs" / "figures" / "speed.svg").read_bytes())
     before = sections_in(file.read_text(encoding="utf-8"))
     run = Run(parse(["client"]))
-    run.results = [Result("client", "add", 1, RESULT.samples), Result("log", "execute", 1000, RESULT.samples)]
+    run.results = [Result("client", "add", 1, RESULT.samples)]
     run.draw(file)
     after = sections_in(file.read_text(encoding="utf-8"))
     assert list(after) == ["client", "local", "remote", "log"]
@@ -94,7 +93,7 @@ def test_a_run_of_one_group_keeps_the_others_in_the_chart(tmp_path: Path) -> Non
 def test_a_target_is_met_missed_or_not_measured() -> None:
     samples = {"Casty": [sample(400)], "PostgreSQL": [sample(100)], "least work": [sample(2000)]}
     figures = list(targets.ratios_of([Result("client", "add", 64, samples)]))
-    assert [figure.value for figure in figures] == [4, 0.2, None, None, None]
+    assert [figure.value for figure in figures] == [4, 0.2, None, None]
     assert [str(figure).rpartition(": ")[2] for figure in figures[:3]] == ["met", "MISSED", "not measured"]
 
 
@@ -158,7 +157,10 @@ def test_each_system_has_a_module_with_its_groups() -> None:
             assert f"async def {group}(options: Options)" in text
             works = Path(counters.__file__).read_text(encoding="utf-8") if group == "client" else text
             for operation in compare.GROUPS[group]:
-                assert (f'"{operation.name}"' in works) != (operation.name in system.lacks), (system, operation)
+                assert (f'"{operation.name}"' in works) != (operation.name in system.unsupported), (
+                    system,
+                    operation,
+                )
 
 
 @pytest.mark.slow
@@ -184,7 +186,7 @@ def test_a_short_run_measures_everything(
         )
         assert all(len(one["cpu_seconds"]) == roles for one in each["systems"].values())
     known = [each["value"] is not None for each in told["targets"]]
-    assert known == [False, True, False, True, False, sys.platform == "linux"]
+    assert known == [False, True, False, False, sys.platform == "linux"]
     ElementTree.parse(tmp_path / "a.svg")
 
 

@@ -33,10 +33,10 @@ Measures the speed of Casty, beside the least work that each operation needs and
   client   increments and queries of counters, from one client process to a durable cluster
   local    send, ask and spawn in one process
   remote   ask between two processes
-  log      append_command, execute and read_barrier on the leader of a cluster
+  log      append_command and read_barrier on the leader of a cluster
 
 The group `client` checks all counters after each measurement. It ends with its targets, for which it also
-measures execute on the leader and idle clients (one second a round). Add --peers=postgres,etcd for all targets.
+measures idle clients (one second a round). Add --peers=postgres,etcd for all targets.
 
 The group `replicated` runs only if you name it, and takes some minutes. It measures the memory, snapshots,
 failover, tables and timers of replicated actors, and compares them with their targets.
@@ -143,9 +143,6 @@ class Run:
             else:
                 await replicated.measure(self.parsed.actors, nodes, rounds, self.note)
         if "client" in groups:
-            if "log" not in groups:
-                execute = [each for each in GROUPS["log"] if (each.name, each.in_flight) == ("execute", 1000)]
-                await Comparison("log", execute, rounds, complain).run((CASTY, LEAST), options, self.show)
             await self._measure_targets(options)
 
     async def _measure_targets(self, options: Options) -> None:

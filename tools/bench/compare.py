@@ -34,9 +34,7 @@ GROUPS: Final = {
     "local": (Operation("send", batch=1000), Operation("ask", batch=100), Operation("spawn", batch=20)),
     "remote": (Operation("ask"), Operation("ask", 64)),
     "log": tuple(
-        Operation(name, in_flight, seconds=0.2)
-        for name in ("append", "execute", "read")
-        for in_flight in (1, 64, 1000)
+        Operation(name, in_flight, seconds=0.2) for name in ("append", "read") for in_flight in (1, 64, 1000)
     ),
 }
 
@@ -72,7 +70,7 @@ async def running(system: System, group: str, options: Options) -> AsyncIterator
     """Runs a system until the end of the block. Raises MissingError if it does not start."""
     python = await asyncio.to_thread(python_of, system)
     can_choose = not system.package or "uvloop" in system.package.split()
-    settings = options if can_choose else {**options, "uvloop": system.name == "xoscar"}
+    settings = options if can_choose else {**options, "uvloop": False}
     with tempfile.TemporaryFile() as errors:
         arguments = ("-m", "bench.peers", system.module, group, json.dumps({"options": settings}))
         child = await start(*arguments, python=python, errors=errors)
@@ -123,7 +121,7 @@ class Comparison:
     async def _measure(self, operation: Operation, samples: dict[str, list[Sample]]) -> None:
         for number in range(-1, self._rounds):
             for each in self._running[:: 1 if number % 2 else -1]:  # so that none is always the first
-                if operation.name in each.system.lacks:
+                if operation.name in each.system.unsupported:
                     continue
                 try:
                     sample = await each.measure(operation)

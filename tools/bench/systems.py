@@ -1,6 +1,6 @@
 """The systems that are compared, and the environments that their packages are installed in.
 
-Each peer has an environment of its own, because several of them are named `casty`.
+Each peer has an environment of its own, because one of them is named `casty`, too.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class System(NamedTuple):
     """What pip installs, separated by spaces; empty if the environment of this tool has it."""
     program: str = ""
     """A program that must be installed."""
-    lacks: tuple[str, ...] = ()
+    unsupported: tuple[str, ...] = ()
     """Operations of its groups that it does not have."""
     note: str = ""
     """What differs from Casty."""
@@ -50,7 +50,6 @@ ETCD: Final = System(
     ("client", "log"),
     "grpcio uvloop",
     "etcd",
-    lacks=("execute",),
     note="in Go; syncs each commit, as Casty does; its client talks gRPC with the leader",
     client_note="a put stands for an increment; a query is a linearizable range",
 )
@@ -65,23 +64,7 @@ POSTGRES: Final = System(
 )
 PEERS: Final = (
     System("Pykka", "pykka", ("local",), "pykka", note="runs each actor in a thread"),
-    System(
-        "Thespian",
-        "thespian",
-        ("local", "remote"),
-        "thespian",
-        note="runs local actors in the call that sends to them, and each remote actor in a process",
-    ),
-    System("xoscar", "xoscar", ("local", "remote"), "xoscar", note="calls methods of actors; uses uvloop"),
     System("casty 0.30", "casty_0_30", ("local", "remote"), "casty==0.30.*", note="another project, in Rust"),
-    System(
-        "casty 0.1",
-        "casty_0_1",
-        ("local", "remote", "log"),
-        "casty==0.1.*",
-        lacks=("spawn", "execute", "read"),
-        note="another project; writes its whole log for each command",
-    ),
     ETCD,
     POSTGRES,
     System(
@@ -89,10 +72,10 @@ PEERS: Final = (
         "pysyncobj",
         ("log",),
         "pysyncobj",
-        lacks=("execute", "read"),
+        unsupported=("read",),
         note="keeps its log in memory and does not sync",
     ),
-    System("Casty, metrics", "metrics", ("local",), lacks=("spawn",), note="has a collector"),
+    System("Casty, metrics", "metrics", ("local",), unsupported=("spawn",), note="has a collector"),
 )
 
 

@@ -16,7 +16,6 @@ TITLES: Final = {
     ("local", "spawn"): "spawn, ask, stop",
     ("remote", "ask"): "remote ask",
     ("log", "append"): "append_command",
-    ("log", "execute"): "execute",
     ("log", "read"): "read_barrier",
 }
 

@@ -15,7 +15,6 @@ RATIOS: Final = (
     ("client", "add", 64, POSTGRES, 3),
     ("client", "add", 64, LEAST, 0.3),
     ("client", "add", 1, POSTGRES, 0.6),
-    ("log", "execute", 1000, LEAST, 0.2),
     ("client", "query", 64, ETCD, 4),
 )
 """A group, a work, the calls in flight, another system, and the lowest ratio of Casty's rate to its rate."""

@@ -207,15 +207,11 @@ async def member(options: Options, number: int, seeds: list[str]) -> AsyncIterat
                     if not await node.append_command(command):
                         raise RuntimeError("leadership was lost")
 
-            async def execute(count: int) -> None:
-                for _ in range(count):
-                    await node.execute(command)
-
             async def read(count: int) -> None:
                 for _ in range(count):
                     await node.read_barrier()
 
-            works = {"append": append, "execute": execute, "read": read}
+            works = {"append": append, "read": read}
             yield Worker(works, ready=str(node.listen), role="leader", leads=lambda: node.is_leader)
 
 

@@ -221,9 +221,11 @@ async def log(options: Options) -> AsyncIterator[Worker]:
     async with await colleague("least_work", "server", options) as server:
         echo = await _connect(server.listen, options, EchoClient())
         with tempfile.TemporaryFile() as file:
-            works = {name: Batches(echo, file.fileno(), options).commit for name in ("append", "execute")}
-            reads = Batches(echo, None, options)
-            yield Worker(works | {"read": reads.commit}, others={"follower": [server.pid]}, role="leader")
+            works = {
+                "append": Batches(echo, file.fileno(), options).commit,
+                "read": Batches(echo, None, options).commit,
+            }
+            yield Worker(works, others={"follower": [server.pid]}, role="leader")
 
 
 class Batches:
