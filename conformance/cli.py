@@ -376,11 +376,11 @@ def _replay(parsed: argparse.Namespace, command: list[str]) -> int:
 
 def _need_packages() -> None:
     try:
-        from conformance.suite.executor import lacking
+        from conformance.suite.executor import missing_packages
     except ModuleNotFoundError as error:
         missing = [str(error.name)]
     else:
-        missing = lacking()
+        missing = missing_packages()
     if missing:
         _die(f"not installed: {', '.join(missing)}; pip install {' '.join(missing)}", HARNESS_ERROR)
 

@@ -68,7 +68,7 @@ class Peer:
 
     node_id: NodeId
     address: Address
-    elsewhere: Address | None = None
+    other_address: Address | None = None
     """Where other nodes say that it is, if not at `address`: another process may have its node id."""
     said_so_itself: bool = False
     member: bool = False
@@ -116,7 +116,7 @@ class AddressBook:
         elif not peer.said_so_itself:
             peer.address = address
         elif address != peer.address:
-            peer.elsewhere = address
+            peer.other_address = address
 
     def greet(self, node_id: NodeId, address: Address, *, member: bool, now: float) -> None:
         """Notes the address from the node's own hello, and whether it takes part in Raft."""
@@ -297,7 +297,7 @@ class AddressBook:
     def _places_of(self, server: ServerId) -> list[Address]:
         """Where that server may be, if another process has its node id."""
         peer = self._peers.get(server.node_id)
-        places = self._places.get(server), peer.elsewhere if peer is not None else None
+        places = self._places.get(server), peer.other_address if peer is not None else None
         return [address for address in places if address is not None]
 
     def _rank(self, peer: Peer) -> tuple[bool, bool]:

@@ -73,7 +73,7 @@ class Gate:
         """Counts and logs a refusal. Returns its text."""
         assert connection.caller is not None, "without TLS, every peer has the highest role"
         self._node.refused["role"] += 1
-        text = f"{what} {connection.caller.lacks(needed)}"
+        text = f"{what} {connection.caller.missing_role(needed)}"
         key = ("role", connection.caller.name)
         self._log.warning(f"refused {_who(connection)}: {text}", key=key, burst=20)
         return text

@@ -102,7 +102,7 @@ def check_certificate(tls: TLS | None, connection: Connection, hello: Hello) -> 
         return
     caller = connection.identify()
     if hello.member and caller.role < MEMBER:
-        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", f"a member {caller.lacks(MEMBER)}")
+        raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", f"a member {caller.missing_role(MEMBER)}")
     if tls.check_node_id:
         names = certificate_names(connection.certificate)
         if hello.node_id not in names and (hello.member or hello.node_id.rpartition(":")[0] not in names):

@@ -61,7 +61,7 @@ class Caller(NamedTuple):
         expires = min(each.expires for each in chain)
         return cls(chain[0].name, max(roles, default=CLIENT), bool(roles), expires, chain[-1].signed)
 
-    def lacks(self, role: Role) -> str:
+    def missing_role(self, role: Role) -> str:
         """The end of a sentence about something that needs a higher role."""
         has = f"the role {self.role}" if self.has_role else "no role"
         how = f"make one with `casty certificates DIR --{role} NAME`, or with OU={role.unit}"

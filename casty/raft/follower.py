@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from casty.raft.barrier import hear_commit
 from casty.raft.configuration import configurations_in, decode_configuration
 from casty.raft.install_snapshot import flaw_in_snapshot_request, on_snapshot_request
-from casty.raft.membership import MembershipState, membership_state, misfit, why_unread
+from casty.raft.membership import MembershipState, membership_state, why_incompatible, why_unread
 from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest
 from casty.raft.roles import accept_leader, adopt_term, restart_election_timer
 from casty.raft.state import State
@@ -59,8 +59,8 @@ def _flaw(request: AppendEntriesRequest) -> tuple[str, str] | None:
                 "APPEND-9",
                 f"entry {index} has term {entry.term}, after {term} in a request of {request.term}",
             )
-        has_only_common_effects = entry.kind is EntryKind.COMMAND and index > 1
-        wrong = None if has_only_common_effects else _flaw_in_data(index, entry)
+        is_later_command = entry.kind is EntryKind.COMMAND and index > 1
+        wrong = None if is_later_command else _flaw_in_data(index, entry)
         if wrong is not None:
             return "FORM-8", f"entry {index}: {wrong}"
         term = entry.term
@@ -131,7 +131,7 @@ def _objection(
         if entry.kind is EntryKind.MEMBERS:
             configuration = decode_configuration(entry.data)
             origin = configuration.voters if index == 1 else origin
-            why = misfit(state, sender, origin, configuration)
+            why = why_incompatible(state, sender, origin, configuration)
             if why is None and membership_state(state) is MembershipState.FRESH and not request.leader_commit:
                 why = "its cluster has committed nothing, so it may never exist"
             if why is not None:

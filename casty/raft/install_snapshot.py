@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from casty.raft.configuration import Configurations
-from casty.raft.membership import misfit
+from casty.raft.membership import why_incompatible
 from casty.raft.messages import InstallSnapshotRequest, InstallSnapshotResponse
 from casty.raft.notices import InstallingSnapshot
 from casty.raft.roles import accept_leader, restart_election_timer
@@ -25,7 +25,7 @@ def on_snapshot_request(state: State, sender: ServerId, request: InstallSnapshot
     if request.term < state.term or not accept_leader(state, sender, request, via):
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)
         return
-    why = misfit(state, sender, request.members, request.configuration)
+    why = why_incompatible(state, sender, request.members, request.configuration)
     if why is not None:
         state.refuse(sender, via, "BAD_FORMATION", "FORM-8", f"a snapshot does not fit {state.me}: {why}")
         _answer_snapshot(state, sender, request, via, offset=0, installed=False)

@@ -110,7 +110,9 @@ def why_unread(state: State, sender: ServerId) -> tuple[str, str] | None:
     return "FORM-7", f"{sender} is not a member of the cluster of {state.me} ({membership_state(state)})"
 
 
-def misfit(state: State, sender: ServerId, members: Members, configuration: Configuration) -> str | None:
+def why_incompatible(
+    state: State, sender: ServerId, members: Members, configuration: Configuration
+) -> str | None:
     """Why this server must refuse a log of this origin and configuration; None if it may accept it (FORM-8)."""
     if state.configurations is not None:
         mine = state.configurations

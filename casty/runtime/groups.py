@@ -91,7 +91,7 @@ class SharedGroup(Group[Any]):
         self.here: dict[str, ActorRef[Any]] = {}
         self.number = 0
         self._groups = groups
-        self._elsewhere: dict[str, tuple[ActorRef[Any], ...]] = {}
+        self._remote: dict[str, tuple[ActorRef[Any], ...]] = {}
         self._refs: tuple[ActorRef[Any], ...] | None = None
         """All members, sorted; None if they must be sorted again."""
         self._keys: tuple[bytes, ...] = ()
@@ -134,13 +134,13 @@ class SharedGroup(Group[Any]):
 
     @property
     def has_members(self) -> bool:
-        return bool(self.here or self._elsewhere)
+        return bool(self.here or self._remote)
 
     def set_members_of(self, node_id: str, refs: tuple[ActorRef[Any], ...]) -> None:
         """Replaces the members on another node."""
-        before = self._elsewhere.pop(node_id, ())
+        before = self._remote.pop(node_id, ())
         if refs:
-            self._elsewhere[node_id] = refs
+            self._remote[node_id] = refs
         if refs != before:
             self._change()
 
@@ -153,7 +153,7 @@ class SharedGroup(Group[Any]):
     def refs(self) -> tuple[ActorRef[Any], ...]:
         node_id = self._groups.host.system.node_id
         if self._refs is None or self._node_id != node_id:
-            refs = [*self.here.values(), *(ref for there in self._elsewhere.values() for ref in there)]
+            refs = [*self.here.values(), *(ref for there in self._remote.values() for ref in there)]
             members = {_key_of(ref): ref for ref in refs}
             self._keys = tuple(sorted(members))
             self._refs = tuple(members[key] for key in self._keys)

@@ -332,16 +332,16 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
     """
     scripted = await env.scripted()
     n2, n3 = scripted.peers
-    elsewhere = env.peer("elsewhere")
+    other_place = env.peer("other-place")
     await scripted.meet(n2, back=True)
     own = [n2.raft]
-    n2.address = await elsewhere.listen()
+    n2.address = await other_place.listen()
     own.append(await n2.dial(scripted.node.address, "n1", "all"))
     await scripted.meet(n3, back=True)
     await (await scripted.client()).value("$sleep", 0.3)
     dialled = [
         connection
-        for connection in (*n2.connections, *elsewhere.connections)
+        for connection in (*n2.connections, *other_place.connections)
         if connection not in own and not connection.closed.is_set()
     ]
     lanes = [connection.lane for connection in dialled]

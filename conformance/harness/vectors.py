@@ -16,7 +16,7 @@ from conformance.wire.frame import Frame, FrameReader
 
 _HERE: Final = Path(__file__).resolve().parents[1]
 _FOLDERS: Final = (_HERE.parent / "spec" / "vectors", _HERE.parent / "casty" / "spec" / "vectors")
-_ELSEWHERE: Final = re.compile(rb"10\.0\.0\.([0-9]):8001")
+_EXAMPLE_ADDRESS: Final = re.compile(rb"10\.0\.0\.([0-9]):8001")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,4 +101,4 @@ def _vector(file: str, fields: Mapping[str, Any]) -> Vector:
 
 def _at_home(wire: bytes) -> bytes:
     """Replaces addresses by loopback addresses of the same length, so that nodes dial no other machine."""
-    return _ELSEWHERE.sub(rb"127.0.0.1:80\1", wire)
+    return _EXAMPLE_ADDRESS.sub(rb"127.0.0.1:80\1", wire)

@@ -88,7 +88,7 @@ class ProgressListener(Protocol):
         """A case has ended."""
 
 
-def lacking() -> list[str]:
+def missing_packages() -> list[str]:
     """Required packages that are not installed."""
     missing: list[str] = []
     for module, package in PACKAGES.items():

@@ -50,9 +50,9 @@ def run_case(case: Case, settings: Settings, repeat: int = 0, fork_server: ForkS
 
 def _run_once(case: Case, settings: Settings, repeat: int, fork_server: ForkServer | None) -> Outcome:
     outcome = _passed(case, settings, repeat)
-    lacking = case.capabilities - settings.caps
-    if lacking:
-        outcome.state, outcome.reason = State.UNSUPPORTED, f"not declared: {', '.join(sorted(lacking))}"
+    undeclared = case.capabilities - settings.caps
+    if undeclared:
+        outcome.state, outcome.reason = State.UNSUPPORTED, f"not declared: {', '.join(sorted(undeclared))}"
         return outcome
     if reason := missing(case.tools):
         outcome.state, outcome.reason = State.SKIP, reason

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from conformance.wire.problem import Misfit, shown
+from conformance.wire.problem import InvalidBodyError, shown
 
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _TIME = re.compile(r"([0-9]{2}):([0-9]{2}):([0-9]{2})\.[0-9]{6}")
@@ -43,17 +43,17 @@ def body_of(clock: datetime.datetime | datetime.time) -> list[Any]:
 
 
 def datetime_of(text: str, fold: int, zone: str | None) -> DateTime:
-    """Parses a point in time. Raises `Misfit` if the text is invalid or not in the canonical form."""
+    """Parses a point in time. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
     expected = "YYYY-MM-DDTHH:MM:SS.ffffff, and perhaps an offset"
     date, separator, time = text.partition("T")
     if not separator or not is_date(date):
-        raise Misfit(expected, shown(text))
+        raise InvalidBodyError(expected, shown(text))
     _check(text, time, fold, zone, expected)
     return DateTime(text, fold, zone)
 
 
 def time_of(text: str, fold: int, zone: str | None) -> Time:
-    """Parses a time of day. Raises `Misfit` if the text is invalid or not in the canonical form."""
+    """Parses a time of day. Raises `InvalidBodyError` if the text is invalid or not in the canonical form."""
     _check(text, text, fold, zone, "HH:MM:SS.ffffff, and perhaps an offset")
     return Time(text, fold, zone)
 
@@ -70,13 +70,13 @@ def _check(text: str, time: str, fold: int, zone: str | None, expected: str) -> 
     offset = time[_TIME_LENGTH:]
     found = _TIME.fullmatch(time[:_TIME_LENGTH])
     if found is None or not _in_range(found.groups()) or (offset and not _is_offset(offset)):
-        raise Misfit(expected, shown(text))
+        raise InvalidBodyError(expected, shown(text))
     if fold not in (0, 1):
-        raise Misfit("fold 0 or 1", shown(fold))
+        raise InvalidBodyError("fold 0 or 1", shown(fold))
     if zone is not None and not _ZONE.fullmatch(zone):
-        raise Misfit("zone nil or an IANA key", shown(zone))
+        raise InvalidBodyError("zone nil or an IANA key", shown(zone))
     if zone is not None and offset:
-        raise Misfit(f"no offset in the text beside zone {zone}", shown(text))
+        raise InvalidBodyError(f"no offset in the text beside zone {zone}", shown(text))
 
 
 def _is_offset(text: str) -> bool:

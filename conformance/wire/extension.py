@@ -14,7 +14,7 @@ from typing import Any
 from conformance import _protocol as protocol
 from conformance.wire.date_time import DateTime, Time, body_of, datetime_of, is_date, time_of
 from conformance.wire.msgpack_writer import Ext, is_list, is_set, is_tuple, pack
-from conformance.wire.problem import Misfit, shown
+from conformance.wire.problem import InvalidBodyError, shown
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +62,10 @@ _NODE_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 def built(code: int, body: Any) -> Any:
     """The value of an extension body, which is bytes for raw codes and a decoded value for others.
 
-    Raises `Misfit` for an unknown code, or if the body does not fit the code.
+    Raises `InvalidBodyError` for an unknown code, or if the body does not fit the code.
     """
     if code not in _BUILDERS:
-        raise Misfit("an extension code of the table", f"code {code}")
+        raise InvalidBodyError("an extension code of the table", f"code {code}")
     return _BUILDERS[code](body)
 
 
@@ -121,7 +121,7 @@ def _packed(element: object) -> bytes:
 def _array(body: object, expected: str) -> list[Any]:
     """The body if it is an array. A tuple is not an array."""
     if not is_list(body):
-        raise Misfit(expected, shown(body))
+        raise InvalidBodyError(expected, shown(body))
     return body
 
 
@@ -130,7 +130,9 @@ def _items(body: object, expected: str, *kinds: tuple[type, ...]) -> list[Any]:
     items = _array(body, expected)
     fit = (not kind or type(item) in kind for item, kind in zip(items, kinds, strict=False))
     if len(items) != len(kinds) or not all(fit):
-        raise Misfit(expected, f"an array [{', '.join(map(shown, items[:4]))}{', …' * (len(items) > 4)}]")
+        raise InvalidBodyError(
+            expected, f"an array [{', '.join(map(shown, items[:4]))}{', …' * (len(items) > 4)}]"
+        )
     return items
 
 
@@ -139,14 +141,14 @@ def _dataclass(body: object) -> Dataclass:
     [tag, fields] = _items(body, expected, (str,), (dict,))
     for key in fields:
         if type(key) is not str:
-            raise Misfit(expected, f"a field called {shown(key)}")
+            raise InvalidBodyError(expected, f"a field called {shown(key)}")
     return Dataclass(tag, fields)
 
 
 def _ref(body: object) -> Ref:
     node_id, name = _items(body, "array [node_id, name] of two strs", (str,), (str,))
     if _NODE_ID.fullmatch(node_id) is None or not name:
-        raise Misfit("a node id and the name of an actor", f"[{shown(node_id)}, {shown(name)}]")
+        raise InvalidBodyError("a node id and the name of an actor", f"[{shown(node_id)}, {shown(name)}]")
     return Ref(node_id, name)
 
 
@@ -158,9 +160,9 @@ def _set(body: object) -> frozenset[Any]:
     elements = _array(body, "an array")
     for element in elements:
         if not is_hashable(element):
-            raise Misfit("elements that cannot change", shown(element))
+            raise InvalidBodyError("elements that cannot change", shown(element))
     if (distinct := count_of_distinct(elements)) != len(elements):
-        raise Misfit("no element twice", f"{len(elements)} elements, {distinct} of them distinct")
+        raise InvalidBodyError("no element twice", f"{len(elements)} elements, {distinct} of them distinct")
     return frozenset(elements)
 
 
@@ -212,7 +214,7 @@ def _time(body: object) -> Time:
 
 def _date(body: object) -> datetime.date:
     if type(body) is not str or not is_date(body):
-        raise Misfit("a day as YYYY-MM-DD", shown(body))
+        raise InvalidBodyError("a day as YYYY-MM-DD", shown(body))
     return datetime.date.fromisoformat(body)
 
 
@@ -229,13 +231,13 @@ def text_of_decimal(number: decimal.Decimal) -> str:
 def _decimal(body: object) -> decimal.Decimal:
     expected = "a decimal as it is printed, such as -12.50 or 1E+3"
     if type(body) is not str:
-        raise Misfit(expected, shown(body))
+        raise InvalidBodyError(expected, shown(body))
     try:
         number = decimal.Decimal(body, _DECIMALS)
     except ArithmeticError:
-        raise Misfit(expected, shown(body)) from None
+        raise InvalidBodyError(expected, shown(body)) from None
     if text_of_decimal(number) != body:
-        raise Misfit(expected, shown(body))
+        raise InvalidBodyError(expected, shown(body))
     return number
 
 
@@ -243,26 +245,26 @@ def _timedelta(body: object) -> datetime.timedelta:
     expected = "array [days, seconds, microseconds], 0 <= seconds < 86400, 0 <= microseconds < 1000000"
     days, seconds, micros = _items(body, expected, (int,), (int,), (int,))
     if not (0 <= seconds < 86_400 and 0 <= micros < 1_000_000):
-        raise Misfit(expected, f"[{shown(days)}, {shown(seconds)}, {shown(micros)}]")
+        raise InvalidBodyError(expected, f"[{shown(days)}, {shown(seconds)}, {shown(micros)}]")
     try:
         return datetime.timedelta(days, seconds, micros)
     except OverflowError:
-        raise Misfit("days from -999999999 to 999999999", shown(days)) from None
+        raise InvalidBodyError("days from -999999999 to 999999999", shown(days)) from None
 
 
 def _uuid(body: object) -> uuid.UUID:
     if type(body) is not bytes or len(body) != 16:
-        raise Misfit("16 raw bytes", shown(body))
+        raise InvalidBodyError("16 raw bytes", shown(body))
     return uuid.UUID(bytes=body)
 
 
 def _bigint(body: object) -> int:
     expected = "an integer outside -2^63 … 2^64-1 in the fewest bytes of two's complement"
     if not isinstance(body, bytes):
-        raise Misfit("a body of bytes", shown(body))
+        raise InvalidBodyError("a body of bytes", shown(body))
     number = int.from_bytes(body, signed=True)
     if -(1 << 63) <= number < 1 << 64 or lowered(number).body != body:
-        raise Misfit(expected, shown(body))
+        raise InvalidBodyError(expected, shown(body))
     return number
 
 
@@ -274,20 +276,20 @@ def _deque(body: object) -> Collection:
     expected = "array [items, maxlen], maxlen nil or from the number of items to 2^63-1"
     items, maxlen = _items(body, expected, (list,), (int, NoneType))
     if maxlen is not None and not len(items) <= maxlen < 1 << 63:
-        raise Misfit(expected, f"{len(items)} items and maxlen {shown(maxlen)}")
+        raise InvalidBodyError(expected, f"{len(items)} items and maxlen {shown(maxlen)}")
     return Collection(protocol.EXT_DEQUE, body)
 
 
 def _defaultdict(body: object) -> Collection:
     factory, _ = _items(body, "array [factory, map]", (str, NoneType), (dict,))
     if factory is not None and factory not in _FACTORIES:
-        raise Misfit(f"nil or one of {', '.join(_FACTORIES)}", shown(factory))
+        raise InvalidBodyError(f"nil or one of {', '.join(_FACTORIES)}", shown(factory))
     return Collection(protocol.EXT_DEFAULTDICT, body)
 
 
 def _counter(body: object) -> Collection:
     if type(body) is not dict:
-        raise Misfit("a map", shown(body))
+        raise InvalidBodyError("a map", shown(body))
     return Collection(protocol.EXT_COUNTER, body)
 
 

@@ -64,7 +64,7 @@ def extended(path: str, rest: str) -> str:
     return f"{path}{rest}" if not path or not rest or rest.startswith("[") else f"{path}.{rest}"
 
 
-class Misfit(Exception):
+class InvalidBodyError(Exception):
     """An extension body does not fit its code (VALUE-4)."""
 
     def __init__(self, expected: str, got: str) -> None:

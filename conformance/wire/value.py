@@ -32,7 +32,7 @@ from conformance.wire.extension import (
     lowered,
 )
 from conformance.wire.msgpack_reader import Node, PackedError, TooDeep, key_label, read
-from conformance.wire.problem import Label, Misfit, PayloadError, extended, joined, shown
+from conformance.wire.problem import InvalidBodyError, Label, PayloadError, extended, joined, shown
 
 __all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown", "unpack"]
 
@@ -179,10 +179,10 @@ class _Reading:
             return built(
                 node.code, step.nested[0].value if step.nested else self._data[node.body_start : node.end]
             )
-        except Misfit as misfit:
+        except InvalidBodyError as error:
             name = EXT_NAMES.get(node.code)
-            expected = f"{name} with {misfit.expected}" if name else misfit.expected
-            self._add(step, "BAD_MESSAGE", "VALUE-4", expected, misfit.got)
+            expected = f"{name} with {error.expected}" if name else error.expected
+            self._add(step, "BAD_MESSAGE", "VALUE-4", expected, error.got)
             return _BROKEN
 
     def _add(self, step: _Step, code: str, rule: str, expected: str, got: str) -> None:

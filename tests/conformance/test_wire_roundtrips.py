@@ -27,7 +27,7 @@ from conformance.wire.message import (
     message,
 )
 from conformance.wire.msgpack_writer import Ext, Pairs, Raw
-from conformance.wire.problem import Misfit
+from conformance.wire.problem import InvalidBodyError
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time, pack
 from tests.conformance.golden import exact, exact_fields
 from tests.conformance.strategies import CONFIGURATIONS, KINDS, TEXTS, VALUES, examples, messages
@@ -159,7 +159,7 @@ def test_any_body_of_any_code_is_built_or_refused(code: int, body: Any) -> None:
     """A value that is built is written as the same body. Random bodies rarely fit, but the examples do."""
     try:
         value = built(code, body)
-    except Misfit:
+    except InvalidBodyError:
         return
     assert exact(lowered(value)) == exact(Ext(code, body))
 

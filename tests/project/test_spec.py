@@ -337,7 +337,7 @@ def test_vectors_with_valid_fields_match_the_tables(vectors: list[Vector]) -> No
     for vector in vectors:
         if vector["wire"].startswith("09") or vector["id"] == "BAD-FIRST-VERSION-ALONE":
             continue  # the legacy type has any payload; hellos of other versions have unknown fields
-        assert misfits(vector) == [], vector["id"]
+        assert mismatches(vector) == [], vector["id"]
 
 
 def test_vectors_with_invalid_fields_do_not_match_the_tables() -> None:
@@ -345,10 +345,10 @@ def test_vectors_with_invalid_fields_do_not_match_the_tables() -> None:
     vectors = [each for each in INVALID if each["stage"] == "schema" and each["error"] == ["BAD_PAYLOAD"]]
     assert vectors
     for vector in vectors:
-        assert misfits(vector) != [], vector["id"]
+        assert mismatches(vector) != [], vector["id"]
 
 
-def misfits(vector: Vector) -> list[str]:
+def mismatches(vector: Vector) -> list[str]:
     """Where the payload breaks the tables of its type."""
     wire = wire_of(vector)
     payload_start = 7 + int.from_bytes(wire[1:3])
@@ -362,16 +362,16 @@ def misfits(vector: Vector) -> list[str]:
     if "payload" in type:
         return []
     if "form" not in type:
-        return map_misfits(type["fields"], payload)
+        return map_mismatches(type["fields"], payload)
     form = vector.get("form", "peers")
-    return map_misfits(next(shape["fields"] for shape in type["form"] if shape["name"] == form), payload)
+    return map_mismatches(next(shape["fields"] for shape in type["form"] if shape["name"] == form), payload)
 
 
 def hashable_map(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     return {repr(key) if isinstance(key, dict | list) else key: value for key, value in pairs}
 
 
-def map_misfits(fields: list[dict[str, Any]], value: Any) -> list[str]:
+def map_mismatches(fields: list[dict[str, Any]], value: Any) -> list[str]:
     if not isinstance(value, dict):
         return ["no map"]
     missing = [field["name"] for field in fields if not field.get("optional") and field["name"] not in value]
@@ -389,7 +389,7 @@ def fits(field: dict[str, Any], value: Any) -> bool:
     if kind in structs:
         members = structs[kind]["fields"]
         if structs[kind]["form"] == "map":
-            return not map_misfits(members, value)
+            return not map_mismatches(members, value)
         return (
             isinstance(value, list)
             and len(value) == len(members)

@@ -254,14 +254,16 @@ def test_a_lock_outlives_votes_terms_and_entry_one() -> None:
     assert (n1.kept.hard_state, n1.membership_state) == (HardState(Term(9), N3, THREE), "member")
 
 
-MISFITS: list[tuple[str, Callable[[], Server], Message, Message]] = [
+INCOMPATIBLE: list[tuple[str, Callable[[], Server], Message, Message]] = [
     ("locked, longer list", locked, vote(9, last=(9, 9), members=members(4)), denied(9)),
     ("locked, pre-vote", locked, pre_vote(9, last=(9, 9), members=members(4)), pre_denied(1, asked=9)),
     ("member, longer list", lambda: member(1), vote(9, last=(9, 9), members=members(4)), denied(9)),
 ]
 
 
-@pytest.mark.parametrize(("make", "request_", "answer"), [m[1:] for m in MISFITS], ids=[m[0] for m in MISFITS])
+@pytest.mark.parametrize(
+    ("make", "request_", "answer"), [m[1:] for m in INCOMPATIBLE], ids=[m[0] for m in INCOMPATIBLE]
+)
 def test_a_listed_candidate_that_cannot_have_the_vote_is_told_so(
     make: Callable[[], Server], request_: Message, answer: Message
 ) -> None:

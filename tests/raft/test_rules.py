@@ -13,7 +13,7 @@ from tests.support import DOCS, syntax_tree
 HERE = Path(__file__).parent
 SPEC = HERE.parents[1] / "spec"
 
-ELSEWHERE = {
+OUTSIDE_THE_CORE = {
     "COMMIT-5": "the state machine's: tests/log/test_skips.py",
     "COMMIT-6": "what is in commands: tests/wire/test_readable.py",
     "COMMIT-8": "what is in commands: tests/log/test_upgrades.py",
@@ -61,6 +61,6 @@ def test_every_test_cites_a_rule_that_exists() -> None:
 
 
 def test_every_rule_of_raft_is_cited_by_a_test() -> None:
-    """`ELSEWHERE` lists the rules that the core does not implement."""
+    """`OUTSIDE_THE_CORE` lists the rules that the core does not implement."""
     known = set().union(*cited().values())
-    assert {rule for rule, page in rules().items() if page == "raft"} - known == set(ELSEWHERE)
+    assert {rule for rule, page in rules().items() if page == "raft"} - known == set(OUTSIDE_THE_CORE)
