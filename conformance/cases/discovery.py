@@ -92,12 +92,17 @@ async def wrong_addresses_do_not_delay_raft(env: CaseEnv) -> None:
     expect: n1 answers twenty heartbeats, each within a second, names none of these nodes to n4, and dials n4
     why: a wrong or hostile list must not cost the cluster its leader, and must not spread
     """
-    scripted, n2, n3 = await follow_n2(env)
-    client = await scripted.client()
+    # The suite encodes the lists before the node starts, and checks them after its end. On a busy machine each
+    # takes seconds, in which it would read no answer and answer no ping.
+    env.defer_check()
     invented = [(f"x{at}", f"127.{at // 250}.{at % 250}.7:9") for at in range(9_990)]
     wrong = ["", "nowhere", "h:0", "h:65536", ":1", "[::1]", "a b:1", "127.0.0.1:-1", "h:1x", "\0:1"]
-    n3.raft.send(n3.peers(*[(f"y{at}", text) for at, text in enumerate(wrong)], *invented))
-    n3.raft.send(n3.peers(*[(f"z{at}", f"127.99.{at // 250}.{at % 250}:9") for at in range(1000)]))
+    malformed = [(f"y{at}", text) for at, text in enumerate(wrong)]
+    more = [(f"z{at}", f"127.99.{at // 250}.{at % 250}:9") for at in range(1000)]
+    lists = [encode(message("PEER_LIST.peers", "n3", peers=peers)) for peers in (malformed + invented, more)]
+    scripted, n2, n3 = await follow_n2(env)
+    client = await scripted.client()
+    n3.raft.send(*lists)
     for _ in range(20):
         (await n2.ask(n2.append(1, (1, 1)), seconds=env.scaled(1.0))).expect(success=True)
         await client.value("$sleep", 0.05)

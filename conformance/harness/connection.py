@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any, Final, Self, TypedDict, cast
 
+from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Closed, Opened, Raw, Sent
 from conformance.trace.store import Trace
@@ -132,7 +133,7 @@ class Inbox:
         last: Received | None = None
         bound = self._timeout if seconds is None else seconds
         try:
-            async with asyncio.timeout(bound):
+            async with input_timeout(bound):
                 while True:
                     received = await self._next(wanted, last)
                     if _fits(received, kinds, fields) and (where is None or where(received)):
@@ -221,7 +222,7 @@ class Connection:
         tls: ssl.SSLContext | None = None,
     ) -> Self:
         """Connects to a node, without a hello. Raises `OSError` or `TimeoutError`."""
-        async with asyncio.timeout(timeout):
+        async with input_timeout(timeout):
             streams = await asyncio.open_connection(**dial_arguments(address), limit=2**20, ssl=tls)
         return cls(*streams, peer=peer, node=node, trace=trace, timeout=timeout)
 
@@ -287,7 +288,7 @@ class Connection:
         `ExpectationFailed` if it stays open."""
         bound = self.timeout if seconds is None else seconds
         try:
-            async with asyncio.timeout(bound):
+            async with input_timeout(bound):
                 await self.closed.wait()
         except TimeoutError:
             raise ExpectationFailed(expected, f"{self.inbox.name} still open after {bound:.1f} s") from None

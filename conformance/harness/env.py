@@ -48,11 +48,16 @@ class CaseEnv:
         self.fork_server = fork_server
         self.notes: list[str] = []
         """Lines for the report, also if the case passes."""
+        self.is_check_deferred = False
 
     @property
     def timeout(self) -> float:
         """The longest wait for an expected event on this machine, in seconds."""
         return TIMEOUT_SECONDS * self.settings.scale
+
+    def defer_check(self) -> None:
+        """Checks the invariants only after the case. The check of one large frame cannot be interrupted."""
+        self.is_check_deferred = True
 
     def scaled(self, seconds: float) -> float:
         """Adapts a time for a machine of ordinary speed to this machine."""

@@ -72,7 +72,8 @@ class Watchdog:
         while len(trace) <= self._records_max and trace.frame_bytes <= FRAME_BYTES_MAX:
             await asyncio.sleep(TICK_SECONDS)
             self._shorten_logs()
-            self._check(SLICE_SECONDS)
+            if not self._env.is_check_deferred:
+                self._check(SLICE_SECONDS)
             if self._checker.violations and end.when() is None:
                 end.reschedule(loop.time() + self._env.scaled(GRACE_SECONDS))
         self.unfinished = f"the case was ended after {len(trace):,} records with {trace.frame_bytes:,} bytes"

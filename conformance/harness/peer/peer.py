@@ -13,6 +13,7 @@ from typing import Any
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.harness.connection import Connection, Inbox, Received
 from conformance.harness.peer.credentials import Credentials
+from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
 from conformance.wire.describe import summary
@@ -126,7 +127,7 @@ class Peer:
         The lane must be one for Raft, `raft` or `all`; with `lane="any"`, it may also be `actor`.
         """
         try:
-            async with asyncio.timeout(self.timeout):
+            async with input_timeout(self.timeout):
                 await self._dialled[lane].wait()
         except TimeoutError:
             lanes = [connection.lane for connection in self.connections if connection is not self._raft]
