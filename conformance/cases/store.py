@@ -86,10 +86,14 @@ async def isolate(env: CaseEnv) -> None:
                 await store.recovery()
 
 
-async def pause_each(store: Store) -> None:
+async def pause_each(store: Store) -> list[str]:
+    """Returns what the pauses could not test."""
+    untested: list[str] = []
     for node in store.nodes:
-        await store.pause(node)
+        if what := await store.pause(node):
+            untested.append(what)
         await store.recovery()
+    return untested
 
 
 @store_case("V-04", "pause", harm=Harm.SAFETY)
@@ -97,13 +101,14 @@ async def pause(env: CaseEnv) -> None:
     """Pause: a node that was stopped gives no stale answer.
 
     given: three nodes under load
-    when: each node in turn gets SIGSTOP, and SIGCONT when the others have gone on and a new read waits for it
+    when: each node in turn acknowledges a write and gets SIGSTOP. The others read that key and overwrite it.
+        The node gets SIGCONT when a new read of the key waits for it
     expect: a linearizable history, and all nodes serve again
     why: a long garbage collection or a suspended machine stops a leader, and it does not notice
     hint: a lease may end between its check and the read
     """
     async with Store.started(env) as store, store.load():
-        await pause_each(store)
+        store.untested += await pause_each(store)
 
 
 async def crash_each_then_all(store: Store, *, cuts_power: bool) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
 from conformance.harness.node.process import last_words
+from conformance.harness.timeout import input_timeout
 from conformance.history.operation import OUTCOMES, Operation, request_of
 from conformance.outcome import HarnessError
 from conformance.store.network import NUMBERS, address_of
@@ -66,6 +67,8 @@ class AdapterClient:
         self.node = node
         self.error = ""
         """Why the last request was not acknowledged."""
+        self.asked_at = math.inf
+        """When the open request was sent; infinite if no request is open."""
         self._command = [*command, "client"]
         self._environment = environment_of(node, data)
         self._log = log
@@ -113,11 +116,13 @@ class AdapterClient:
             raise AdapterError("ADAPTER-2", "one answer for each request", f"one more: {line}")
         request, called = json.dumps(request_of(op, key, argument)), now()
         self._process.stdin.write(f"{request}\n".encode())
+        self.asked_at = now()
         try:
             line, answer = await self._read(f"an answer to {request}", ANSWER_SECONDS * self._scale)
         except TimeoutError:
             line, answer = "", {"outcome": "unknown", "error": "no answer in time (is the output flushed?)"}
             await self.close()
+        self.asked_at = math.inf
         returned, outcome, value = now(), answer.get("outcome"), None
         if outcome not in OUTCOMES:
             raise AdapterError("ADAPTER-2", f'"outcome": "ok", "failed" or "unknown" for {request}', line)
@@ -137,7 +142,7 @@ class AdapterClient:
         """The next line for messages, and its fields. Raises TimeoutError and AdapterError."""
         assert self._process is not None and self._process.stdout is not None
         try:
-            async with asyncio.timeout(seconds):
+            async with input_timeout(seconds):
                 data = await self._process.stdout.readline()
         except ValueError:
             raise AdapterError("ADAPTER-2", expected, "a line of more than 64 KiB") from None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import signal
-from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable
+from collections.abc import AsyncGenerator, Coroutine, Generator, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,10 +26,14 @@ SERVE_SECONDS: Final = 45.0
 """How long a node has to serve, when there is no fault (DICT-2)."""
 PROGRESS_SECONDS: Final = 8.0
 """How long a step of a case waits for writes. A fault may stop all of them."""
+TAKEOVER_SECONDS: Final = 12.0
+"""How long the others have to serve without a paused node: an election, and some requests that hang."""
 HOLD_SECONDS: Final = 1.0
-"""A step lasts at least so long. All three times are for a machine of ordinary speed."""
-READ_SECONDS: Final = 0.2
+"""A step lasts at least so long. All four times are for a machine of ordinary speed."""
+READ_SECONDS: Final = 0.5
 """How long a read has to reach a paused node."""
+READ_SECONDS_MAX: Final = 1.5
+"""Also on a slow machine, because the adapter's own timeout does not grow with the scale."""
 PROGRESS_WRITES: Final = 10
 WRITES_MIN: Final = 30
 """With fewer acknowledged writes, a case proves too little."""
@@ -59,10 +64,12 @@ class Store:
         self.clients = [self._client(number, node) for number, node in enumerate(2 * self.nodes, 1)]
         """Two for each node. Under load, the last three only read, so that reads go on while writes hang."""
         self.history: list[Operation] = []
+        self.untested: list[str] = []
+        """What a case had to test, and could not. Such a case may fail, but it does not pass."""
         self._generation = self._used = 0
         self._plan = Plan(env.rng, self._choose_key)
         logs = [node.log for node in self.nodes] + [
-            self._log(number) for number in range(1, len(self.clients) + 2)
+            self._log(number) for number in range(1, len(self.clients) + len(self.nodes) + 1)
         ]
         self._limiting = asyncio.create_task(limit_logs(logs))
 
@@ -172,22 +179,53 @@ class Store:
             yield
         self.env.trace.append(Marked(self.env.trace.now(), None, "heal", text))
 
-    async def pause(self, node: StoreNode) -> None:
-        """Stops a node while the others go on. When it continues, a read of the newest write waits for it.
+    async def pause(self, node: StoreNode) -> str:
+        """Stops a node while the others go on. Returns what the pause could not test; empty if it tested all.
 
-        That read needs one more client. The others hang in older requests, which may give an old value.
+        The others must read the node's last write, and overwrite it. When the node continues, a read of the
+        new value waits for it. This needs one more client for each node, and a key of its own. The clients of
+        the load hang in older requests, and their keys may hide a stale answer.
         """
-        client = self._client(len(self.clients) + 1, node)
+        key = f"pause-{node.name}"
+        clients = [self._client(len(self.clients) + each.number, each) for each in self.nodes]
+        own = clients[self.nodes.index(node)]
+        others = [client for client in clients if client is not own]
         try:
-            await self.run(client, "get", "check")  # it connects
+            await together(client.ready() for client in clients)
+            has_written = await self._insist([own], "put", key)
             with node.paused():
+                have_read = [await self._insist([client], "get", key) for client in others]
+                have_overwritten = await self._insist(others, "put", key)
                 await self.progress()
-                key = self._acknowledged()[-1].key
-                reading = asyncio.create_task(self.run(client, "get", key))
-                await asyncio.wait([reading], timeout=self.env.scaled(READ_SECONDS))
-            await reading
+                reading = asyncio.create_task(self.run(own, "get", key))
+                seconds = min(self.env.scaled(READ_SECONDS), READ_SECONDS_MAX)
+                while not reading.done() and self.env.trace.now() < own.asked_at + seconds:
+                    await asyncio.sleep(0.02)
+                has_waited = not reading.done()
+            read = await reading
         finally:
-            await client.close()
+            await together(client.close() for client in clients)
+        if not has_written:
+            return f"no write through {node.name} was acknowledged before its pause"
+        if not all(have_read):
+            return f"no read through one of the other nodes succeeded while {node.name} was paused"
+        if not have_overwritten:
+            return f"no write through another node was acknowledged while {node.name} was paused"
+        if not has_waited and read.outcome != "ok":
+            return f"the read through {node.name} failed before the node continued: {own.error}"
+        return ""
+
+    async def _insist(self, clients: Sequence[AdapterClient], op: str, key: str) -> bool:
+        """Repeats a get or a put through these clients in turn. Returns whether one succeeded in time."""
+        end = self.env.trace.now() + self.env.scaled(TAKEOVER_SECONDS)
+        turns = itertools.cycle(clients)
+        while self.env.trace.now() < end:
+            client = next(turns)
+            value = f"{client.number}.{len(self.history)}" if op == "put" else None
+            if (await self.run(client, op, key, value)).outcome == "ok":
+                return True
+            await asyncio.sleep(0.2)
+        return False
 
     async def kill(self, *nodes: StoreNode, cuts_power: bool = False) -> None:
         """Kills the nodes at one moment. Clients get new keys, so that no later write hides a loss."""
@@ -282,6 +320,8 @@ class Store:
         if len(writes) < WRITES_MIN:
             why = next((f"; the last error: {client.error}" for client in self.clients if client.error), "")
             raise Inconclusive(f"{len(writes)} writes were acknowledged, and a verdict needs {WRITES_MIN}{why}")
+        if self.untested:
+            raise Inconclusive("; ".join(self.untested))
 
     def _failure(self, rule: str, expected: str, got: str, verdict: Verdict) -> ExpectationFailed:
         failure = ExpectationFailed(expected, got, rules=(rule,))

@@ -43,6 +43,7 @@ OUTCOMES: Final = [
     ("V-08", "no-cas", State.PASS, "acknowledged writes"),
     ("V-02", "no-cas", State.UNSUPPORTED, "not declared: cas"),
     ("V-01", "read-only", State.INCONCLUSIVE, "0 writes were acknowledged"),
+    ("V-04", "no-cas", State.INCONCLUSIVE, "other nodes succeeded while n1 was paused"),
     ("V-01", "no-node", ERROR, "the port is missing"),
     ("V-01", "number", ERROR, """got the line '{"outcome": "ok", "value": 1}'"""),
     ("V-01", "empty", ERROR, "expected the value None for `get check`"),
