@@ -224,11 +224,13 @@ async def guide_leases() -> None:
         journal = names["Journal"]()
         names["Journal"] = lambda: journal
         await names["setup"](system)
-        await names["report"](system)
         assert await names["schedule"](system, "a job") is True
-        assert await system.execute(names["Write"](journal.token - 1, "late"), to="journal") is False
+        await names["report"](system)  # its lease is younger, so its token is higher
+        assert await names["schedule"](system, "another job") is True
+        late = names["Write"]("reports", journal.tokens["reports"] - 1, "late")
+        assert await system.execute(late, to="journal") is False
         journal.restore(journal.snapshot())
-        assert journal.lines == ["a report", "a job"]
+        assert journal.lines == ["a job", "a report", "another job"]
 
 
 async def guide_queue() -> None:
