@@ -55,6 +55,13 @@ def test_each_test_that_does_not_run_fails_in_ci(
     listed.stdout.fnmatch_lines(["*6 tests did not run*", "1 × tshark is not installed"])
 
 
+def test_a_quick_run_in_ci_may_leave_out_only_slow_tests(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nmarkers = slow")
+    pytester.makepyfile(test_ways=f"{LEFT_OUT}\n@pytest.mark.slow\ndef test_that_is_slow(): pass")
+    options = ("-p", "tests.support.skips", "-p", "no:xdist", "-k", "that_is_slow or with_a_mark")
+    pytester.runpytest_inprocess(*options, skips.OPTION, skips.QUICK).assert_outcomes(skipped=1, errors=1)
+
+
 def test_pytest_finds_each_function_that_is_called_a_test() -> None:
     """A module of another name, a nested function or a second one of the same name would not be run."""
     lost: list[str] = []

@@ -1,7 +1,8 @@
 """Which tests did not run: told in plain words at the end, and with `--no-unexpected-skips` a failure.
 
 A plugin of pytest. A test counts as not run if it was skipped or is expected to fail (xfail). `skips.toml` is
-the list of those that may; with the option each other one fails and says why it did not run.
+the list of those that may; with the option each other one fails and says why it did not run. Only the slow
+tests that `--quick` leaves out need no entry.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def _did_not_run(report: pytest.TestReport) -> bool:
 
 
 def _forbid(report: pytest.TestReport | pytest.CollectReport, list_: Mapping[str, str]) -> None:
-    if is_expected(report.nodeid, list_):
+    if is_expected(report.nodeid, list_) or _reason(report) == SLOW:
         return
     what = "was expected to fail" if hasattr(report, "wasxfail") else "was skipped"
     report.longrepr = (
