@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         Terminated,
         Timer,
     )
-    from casty.client.blocking import BlockingClient, BlockingRef, BlockingReplicatedRef, connect_blocking
+    from casty.client.blocking import BlockingClient, BlockingRef, connect_blocking
     from casty.client.client import Client, connect
     from casty.cluster.admin import Member
     from casty.cluster.events import (
@@ -49,7 +49,6 @@ if TYPE_CHECKING:
         AskTimeoutError,
         CastyError,
         ChangeRefusedError,
-        CommandRefusedError,
         CommitUncertainError,
         DiskFullError,
         HandshakeError,
@@ -60,6 +59,7 @@ if TYPE_CHECKING:
         NodeUnreachableError,
         NotExecutedError,
         NotPermittedError,
+        NotSentError,
         OverloadedError,
         ProtocolError,
         ReentrancyError,
@@ -70,7 +70,7 @@ if TYPE_CHECKING:
         UnknownTypeError,
         UnusableStorageError,
     )
-    from casty.log.machines import DiskStateMachine, LogPosition, StateMachine
+    from casty.log.callbacks import LogPosition
     from casty.network.tls import TLS
     from casty.replicated.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
     from casty.replicated.leases import Lease
@@ -93,17 +93,14 @@ __all__ = [
     "AskTimeoutError",
     "BlockingClient",
     "BlockingRef",
-    "BlockingReplicatedRef",
     "CastyError",
     "ChangeRefusedError",
     "Client",
     "ClusterEvent",
-    "CommandRefusedError",
     "CommitUncertainError",
     "Context",
     "DeadLetter",
     "DiskFullError",
-    "DiskStateMachine",
     "DistributedActorSystem",
     "Envelope",
     "Escalate",
@@ -127,6 +124,7 @@ __all__ = [
     "NodeUp",
     "NotExecutedError",
     "NotPermittedError",
+    "NotSentError",
     "OverloadedError",
     "ProtocolError",
     "Query",
@@ -141,7 +139,6 @@ __all__ = [
     "ResultLostError",
     "Resume",
     "SerializationError",
-    "StateMachine",
     "Stop",
     "StorageError",
     "Supervision",
@@ -162,7 +159,7 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "actor",
         "dead_letters",
         "system",
-        "log.machines",
+        "log.callbacks",
         "replicated.actor",
         "replicated.table",
         "network.tls",

@@ -1,41 +1,64 @@
 """All exceptions of Casty. Each says whose fault it is and whether the operation may have happened.
 
 CastyError                    effect
-├── ActorFailedError          maybe  the actor raised while it handled the message; part of the work may be done
+├── NotExecutedError          no     try again later: no leader took the call, or one of these
+│   ├── OverloadedError       no     the leader, or an outbox, has too much to do
+│   ├── DiskFullError         no     the disks of the cluster are full; it resumes when they have space
+│   ├── MailboxFullError      no     the actor's mailbox is full. Also an ActorUnavailableError
+│   └── NotSentError          no     the actor's node, or a leader, was not reached. Also a NodeUnreachableError
+├── ActorFailedError          maybe  the actor raised; "no" for a replicated actor
 ├── ActorUnavailableError     maybe  the actor cannot answer; the subclass says why
-│   ├── ActorStoppedError     maybe  the actor has stopped; a message that was still queued was not handled
+│   ├── ActorStoppedError     maybe  the actor has stopped; "no" for a message that was still queued
 │   ├── ActorNotFoundError    no     no actor has that name
-│   ├── NodeUnreachableError  maybe  the actor's node is not connected
-│   └── MailboxFullError      no     the actor's mailbox is full; try later
+│   └── NodeUnreachableError  maybe  the connection with the actor's node was lost
 ├── AskTimeoutError           maybe  no reply came in time
 ├── ReentrancyError           no     an actor or a callback would wait for itself
 ├── ActorStartError           no     `on_start` or the constructor raised; the actor never ran
 ├── NameTakenError            no     the name is in use on this node
-├── SystemStoppedError        no     the system is shut down
+├── SystemStoppedError        no     the system is shut down; "maybe" for a message that was on its way
 ├── SerializationError        no     a value cannot be sent
 │   └── UnknownTypeError      no     the receiver does not accept this type
 ├── MessageTooLargeError      no     the message is larger than one frame
-├── ProtocolError             -      the peer broke a rule of the specification
-├── HandshakeError            -      the seeds refused this node, or its data is stale
+├── ProtocolError             maybe  the peer broke a rule of the specification
+├── HandshakeError            no     the seeds refused this node, or its data is stale
 ├── NotPermittedError         no     the role in the caller's certificate does not allow the call
-├── OverloadedError           no     the leader has too much to do; try later
 ├── ChangeRefusedError        no     the members or the leader did not change; the text gives the reason
-├── NotExecutedError          no     no leader took the command or read
-│   └── DiskFullError         no     the disks of the cluster are full; it resumes when they have space
 ├── CommitUncertainError      maybe  the command may or may not be committed
 ├── LeaseLostError            maybe  a lease could not be renewed; the block that used it was cancelled
-├── ApplyError                yes    the command is committed, but `apply` raised or refused it
-├── ResultLostError           yes    the command or the ask has taken effect, but its result cannot be returned
-├── CommandRefusedError       -      a state machine raises it to refuse a command, on every member alike
+├── ApplyError                yes    the command is committed, but the apply callback raised
+├── ResultLostError           yes    the ask has taken effect, but its reply cannot be returned
 └── StorageError              maybe  the disk failed; Raft on this node has stopped
-    └── UnusableStorageError    no     the data directory cannot be used as it is; nothing was changed
+    └── UnusableStorageError  no     the data directory cannot be used as it is; nothing was changed
 """
 
 from __future__ import annotations
 
+from typing import Any, Literal, Self
+
+type Effect = Literal["no", "maybe", "yes"]
+
 
 class CastyError(Exception):
     """The base class of all exceptions of Casty."""
+
+    effect: Effect = "maybe"
+    """Whether the call has taken effect. After "no" it never will, so you may repeat it. After "maybe" it may
+    also take effect later."""
+
+    def with_effect(self, effect: Effect) -> Self:
+        """This error, when more or less is known of the call than its class says. Not for users."""
+        self.effect = effect
+        return self
+
+
+class NotExecutedError(CastyError):
+    """The call has no effect, now or later, and may succeed later. It is the base of all such errors.
+
+    This class itself means that no leader took the call or answered the read in time. It is no TimeoutError,
+    so `except TimeoutError` catches only calls that may have taken effect.
+    """
+
+    effect = "no"
 
 
 class ActorFailedError(CastyError):
@@ -64,8 +87,9 @@ class ActorFailedError(CastyError):
         what = f"{error_type}: {message}" if message else error_type
         super().__init__(f"{what}{where}{who}")
 
-    def __reduce__(self) -> tuple[type[ActorFailedError], tuple[str | None, ...]]:
-        return type(self), (self.error_type, self.message, self.node_id, self.actor, self.message_type)
+    def __reduce__(self) -> tuple[Any, ...]:
+        arguments = self.error_type, self.message, self.node_id, self.actor, self.message_type
+        return type(self), arguments, vars(self)
 
 
 class ActorUnavailableError(CastyError):
@@ -79,12 +103,18 @@ class ActorStoppedError(ActorUnavailableError):
 class ActorNotFoundError(ActorUnavailableError, LookupError):
     """No actor with that name was found. The message was not handled."""
 
+    effect = "no"
+
 
 class NodeUnreachableError(ActorUnavailableError, ConnectionError):
     """The actor's node is not connected. If the message was already sent, it may have been handled."""
 
 
-class MailboxFullError(ActorUnavailableError):
+class NotSentError(NodeUnreachableError, NotExecutedError):
+    """The actor's node, or for a replicated actor a leader, was not reached. The message was not handled."""
+
+
+class MailboxFullError(ActorUnavailableError, NotExecutedError):
     """The actor's bounded mailbox is full. The message was not handled; try again later."""
 
 
@@ -99,21 +129,31 @@ class ReentrancyError(CastyError):
     fault; nothing was sent or appended.
     """
 
+    effect = "no"
+
 
 class ActorStartError(CastyError):
     """The actor's constructor or `on_start` raised (see `__cause__`). The actor's fault; its name is free."""
+
+    effect = "no"
 
 
 class NameTakenError(CastyError, ValueError):
     """Another actor on this node has that name. The caller's fault."""
 
+    effect = "no"
+
 
 class SystemStoppedError(CastyError):
     """The actor system has been shut down. Nothing was done."""
 
+    effect = "no"
+
 
 class SerializationError(CastyError, TypeError):
     """A value cannot be sent; the text names the path to it. The sender's fault; nothing was sent."""
+
+    effect = "no"
 
 
 class UnknownTypeError(SerializationError):
@@ -122,6 +162,8 @@ class UnknownTypeError(SerializationError):
 
 class MessageTooLargeError(CastyError, ValueError):
     """The encoded message does not fit into one frame. The sender's fault; nothing was sent."""
+
+    effect = "no"
 
 
 class ProtocolError(CastyError, ValueError):
@@ -148,22 +190,24 @@ class HandshakeError(CastyError, ConnectionError):
     one of the nodes is the usual cause. The node keeps dialling, and `wait_ready()` may be called again.
     """
 
+    effect = "no"
+
 
 class NotPermittedError(CastyError):
     """The role in the caller's certificate does not allow the call; the text names the one that does. Nothing
     was done."""
 
+    effect = "no"
 
-class OverloadedError(CastyError):
+
+class OverloadedError(NotExecutedError):
     """The leader has too many commands to commit or to apply. Nothing was appended; try again later."""
 
 
 class ChangeRefusedError(CastyError):
     """The cluster did not change its members or its leader; the text gives the reason. Nothing has happened."""
 
-
-class NotExecutedError(CastyError, TimeoutError):
-    """The cluster did not execute the command, and never will; or it did not answer a read. Try again later."""
+    effect = "no"
 
 
 class DiskFullError(NotExecutedError):
@@ -181,21 +225,17 @@ class LeaseLostError(CastyError):
 class ApplyError(CastyError):
     """The command is committed, but the apply callback raised (see `__cause__`) or `skip_entries` names it."""
 
+    effect = "yes"
+
 
 class ResultLostError(CastyError):
-    """The command has taken effect, or the actor has replied, but the result cannot be returned. Do not repeat
-    the call.
+    """The actor has handled the message, but its reply cannot be returned. Do not repeat the call.
 
-    The text says why: the result cannot be encoded or decoded, it is too large, or the cluster has forgotten
+    The text says why: the reply cannot be encoded or decoded, it is too large, or the cluster has forgotten
     it.
     """
 
-
-class CommandRefusedError(CastyError):
-    """Raise it in `apply` to refuse a command, as every member does. The caller gets ApplyError with its text.
-
-    In a `DiskStateMachine`, every other exception is a failure of this member's disk, and stops the member.
-    """
+    effect = "yes"
 
 
 class StorageError(CastyError, OSError):
@@ -204,3 +244,5 @@ class StorageError(CastyError, OSError):
 
 class UnusableStorageError(StorageError):
     """The data directory is corrupt, of another format, in use, or another node's. Nothing was changed."""
+
+    effect = "no"

@@ -29,7 +29,7 @@ type _Values = dict[str, str | bool]
 
 
 class Spans(Instrumentation):
-    """An interceptor that makes a span for each `send`, `ask`, `receive` and `execute`.
+    """An interceptor that makes a span for each `send`, `ask` and `receive`.
 
     The trace context travels with each message, in the format of the global propagator: by default that of the
     W3C. Without `tracer_provider`, the spans go to the global one. Several systems may share one object.
@@ -55,12 +55,6 @@ class Spans(Instrumentation):
         if operation == "receive":
             return self._span("process", head, trace.SpanKind.CONSUMER, attributes, _sender())
         return self._span(operation, head, trace.SpanKind.PRODUCER, attributes, context.get_current())
-
-    def around_execute(self, operation: str, machine: str, kind: type | None) -> AbstractContextManager[None]:
-        attributes: _Values = {"messaging.destination.name": machine} if machine else {}
-        if kind is not None:
-            attributes["casty.message.type"] = kind.__qualname__
-        return self._span(operation, machine, trace.SpanKind.CLIENT, attributes, context.get_current())
 
     @contextmanager
     def _span(

@@ -164,6 +164,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("clock", "u63", optional=True),
             Field("frame_max", "u63", optional=True),
             Field("light", "bool", optional=True),
+            Field("requests", "u63", optional=True),
         ),
         "PEER_LIST.peers": (
             Field("peers", "list<peer>"),
@@ -174,9 +175,10 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("leaving", "bool", optional=True),
             Field("client_of", "bin16", optional=True),
             Field("clock", "u63", optional=True),
-            Field("results", "bin", optional=True),
             Field("impaired", "bool", optional=True),
             Field("room", "u63", optional=True),
+            Field("shortfall", "u63", optional=True),
+            Field("margin", "u63", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

@@ -24,10 +24,9 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack, cast, overload
 from weakref import WeakSet
 
-from casty.actor import Actor, ActorRef, Receiver, Request
+from casty.actor import ActorRef
 from casty.client.client import Client, ClientOptions, parts_of
 from casty.errors import LeaseLostError, SystemStoppedError
-from casty.network.options import EVERY_MEMBER
 from casty.replicated.actor import ReplicatedActor, ReplicatedRef
 from casty.replicated.leases import Lease
 
@@ -161,26 +160,25 @@ class _Starter:
 
 
 class BlockingRef[M]:
-    """Like `ActorRef`, but the calls block. It also works in a forked child."""
+    """Like `ReplicatedRef`, but the calls block. It also works in a forked child."""
 
-    __slots__ = ("_node_id", "_starter", "address")
+    __slots__ = ("_starter", "address")
 
     address: str
     """See `ActorRef.address`."""
 
-    def __init__(self, starter: _Starter, ref: ActorRef[M]) -> None:
+    def __init__(self, starter: _Starter, address: str) -> None:
         """Not for users."""
         self._starter = starter
-        self._node_id = EVERY_MEMBER if isinstance(ref, ReplicatedRef) else ref.node_id
-        self.address = ref.address
+        self.address = address
 
     @property
-    def actor_ref(self) -> ActorRef[M]:
+    def actor_ref(self) -> ReplicatedRef[M]:
         """The ref to put into a message."""
         return self._of(self._starter.thread().client)
 
-    def _of(self, client: Client) -> ActorRef[Any]:
-        return parts_of(client).ref(self._node_id, self.address)
+    def _of(self, client: Client) -> ReplicatedRef[Any]:
+        return parts_of(client).replicas.ref(self.address)
 
     def send(self, msg: M) -> None:
         """See `ActorRef.send`. It returns before the message has arrived."""
@@ -196,25 +194,19 @@ class BlockingRef[M]:
         """See `ActorRef.ask`, also for the errors."""
         return self._starter.thread().wait(lambda client: self._of(client).ask(msg, timeout=timeout))
 
-    def __repr__(self) -> str:
-        return f"<BlockingRef {self.address}>"
-
-
-class BlockingReplicatedRef[M](BlockingRef[M]):
-    """Like `ReplicatedRef`, but the calls block."""
-
-    __slots__ = ()
-
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
         """See `ReplicatedRef.observe`."""
         thread = self._starter.thread()
-        return _items(thread, cast("ReplicatedRef[M]", self._of(thread.client)).observe(query))
+        return _items(thread, self._of(thread.client).observe(query))
+
+    def __repr__(self) -> str:
+        return f"<BlockingRef {self.address}>"
 
 
 class BlockingClient:
     """Like `Client`, but the calls block: see `connect_blocking`.
 
-    Ctrl-C ends a call like a cancellation: its message or command may take effect all the same.
+    Ctrl-C ends a call like a cancellation: its message may take effect all the same.
     """
 
     def __init__(self, seeds: Iterable[str], **options: Unpack[ClientOptions]) -> None:
@@ -259,40 +251,23 @@ class BlockingClient:
         self._starter.types.append(lambda client: client.register_type(cls, name, encode=encode, decode=decode))
 
     @overload
-    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingReplicatedRef[T]: ...
+    def ref(self, name: str, actor: None = None) -> BlockingRef[Any]: ...
     @overload
-    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> BlockingRef[T]: ...
-    def ref(self, name: str, actor: Callable[..., Receiver[Any]]) -> BlockingRef[Any]:
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> BlockingRef[T]: ...
+    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> BlockingRef[Any]:
         """See `Client.ref`."""
-        return self.blocking(self._starter.client.ref(name, cast("Callable[..., Actor[Any]]", actor)))
+        return self.blocking(self._starter.client.ref(name, actor))
 
-    @overload
-    def blocking[T](self, ref: ReplicatedRef[T]) -> BlockingReplicatedRef[T]: ...
-    @overload
-    def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]: ...
-    def blocking(self, ref: ActorRef[Any]) -> BlockingRef[Any]:
-        """The blocking form of a ref that came in a reply."""
-        return (BlockingReplicatedRef if isinstance(ref, ReplicatedRef) else BlockingRef)(self._starter, ref)
+    def blocking[T](self, ref: ActorRef[T]) -> BlockingRef[T]:
+        """The blocking form of a ref that came in a reply. Raises TypeError for that of an ordinary actor."""
+        if not isinstance(ref, ReplicatedRef):
+            raise TypeError(f"a light client reaches only replicated actors, not {ref}")
+        return BlockingRef(self._starter, ref.address)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> Generator[str]:
         """See `Client.keys`."""
         thread = self._starter.thread()
         return _items(thread, thread.client.keys(name, prefix=prefix, timeout=timeout))
-
-    @overload
-    def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
-    @overload
-    def execute(self, command: Request[Any], *, to: str = "", timeout: float = 5.0) -> object: ...
-    @overload
-    def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
-    def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
-        """See `Client.execute`."""
-        return self._starter.thread().wait(lambda client: client.execute(command, to=to, timeout=timeout))
-
-    def execute_many(self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0) -> list[Any]:
-        """See `Client.execute_many`."""
-        listed = list(commands)  # the caller's generator must not block the event loop
-        return self._starter.thread().wait(lambda client: client.execute_many(listed, to=to, timeout=timeout))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None

@@ -8,9 +8,9 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, Self, TypedDict, Unpack, get_origin, overload
+from typing import Any, NoReturn, Self, TypedDict, Unpack, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Interceptor, Receiver, Request
+from casty.actor import ActorRef, Interceptor
 from casty.base import platform
 from casty.base.arguments import (
     checked_callable,
@@ -18,14 +18,12 @@ from casty.base.arguments import (
     checked_text,
     checked_texts,
     checked_timeout,
-    shown_value,
 )
 from casty.client.leader import ClientLeader
-from casty.client.refs import RelayClient, RelayedRef
-from casty.cluster.arguments import checked_duration, checked_keys, checked_tls, own_machine, own_name
+from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, checked_tls, own_name
 from casty.cluster.parts import ref_parts
 from casty.dead_letters import DeadLetter, DeadLetters
-from casty.errors import SerializationError, SystemStoppedError
+from casty.errors import SystemStoppedError
 from casty.network.address import Address, parse_address
 from casty.network.endpoint import Endpoint, Identity
 from casty.network.node import to_the_end
@@ -34,9 +32,8 @@ from casty.network.tls import TLS
 from casty.raft.types import StoreId
 from casty.replicated.actor import ReplicatedActor, ReplicatedRef
 from casty.replicated.leases import Lease, LeaseClient
-from casty.replicated.log_client import LogClient
-from casty.replicated.reads import LeaderReads
 from casty.replicated.refs import ReplicaClient
+from casty.replicated.route import Route
 from casty.runtime.host import running_loop
 from casty.runtime.message_types import message_hint
 from casty.runtime.no_await import refuse_await
@@ -77,6 +74,34 @@ def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
     return Client(seeds, **options)
 
 
+class ForeignRef[M](ActorRef[M]):
+    """A ref to an ordinary actor that came in a reply. A light client can only pass it on in a message."""
+
+    __slots__ = ("_node_id",)
+
+    def __init__(self, node_id: str, address: str) -> None:
+        self._node_id = node_id
+        self.address = address
+
+    @property
+    def node_id(self) -> str:
+        return self._node_id
+
+    async def send(self, msg: M) -> NoReturn:
+        self._refuse()
+
+    def _ask(self, msg: M, timeout: float | None) -> NoReturn:
+        self._refuse()
+
+    async def terminated(self) -> NoReturn:
+        self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        raise TypeError(
+            f"a light client reaches only replicated actors; for {self} use a node with member=False"
+        )
+
+
 class ClientParts(Endpoint):
     """The objects that make up a light client. It starts at its first use."""
 
@@ -101,33 +126,28 @@ class ClientParts(Endpoint):
             None if trusted_modules is None else checked_texts("trusted_modules", trusted_modules, "names")
         )
         self.types = types = TypeRegistry(trusted)
-        values = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref)
+        values = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref)
         super().__init__(MessageCodec(values), DeadLetters(on_dead_letter), tracing_of(context, interceptor))
         self._name = None if name is None else checked_node_id(checked_text("name", name))
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
-        commands = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref, marks_defaults=True)
-        messages = ValueCodec(types, ref_parts=_ref_parts, make_ref=self.ref, stored=True)
-        self.log = LogClient(self, leader, leader.sender, commands, values)
-        self.replicas = ReplicaClient(self, self.log, LeaderReads(self, leader, self.log), messages)
-        self.leases = LeaseClient(self, leader, self.log)
-        self._relay = RelayClient(self, leader, self.replicas.sends)
+        messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref, stored=True)
+        self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), messages)
+        self.leases = LeaseClient(self, self.replicas)
         self.actors: set[Any] = set()
         """The classes that `trust` has got."""
         self._closing: asyncio.Task[None] | None = None
 
-    def ref(self, node_id: str | None, address: str) -> ActorRef[Any]:
-        """The ref for the parts on the wire. Without a node id, a member finds the actor by its name."""
-        return (
-            self.replicas.ref(address) if node_id == EVERY_MEMBER else RelayedRef(self._relay, node_id, address)
-        )
+    def ref(self, node_id: str, address: str) -> ActorRef[Any]:
+        """The ref for the parts on the wire."""
+        return self.replicas.ref(address) if node_id == EVERY_MEMBER else ForeignRef(node_id, address)
 
     def trust(self, actor: Any) -> None:
         """Accepts the messages of a class of actors in replies, and trusts its package (spec VALUE-2)."""
         if actor not in self.actors:
             self.actors.add(actor)
             self.types.admit(message_hint(actor))
-            if (kind := get_origin(actor) or actor) not in (Actor, ReplicatedActor):
+            if (kind := get_origin(actor) or actor) is not ReplicatedActor:
                 self.types.trust(kind)
 
     def check_loop(self) -> None:
@@ -149,8 +169,9 @@ class ClientParts(Endpoint):
         self.identity = Identity(
             name, StoreId(random.randbytes(16)), random.randbytes(16), self._cluster, 1, False
         )
-        self.loop, self.known_as, self.is_started = loop, name, True
-        self.log.session.start(loop)
+        self.loop = loop
+        self.known_as = name
+        self.is_started = True
         if not self.is_ending:
             self.tick()
             self.leader.connections.check()
@@ -173,7 +194,7 @@ class ClientParts(Endpoint):
         await self.leases.drain()
         await self.replicas.sends.drain()
         self.is_ending = True
-        self.log.session.end(error)
+        self.replicas.session.end(error)
         self.leader.end(error)
         self.stop_ticking()
         await self.leader.connections.close()
@@ -202,7 +223,7 @@ class Client:
 
     async def close(self) -> None:
         """Gives its leases back and waits for sent messages, for up to a second each. Then it ends all open
-        calls and disconnects. You may call this again."""
+        calls and its session, and disconnects. You may call this again."""
         await self._parts.close()
 
     @property
@@ -245,53 +266,26 @@ class Client:
         """See `DistributedActorSystem.register_type`. Make the same calls as the members."""
         self._parts.types.register(cls, name, encode=encode, decode=decode)
 
-    # For `type[...]`, mypy refuses an abstract class such as `Actor[M]`.
+    # For `type[...]`, mypy refuses an abstract class such as `ReplicatedActor[M]`.
+    @overload
+    def ref(self, name: str, actor: None = None) -> ReplicatedRef[Any]: ...
     @overload
     def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
-    @overload
-    def ref[T](self, name: str, actor: Callable[..., Actor[T]]) -> ActorRef[T]: ...
-    def ref(self, name: str, actor: Callable[..., Receiver[Any]]) -> ActorRef[Any]:
-        """The ref of the actor with that name, such as "account/42". It costs no lookup, and you may call this
-        at any time.
+    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
+        """The ref of the replicated actor with that name, such as "account/42". It costs no lookup, and you may
+        call this at any time.
 
-        `actor` is its class, or `ReplicatedActor[M]` or `Actor[M]` if you have only the messages. An ordinary
-        actor may be on any node; a member finds it, and passes each message on at most once.
+        `actor` is its class, or `ReplicatedActor[M]` if you have only the messages. It types the ref, and lets
+        replies hold the types of its package.
         """
-        kind: Any = get_origin(actor) or actor
-        if not isinstance(kind, type) or not issubclass(kind, Actor | ReplicatedActor):
-            raise TypeError(
-                f"actor must be a class of actors or of replicated actors, not {shown_value(actor)}"
-            )
-        self._parts.trust(actor)
-        is_replicated = issubclass(kind, ReplicatedActor)
-        if own_name("actor", name).startswith("/") and is_replicated:
-            raise ValueError(
-                f"the name of a replicated actor comes before its key, as in 'account/42': {name!r}"
-            )
-        return self._parts.ref(EVERY_MEMBER if is_replicated else None, name)
+        checked_replicated(name, actor)
+        if actor is not None:
+            self._parts.trust(actor)
+        return self._parts.replicas.ref(name)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
         """See `DistributedActorSystem.keys`."""
         return self._parts.replicas.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
-
-    @overload
-    async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
-    # If the caller expects another type than R, mypy tries the next overload; this one keeps it from `Any`.
-    @overload
-    async def execute(self, command: Request[Any], *, to: str = "", timeout: float = 5.0) -> object: ...
-    @overload
-    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
-    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
-        """Executes a command exactly once. See `DistributedActorSystem.execute`, also for the errors."""
-        return await self._parts.log.execute(command, own_machine(to), checked_seconds("timeout", timeout))
-
-    async def execute_many(
-        self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0
-    ) -> list[Any]:
-        """See `DistributedActorSystem.execute_many`."""
-        return await self._parts.log.execute_many(
-            commands, own_machine(to), checked_seconds("timeout", timeout)
-        )
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
@@ -305,10 +299,3 @@ class Client:
 def parts_of(client: Client) -> ClientParts:
     """The parts of a client, for the blocking client and `casty.testing`. They are not public."""
     return client._parts  # pyright: ignore[reportPrivateUsage] (the one way in)
-
-
-def _ref_parts(value: object) -> tuple[str, str] | None:
-    ref: Any = value
-    if type(value) is RelayedRef and ref.node_id is None:
-        raise SerializationError(f"a client does not know the node of {value}; use the name instead of the ref")
-    return ref_parts(ref)

@@ -42,7 +42,7 @@ from casty.network.routes import address_of
 from casty.network.tls import TLS, Certificates
 from casty.raft.types import NodeId
 from casty.wire.frames import Frame
-from casty.wire.messages import AskResponse, ErrorFrame, Hello, Peers, Ping, Responses
+from casty.wire.messages import REQUESTS_VERSION, AskResponse, ErrorFrame, Hello, Peers, Ping, Responses
 
 logger = logger_of(__name__)
 
@@ -116,12 +116,6 @@ class Connections:
         self._dialler = Dialler()
         self._timer = Timer(self.check)
 
-    def member(self) -> Connection | None:
-        """The leader, or else another member that answers; None if there is none."""
-        places = [place for place in self._connected.values() if _is_usable(place)]
-        best = max(places, key=lambda place: place.connection is self.leader, default=None)
-        return None if best is None else best.connection
-
     def explain(self) -> str:
         """Why there is no leader, for people."""
         return "; ".join(
@@ -131,7 +125,7 @@ class Connections:
     def refusal(self) -> HandshakeError | None:
         """The error if no member is connected, and all seeds and this client refuse each other."""
         seeds = [self._places[address] for address in self._seeds]
-        if self.member() is None and all(place.is_refused for place in seeds):
+        if not any(map(_is_usable, self._connected.values())) and all(place.is_refused for place in seeds):
             return HandshakeError("; ".join(place.trouble for place in seeds))
         return None
 
@@ -232,7 +226,7 @@ class Connections:
             each for each in self._places.values() if each.connection is connection
         )
         hello = Hello(me.node_id, me.cluster, me.store_id, me.boot_id, "actor", NO_ADDRESS, 1, member=False)
-        connection.send(self._endpoint.wire.encode(hello._replace(light=True)))
+        connection.send(self._endpoint.wire.encode(hello._replace(light=True, requests=REQUESTS_VERSION)))
         if self._endpoint.is_ending:
             connection.abort()
 

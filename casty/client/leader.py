@@ -12,14 +12,14 @@ from casty.base.logs import logger_of
 from casty.base.open_requests import OpenRequests
 from casty.client.connections import Connections
 from casty.errors import CastyError, NodeUnreachableError, NotExecutedError, ResultLostError
-from casty.log.leader_route import Leader
+from casty.log.leader_route import LeaderRoute
 from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.endpoint import Endpoint
 from casty.network.tls import TLS
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.ask_errors import error_of
-from casty.replicated.batches import RequestSender, check_frame
+from casty.replicated.sender import RequestSender, check_frame
 from casty.wire.messages import AskResponse, Responses, Undecodable
 
 logger = logger_of(__name__)
@@ -28,7 +28,7 @@ SILENT_SECONDS: Final = 10.0
 """A call without a timeout waits so long for a leader before it warns. An election takes less."""
 
 
-class ClientLeader(Leader):
+class ClientLeader(LeaderRoute):
     """Gives each answer on a connection to the call that waits for it."""
 
     def __init__(self, endpoint: Endpoint, seeds: Iterable[Address], tls: TLS | None) -> None:
@@ -48,7 +48,7 @@ class ClientLeader(Leader):
         return connection
 
     async def retry[T](self, attempt: Callable[[], Awaitable[T]], seconds: float | None) -> T:
-        """See `Leader.retry`. Without a limit no error says why there is no leader, so a warning does."""
+        """See `LeaderRoute.retry`. Without a limit no error says why there is no leader, so a warning does."""
         if seconds is not None:
             return await super().retry(attempt, seconds)
         now = self._endpoint.loop.time
@@ -67,19 +67,16 @@ class ClientLeader(Leader):
 
         return await super().retry(watched, None)
 
-    def _ask(self, leader: NodeId, actor: str, message: object) -> Awaitable[object]:
-        return self.ask_on(self.connection(), actor, message, None)
-
-    async def ask_on(self, connection: Connection, actor: str, message: object, deadline: float | None) -> Any:
-        """Asks an actor of that member. Raises the errors of `ActorRef.ask`, and OverdueError."""
+    async def _ask(self, leader: NodeId, actor: str, message: object) -> object:
+        connection = self.connection()
         endpoint = self._endpoint
         answer: asyncio.Future[Any] = endpoint.loop.create_future()
         number = self._asks.open(connection, answer)
         try:
             frame = endpoint.wire.encode_ask(actor, number, None, message)
-            check_frame(frame, connection)
+            check_frame(len(frame), connection)
             connection.send(frame)
-            return await endpoint.deadlines.wait(answer, deadline)
+            return await answer
         finally:
             self._asks.close(connection, number)
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple
 
 from casty.actor import Context
-from casty.base.sorted_map import end_of
 from casty.base.text import shown
 from casty.base.version import __version__
 from casty.cluster.backups import Backups
@@ -26,7 +25,7 @@ from casty.errors import (
     SystemStoppedError,
 )
 from casty.log.host import RaftHost
-from casty.log.leader_route import Leader
+from casty.log.leader_route import PAUSE_SECONDS, LeaderRoute
 from casty.network.gate import log_call
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -35,9 +34,8 @@ from casty.raft.node import Raft
 from casty.raft.types import Millis, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
-from casty.replicated import layout
-from casty.replicated.layout import DEAD, OUTBOX, TIMERS
-from casty.replicated.session_client import PAUSE_SECONDS
+from casty.replicated.replicas import Replicas
+from casty.replicated.service import outbox_status
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
@@ -115,7 +113,7 @@ class _Call:
 class LeaderCalls:
     """Finds the leader and repeats a request until the leader has carried it out."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, host: RaftHost, leader: Leader) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, host: RaftHost, leader: LeaderRoute) -> None:
         self._node = node
         self._remote = remote
         self._host = host
@@ -234,16 +232,17 @@ ANSWER_SECONDS = 2.0
 class Operations(Service):
     """Answers `status` and `snapshot`, and carries out `change` and `transfer` if this node leads."""
 
-    def __init__(self, host: RaftHost, remote: RemoteMessaging, calls: LeaderCalls) -> None:
+    def __init__(self, host: RaftHost, replicas: Replicas, remote: RemoteMessaging, calls: LeaderCalls) -> None:
         super().__init__()
         self._host = host
         self._remote = remote
+        self._replicas = replicas
         self._calls = calls
         self._backups = Backups(host)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         if msg.get("op") == "status" and "of" not in msg:
-            ctx.reply(status(self._host))
+            ctx.reply(status(self._host, self._replicas))
         else:
             self.reply_later(ctx, self._answer(msg))
 
@@ -262,10 +261,10 @@ class Operations(Service):
             return _answer(Result.REFUSED, str(error) or repr(error))
 
 
-def status(host: RaftHost) -> dict[str, Any]:
+def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
     """The state of one node, for `casty status`."""
     raft, node, mesh = host.raft, host.node, host.mesh
-    identity, (skew, log_ahead) = node.identity, host.health.clock_errors()
+    identity = node.identity
     answer: dict[str, Any] = {
         "node": identity.node_id,
         "address": str(node.advertise),
@@ -276,10 +275,9 @@ def status(host: RaftHost) -> dict[str, Any]:
         **host.disks.status(),
         "refusing": host.disks.refusing if host.proposals.leads else "",
         "failure": str(node.failure.error) if node.failure.error is not None else None,
-        "difference": host.health.difference,
         "impaired": host.health.impairment,
-        "skew": skew,
-        "log_ahead": log_ahead,
+        "skew": host.health.skew,
+        "log_ahead": replicas.clock.ahead_seconds,
         "stale": mesh.refusals.stale,
         "expires": mesh.certificates and mesh.certificates.expires,
         "expiring": mesh.certificates and mesh.certificates.warning,
@@ -296,7 +294,7 @@ def status(host: RaftHost) -> dict[str, Any]:
             [each.node_id, each.role, each.store_id, each.address, each.is_connected]
             for each in members_of(raft, node, mesh)
         ]
-        now, machine, writer = raft.status(), host.applier, host.log_storage.writer
+        now, applier, writer = raft.status(), host.applier, host.log_storage.writer
         if raft.leader is None:
             answer["outlook"] = ": ".join(host.readiness.diagnose(raft))
         answer |= {
@@ -305,28 +303,15 @@ def status(host: RaftHost) -> dict[str, Any]:
             "term": now.term,
             "last": now.last_log_index,
             "commit": now.commit_index,
-            "applied": machine.last_applied if machine.machines.is_active else now.commit_index,
+            "applied": applier.last_applied if applier.is_active else applier.in_store.value,
             "snapshot": now.snapshot_index,
-            "snapshot_failure": machine.snapshotter.failure,
-            "machines": sorted(name for name in machine.machines.names if not name.startswith("$")),
+            "snapshot_failure": applier.snapshotter.failure,
+            "callback": applier.callbacks.apply is not None,
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
-            "outbox": outbox_status(host),
+            "outbox": outbox_status(replicas.store.data, replicas.clock.now()),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
             "damage": host.log_storage.damage,
             "replaces": node.options.raft.replace_lost_disks,
         }
     return answer
-
-
-def outbox_status(host: RaftHost) -> dict[str, Any]:
-    """How many messages, timers and dead letters this member stores, and the seconds since the oldest message
-    was sent."""
-    data = host.applier.machines.actors.data
-    oldest = min((min(values) for _, values in data.parts(OUTBOX, end_of(OUTBOX)) if values), default=None)
-    return {
-        "waiting": data.count(OUTBOX),
-        "age": 0.0 if oldest is None else max(0, host.health.now() - layout.time_of(oldest)) / 1000,
-        "timers": data.count(TIMERS),
-        "dead": data.count(DEAD),
-    }

@@ -2,22 +2,13 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Any, cast, get_origin
 
 from casty.base.arguments import checked_seconds, checked_text, shown_value
 from casty.network.tls import TLS
+from casty.replicated.actor import ReplicatedActor
+from casty.replicated.lease_actor import MILLIS_MAX, MILLIS_MIN
 from casty.runtime.registry import check_name
-
-DURATION_MIN = 0.1
-"""Seconds. A shorter lease would end while it is renewed."""
-
-
-def own_machine(to: str) -> str:
-    """The name of a state machine. Raises ValueError for one of Casty's own."""
-    if to != "" and checked_text("to", to).startswith("$"):
-        msg = f"names with $ belong to Casty; no state machine of yours is {to!r}"
-        raise ValueError(msg)
-    return to
 
 
 def own_name(what: str, name: str) -> str:
@@ -30,7 +21,7 @@ def own_name(what: str, name: str) -> str:
 
 
 def checked_duration(duration: float) -> float:
-    return checked_seconds("duration", duration, least=DURATION_MIN)
+    return checked_seconds("duration", duration, least=MILLIS_MIN / 1000, most=MILLIS_MAX / 1000)
 
 
 def checked_tls(tls: TLS | None) -> TLS | None:
@@ -47,3 +38,14 @@ def checked_keys(name: str, prefix: str) -> tuple[str, str]:
     if checked_text("prefix", prefix):
         check_name(f"{name}/{prefix}")
     return name, prefix
+
+
+def checked_replicated(name: str, actor: object) -> str:
+    """The arguments of `ref` for a replicated actor. Returns the name."""
+    kind: Any = get_origin(actor) or actor
+    if actor is not None and not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
+        hint = "a node reaches an ordinary actor with node=, or with lookup()"
+        raise TypeError(f"actor must be a class of replicated actors, not {shown_value(actor)}; {hint}")
+    if own_name("replicated actor", name).startswith("/"):
+        raise ValueError(f"the name of a replicated actor comes before its key, as in 'account/42': {name!r}")
+    return name

@@ -8,9 +8,9 @@ from typing import Any, Final
 from casty.base import platform
 from casty.base.threads import run_in_thread
 from casty.log.host import RaftHost
+from casty.log.leader_route import PAUSE_SECONDS
 from casty.raft.configuration import encode_configuration
 from casty.raft.types import Configuration, Snapshot
-from casty.replicated.session_client import PAUSE_SECONDS
 
 PART_BYTES: Final = 1 << 20
 """The most data in one answer."""
@@ -65,9 +65,9 @@ class Backups:
         raft = host.raft
         assert raft is not None, "it is ready"
         index = raft.commit_index
-        while applier.last_applied < index:  # a node without state machines is ready before that
-            if applier.lack is not None or loop.time() >= end:
-                why = f": {applier.lack}" if applier.lack is not None else ""
+        while applier.last_applied < index:  # a node without a callback is ready before that
+            if applier.missing is not None or loop.time() >= end:
+                why = f": {applier.missing}" if applier.missing is not None else ""
                 raise RuntimeError(f"it has applied {applier.last_applied:,} of {index:,} entries{why}")
             await asyncio.sleep(PAUSE_SECONDS)
         await asyncio.shield(applier.snapshotter.create())

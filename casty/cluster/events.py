@@ -109,8 +109,8 @@ class Events(MeshObserver):
         self._ready_with: str | None = None
         """The leader with which this node has become ready."""
         self._awaits_readiness = False
-        mesh.observers.append(self)
-        host.peers.leader_observers.append(self.changed)
+        mesh.subscribe(self)
+        host.peers.on_leader(self.changed)
         host.node.on_tick(self.changed)
 
     async def iterate(self) -> AsyncIterator[ClusterEvent]:

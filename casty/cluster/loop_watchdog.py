@@ -14,7 +14,7 @@ from casty.base import platform
 from casty.base.histogram import Histogram
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.log.applier import Applier
+from casty.log.callback_applier import CallbackApplier
 from casty.runtime.cell import Cell
 from casty.runtime.tracing import TracedActor
 
@@ -98,7 +98,7 @@ def culprit_in(frame: FrameType | None) -> Culprit:
         owner = frame.f_locals.get(code.co_varnames[0]) if code in _CALLERS else None
         if isinstance(owner, Cell):
             return Culprit(f"actor {owner.ref}", places[-1] if places else "between two messages")
-        if isinstance(owner, Applier):
+        if isinstance(owner, CallbackApplier):
             return Culprit("the apply callback", places[-1] if places else "between two commands")
         if code is not TracedActor.receive.__code__:
             places.append(f"{code.co_filename}:{frame.f_lineno}, {code.co_qualname}")
@@ -108,6 +108,6 @@ def culprit_in(frame: FrameType | None) -> Culprit:
 
 _CALLERS = frozenset(
     function.__code__
-    for function in (Cell._run, Cell._start, Cell._finish, Applier._apply_one)  # pyright: ignore[reportPrivateUsage] (only their code)
+    for function in (Cell._run, Cell._start, Cell._finish, CallbackApplier._apply_value)  # pyright: ignore[reportPrivateUsage] (only their code)
 )
 """The methods that call the code of actors and callbacks."""

@@ -5,7 +5,6 @@ The mixins have no state. They check their arguments, and call the `Parts` of th
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import typing
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping
@@ -14,10 +13,10 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, cast, get_origin, overload
 
-from casty.actor import Actor, ActorRef, Receiver, Request, Supervision, checked_strategy
+from casty.actor import Actor, ActorRef, Receiver, Supervision, checked_strategy
 from casty.base.arguments import (
     checked_callable,
-    checked_count,
+    checked_flag,
     checked_seconds,
     checked_text,
     checked_texts,
@@ -25,14 +24,14 @@ from casty.base.arguments import (
     shown_value,
 )
 from casty.cluster.admin import Member, members_of
-from casty.cluster.arguments import checked_duration, checked_keys, own_machine, own_name
+from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, own_name
 from casty.cluster.events import ClusterEvent
 from casty.cluster.parts import Parts
-from casty.log.machines import ApplyCallback, CreateSnapshot, RestoreSnapshot, StateMachine
+from casty.log.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
 from casty.network.address import Address
 from casty.network.options import checked_node_id
 from casty.raft.events import Role
-from casty.raft.types import Index, NodeId
+from casty.raft.types import NodeId
 from casty.replicated.actor import ReplicatedActor, ReplicatedRef
 from casty.replicated.leases import Lease
 from casty.runtime.message_types import message_hint
@@ -102,40 +101,6 @@ class MessagingMixin(ClusterSystem):
         self._parts.types.register(cls, name, encode=encode, decode=decode)
         self._parts.raft_host.peers.note_commands()
 
-    def register_actor(self, actor: type[Actor[Any]], name: str | None = None) -> None:
-        """Allows other nodes to spawn actors of this class here, with `spawn_on`. They can spawn no others.
-
-        `name` is the name of the class on the wire; give it on all nodes, or on none. You may call this at any
-        time. Raises TypeError for anything but an Actor class, and ValueError for a name that is taken.
-        """
-        self._parts.spawning.admit(actor, name)
-        self._parts.types.trust(get_origin(actor) or actor)
-        self._parts.types.admit(message_hint(actor), *_parameter_types(actor.__init__))
-
-    async def spawn_on[T](
-        self, node_id: str, actor: type[Actor[T]], /, *, name: str | None = None, **kwargs: Any
-    ) -> ActorRef[T]:
-        """Spawns `actor(**kwargs)` on that node, and returns a ref to it when it has started.
-
-        The arguments travel like a message. The node must have called `register_actor` with the class. If this
-        call is cancelled, the actor may be spawned all the same. Raises:
-
-        - UnknownTypeError if the node does not admit the class;
-        - ActorStartError and NameTakenError as `spawn` does;
-        - NodeUnreachableError if the node is not connected, and also if the connection was lost; then the text
-          says that the actor may have been spawned;
-        - SerializationError or MessageTooLargeError if an argument cannot be sent;
-        - TypeError or ValueError for a wrong argument, SystemStoppedError after the shutdown, and RuntimeError
-          before the start and outside the node's event loop.
-        """
-        checked_node_id(checked_text("node_id", node_id))
-        if name is not None:
-            check_name(name)
-        if "supervision" in kwargs:
-            msg = "spawn_on takes no `supervision`: a strategy does not travel; set it on the class"
-            raise TypeError(msg)
-        return await self._parts.spawning.spawn_on(NodeId(node_id), actor, name, kwargs)
-
     @overload  # type: ignore[override]  # checkers reject the narrower result for replicated actors
     async def lookup(self, name: str, actor: None = None, *, timeout: float | None = 2.0) -> ActorRef[Any]: ...
     @overload
@@ -176,19 +141,37 @@ class MessagingMixin(ClusterSystem):
         return self._parts.replica_client.ref(name)
 
     @overload
-    def ref(self, node_id: str, name: str, actor: None = None) -> ActorRef[Any]: ...
+    def ref(self, name: str, actor: None = None) -> ReplicatedRef[Any]: ...
     @overload
-    def ref[T](self, node_id: str, name: str, actor: type[Actor[T]]) -> ActorRef[T]: ...
-    def ref(self, node_id: str, name: str, actor: type[Actor[Any]] | None = None) -> ActorRef[Any]:
-        """A ref to the actor of that name on that node. It does not check whether the actor exists.
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
+    @overload
+    def ref(self, name: str, actor: None = None, *, node: str) -> ActorRef[Any]: ...
+    @overload
+    def ref[T](self, name: str, actor: Callable[..., Actor[T]], *, node: str) -> ActorRef[T]: ...
+    def ref(
+        self, name: str, actor: Callable[..., Receiver[Any]] | None = None, *, node: str | None = None
+    ) -> ActorRef[Any]:
+        """The ref of the replicated actor with that name, such as "account/42". With `node`, the ref of the
+        ordinary actor with that name on the node with this id.
 
-        `actor` is only for type checkers; `lookup` checks the class. You may call this at any time. Raises
-        TypeError and ValueError for an invalid node id or name.
+        It costs no lookup, and does not check whether the actor exists. You may call this at any time. `actor`
+        is its class, or `ReplicatedActor[M]` if you have only the messages: it types the ref.
+
+        The caller's fault: TypeError or ValueError for an invalid name or node id, and TypeError for the class
+        of an ordinary actor without `node`, or for another class than that of `replicate`.
         """
-        checked_node_id(checked_text("node_id", node_id))
-        if not checked_text("name", name).startswith("@"):
-            check_name(name)
-        return self._parts.remote.ref(NodeId(node_id), name)
+        if node is not None:
+            if not checked_text("name", name).startswith("@"):
+                check_name(name)
+            return self._parts.remote.ref(checked_node_id(checked_text("node", node)), name)
+        checked_replicated(name, actor)
+        kind: Any = get_origin(actor) or actor
+        if (
+            kind not in (None, ReplicatedActor)
+            and (declared := self._parts.replicas.class_at(name)) is not None
+        ):
+            check_class(name, kind, declared)
+        return self._parts.replica_client.ref(name)
 
 
 class ElectionMixin(ClusterSystem):
@@ -336,36 +319,22 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
         self._parts.raft_host.peers.note_commands()
 
-    def replicate(
-        self, name: str, machine: StateMachine[Any, Any] | type[ReplicatedActor[Any]], **kwargs: Any
-    ) -> None:
-        """Adds a state machine to this member. Every member adds one with the same name and the same code.
+    def replicate(self, name: str, actor: type[ReplicatedActor[Any]], /, **kwargs: Any) -> None:
+        """Declares replicated actors of this class. Every member does so, before its start.
 
-        `execute(command, to=name)` sends it commands. It gets the whole history, as the apply callback does,
-        and the log waits on a member that lacks it; so add all state machines before the start. The types in
-        the annotations of its `apply` are allowed in commands. One log and one snapshot hold all of them.
+        `ref("name/key")` then reaches the one with that key, and its first message creates it with these
+        arguments. Only the leader runs them, so members may have different versions of the class (ACTOR-62).
 
-        With a class of replicated actors, it declares them: `lookup("name/key")` finds the one with that key,
-        and its first message creates it with these arguments. Only the leader runs them, so members may have
-        different versions of the class (ACTOR-62).
-
-        Raises ValueError for a name that is invalid or taken, TypeError for anything else and for a class that
-        cannot work, and otherwise the errors of `set_apply_callback`.
+        Raises ValueError for a name that is invalid or taken, TypeError for anything else than such a class and
+        for one that cannot work, and otherwise the errors of `set_apply_callback`.
         """
         self._parts.node.require_not_over("replicate()")
-        own_name("state machine", name)
-        kind: Any = get_origin(machine) or machine
-        if isinstance(kind, type) and issubclass(kind, ReplicatedActor):
-            self._parts.types.admit_commands(cast("object", kind), message_hint(machine))
-            self._parts.replicas.add(name, cast("type[ReplicatedActor[Any]]", machine), kwargs)
-        elif isinstance(machine, StateMachine) and not kwargs:
-            self._parts.raft_host.applier.add(name, machine)
-            self._parts.types.admit_commands(machine.apply, *_parameter_types(machine.apply))
-        else:
-            what = f"{shown_value(machine)}{' with arguments' if kwargs else ''}"
-            msg = f"machine must be a StateMachine, not {what}, or a class of replicated actors"
-            raise TypeError(msg)
-        self._parts.raft_host.peers.note_commands()
+        own_name("class of replicated actors", name)
+        kind: Any = get_origin(actor) or actor
+        if not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
+            raise TypeError(f"actor must be a class of replicated actors, not {shown_value(actor)}")
+        self._parts.types.admit_commands(cast("object", kind), message_hint(actor))
+        self._parts.replicas.add(name, actor, kwargs)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
         """Yields the keys of the replicated actors with this name that begin with `prefix`, in order.
@@ -377,91 +346,25 @@ class LogReplicationMixin(ClusterSystem):
         return self._parts.replica_client.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
 
     def retire(self, name: str) -> None:
-        """Removes a state machine that earlier versions of your program had. Call it instead of `replicate`.
+        """Deletes the replicated actors that earlier versions of your program had under this name.
 
-        The cluster accepts no more commands for it. This member drops its state and its commands in the log, so
-        a later `replicate` does not bring them back. When every member has taken a snapshot with this call, a
-        later version may leave it out. Replicated actors with this name are deleted when no member has their
-        class. Raises ValueError for a name that is invalid or that `replicate` got, and otherwise the errors of
-        `set_apply_callback`.
+        Call it instead of `replicate`. The actors are deleted when no member has their class. Raises ValueError
+        for a name that is invalid or that `replicate` got, and otherwise the errors of `set_apply_callback`.
         """
         self._parts.node.require_not_over("retire()")
-        self._parts.raft_host.applier.retire(own_name("state machine", name))
-
-    @overload
-    async def execute[R](self, command: Request[R], *, to: str = "", timeout: float = 5.0) -> R: ...
-    # If the caller expects another type than R, mypy tries the next overload; this one keeps it from `Any`.
-    @overload
-    async def execute(self, command: Request[Any], *, to: str = "", timeout: float = 5.0) -> object: ...
-    @overload
-    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any: ...
-    async def execute(self, command: object, *, to: str = "", timeout: float = 5.0) -> Any:
-        """Executes a command on the replicated state, exactly once, and returns what the state machine
-        returned.
-
-        You may call this on any node. It finds the leader, follows it when it changes, and repeats the command
-        until it has the result, for `timeout` seconds. `to` is the name of a state machine (see `replicate`);
-        the empty name means the apply callback. On a member the command is also applied here when the call
-        returns, so this node sees its effect. Commands of one node take effect in call order. If you cancel the
-        call, the command may take effect all the same.
-
-        If the command derives from `Request[R]`, type checkers know that the result is an R. Raises:
-
-        - ApplyError: the command is committed, but the state machine raised;
-        - ResultLostError: the command has taken effect, but its result cannot be returned;
-        - CommitUncertainError: the command may have taken effect, or may do so until this node executes a later
-          one;
-        - NotExecutedError: no leader took it in time, or a member lacks the state machine. It has no effect,
-          now or later;
-        - DiskFullError, a NotExecutedError: the disks of the cluster are full;
-        - OverloadedError: the leader had too much to do for nine tenths of `timeout`. It has no effect;
-        - SerializationError, MessageTooLargeError, ReentrancyError: as `append_command`, it has no effect;
-        - the common errors (see `DistributedActorSystem`).
-        """
-        return await self._parts.log_client.execute(
-            command, own_machine(to), checked_seconds("timeout", timeout)
-        )
-
-    async def execute_many(
-        self, commands: Iterable[object], *, to: str = "", timeout: float = 5.0
-    ) -> list[Any]:
-        """Executes commands together and in this order, within one `timeout`. Returns their results in order.
-
-        This is much faster than `execute`, but no transaction: commands of other calls may come between them.
-        If some fail, the others are still executed, and the first error is raised. An error that means "no
-        effect" says that none has one; if some may have, it becomes CommitUncertainError.
-        """
-        seconds = checked_seconds("timeout", timeout)
-        return await self._parts.log_client.execute_many(commands, own_machine(to), seconds)
+        self._parts.replicas.retire(own_name("class of replicated actors", name))
 
     async def read_barrier(self, *, timeout: float = 5.0) -> None:
         """Waits until this member has applied everything that was committed before this call.
 
-        A read of the local state after it is linearizable: it never misses a command whose `execute` or
+        A read of the local state after it is linearizable: it never misses a command whose
         `append_command` had returned, on whatever node. This costs one round trip, but no entry in the log.
         Calls that overlap share it.
 
         Raises NotExecutedError if no leader has answered within `timeout` seconds, ReentrancyError in a
-        callback of a state machine, and otherwise the errors of `wait_ready`.
+        callback, and otherwise the errors of `wait_ready`.
         """
         await self._parts.barriers.wait(checked_seconds("timeout", timeout))
-
-    async def wait_applied(self, index: int, *, timeout: float | None = None) -> None:
-        """Waits until this member has applied the log up to `index`.
-
-        With `last_applied` of another node, this node then has seen all that the other had. Raises TimeoutError
-        after `timeout` seconds (None means no limit), and otherwise the errors of `create_snapshot`.
-        """
-        host = self._parts.raft_host
-        wanted = Index(checked_count("index", index, least=0))
-        await host.require_member("wait_applied()")
-        try:
-            async with asyncio.timeout(checked_timeout(timeout)):
-                await host.wait_applied(wanted)
-        except TimeoutError:
-            applied = self.last_applied
-            msg = f"after {timeout or 0.0:g} s the log is applied up to {applied}, not {wanted}"
-            raise TimeoutError(msg) from None
 
     async def append_command(self, command: object, *, timeout: float | None = 5.0) -> bool:
         """Appends a command to the replicated log. Waits until it is committed and applied here.
@@ -477,12 +380,13 @@ class LogReplicationMixin(ClusterSystem):
         After any other error the command was certainly not appended:
 
         - OverloadedError if too many commands wait to be committed or applied, and DiskFullError;
+        - NotExecutedError if some member has replicated actors, but no apply callback;
         - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
           fit a frame;
         - ReentrancyError in a callback of the state machine, because the call would wait for that callback;
         - the common errors (see `DistributedActorSystem`).
         """
-        return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout)) is not None
+        return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None
@@ -492,17 +396,16 @@ class LogReplicationMixin(ClusterSystem):
         The block begins when this node gets the lease, and its end gives the lease back. Meanwhile the lease is
         renewed. If that fails for three quarters of `duration` seconds, for example because the majority cannot
         be reached, the block is cancelled. It then has the last quarter to clean up, and raises LeaseLostError.
-        If a holder dies, another node gets the lease at most 1.25 times `duration` later, and the time of one
-        command.
+        If a holder dies, another node gets the lease at most 1.25 times `duration` later, and the time of two
+        commits. The duration is from 0.1 to 3,600 seconds.
 
         Code that blocks the event loop cannot be cancelled. It checks `lease.is_held`, or passes `lease.token`
         on to what it changes. The block raises:
 
         - TimeoutError if this node does not get the lease within `timeout` seconds; None means no limit;
         - LeaseLostError, as above;
-        - OverloadedError and CommitUncertainError, as `execute`;
-        - RuntimeError on a node without the log (`member=False`), and the common errors (see
-          `DistributedActorSystem`).
+        - NotExecutedError if the cluster grants no lease now, and CommitUncertainError if the outcome is lost;
+        - the common errors (see `DistributedActorSystem`).
 
         Raises TypeError or ValueError for an invalid argument.
         """
@@ -543,18 +446,27 @@ class LogReplicationMixin(ClusterSystem):
 class SnapshotMixin(ClusterSystem):
     """Snapshots of the state machine, which replace old log entries."""
 
-    def set_snapshot_callbacks(self, create: CreateSnapshot, restore: RestoreSnapshot) -> None:
+    def set_snapshot_callbacks(
+        self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
+    ) -> None:
         """Sets the functions that save the state machine as bytes and load it again. Each may be async.
 
         `create` is called between two commands and returns the bytes. If that takes long, it should copy the
         state and return a function that makes the bytes of the copy: this function runs in another thread,
-        while commands continue. It may also return an iterator of bytes, as `DiskStateMachine.snapshot` does.
+        while commands continue.
+
+        For a state that is larger than the memory, `create` returns an iterator of bytes. Its first chunk is
+        taken before the next command, the others in another thread. So open a view that later commands do not
+        change, such as a read transaction, before the first chunk. With `chunks=True`, `restore` gets an
+        iterator of bytes, too. It then runs in another thread, and is not async.
 
         If `restore` raises, Raft ends on this node, because there is no valid state to apply commands to. Both
         are set once, and raise the same errors as `set_apply_callback`.
         """
         self._parts.node.require_not_over("set_snapshot_callbacks()")
-        self._parts.raft_host.applier.set_snapshot_callbacks(create, restore)
+        self._parts.raft_host.applier.set_snapshot_callbacks(
+            create, restore, chunks=checked_flag("chunks", chunks)
+        )
 
     async def create_snapshot(self) -> bool:
         """Saves the state of the state machine between two commands, and drops the log entries before it.

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any
 
 from casty.actor import Actor, ActorRef
-from casty.base import _protocol as p
 from casty.base import platform
 from casty.base.histogram import Histogram
 from casty.cluster.admin import ACTOR, LeaderCalls, Operations
@@ -25,11 +24,10 @@ from casty.errors import (
     SystemStoppedError,
 )
 from casty.log.host import RaftHost
-from casty.log.leader_route import NodeLeader
+from casty.log.leader_route import NodeRoute
 from casty.log.log_service import ACTOR as LOG_ACTOR
 from casty.log.log_service import LogService
 from casty.log.read_barriers import ReadBarriers
-from casty.log.requests import REPLICAS
 from casty.network.address import Address
 from casty.network.mesh import Mesh
 from casty.network.node import Node
@@ -43,23 +41,21 @@ from casty.network.tls import TLS
 from casty.raft.types import NodeId
 from casty.remote.groups import RemoteGroups
 from casty.remote.messaging import RemoteMessaging
-from casty.remote.relay import Relay
 from casty.remote.service import ActorService
-from casty.remote.spawning import Spawning
 from casty.remote.watches import ACTOR as ACTORS_ACTOR
 from casty.replicated.actor import ReplicatedRef
-from casty.replicated.batches import RequestHandler, RequestSender
 from casty.replicated.executor import Executor, StateTypes
-from casty.replicated.leases import NodeLeases
-from casty.replicated.log_client import NodeLogClient
-from casty.replicated.reads import Reads
+from casty.replicated.leases import LeaseClient
 from casty.replicated.refs import Proxy, ReplicaClient
 from casty.replicated.replicas import Replicas
+from casty.replicated.requests import ACTOR as REPLICAS_ACTOR
 from casty.replicated.service import ReplicaService
+from casty.replicated.store import Store
 from casty.replicated.transaction import OutboxRef, current
 from casty.runtime.registry import Registry
 from casty.values.types import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import CALLBACK, STORE, Schema
 from casty.wire.messages import MessageCodec
 
 LEAVE_SECONDS = 1.0
@@ -84,29 +80,18 @@ class Parts:
         self.mesh = Mesh(node, tls)
         self.remote = RemoteMessaging(node, self.mesh)
         self.remote_groups = RemoteGroups(self.remote)
-        self.spawning = Spawning(node, self.remote)
-        self.raft_host = RaftHost(node, self.mesh, commands, types)
-        checked = commands
-        if not options.member:  # it does not know which types all members admit
-            checked = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, marks_defaults=True)
-        self.leader = NodeLeader(node, self.remote, self.raft_host.peers)
+        store = Store()
+        self.raft_host = host = RaftHost(node, self.mesh, store, commands, self._describe)
+        self.leader = NodeRoute(node, self.remote, host.peers)
+        self.barriers = ReadBarriers(node, host, self.leader)
         states = ValueCodec(StateTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        executor, host = Executor(states, messages, values, registry.tracing), self.raft_host
-        self.replicas = replicas = Replicas(node, host, self.remote, executor)
-        sender = RequestSender(node.wire)
-        submit, leader = replicas.runner.submit, self.leader
-        self.log_client = log = NodeLogClient(node, leader, host, submit, sender, checked, values)
-        self.barriers = ReadBarriers(node, host, leader)
-        self.reads = Reads(node, host, self.remote, leader, log, self.barriers, executor, replicas.versions)
-        handler = RequestHandler(node, host, submit, self.reads.submit)
-        self.mesh.handlers[p.REQUESTS], self.mesh.handlers[p.RESPONSES] = handler.take, sender.take
-        self.mesh.observers += sender, handler
-        self.replica_client = ReplicaClient(node, log, self.reads, messages)
-        registry.elsewhere = Proxy(node, self.replica_client, replicas.class_at).take
-        self._relay = Relay(node, self.remote, executor.in_context)
-        self.leases = NodeLeases(node, host, leader, log)
-        self.singletons = Singletons(node, self.remote, self.leases)
+        executor = Executor(node, states, messages, values)
+        self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
+        self.replica_client = ReplicaClient(node, self.replicas.route, messages)
+        registry.set_fallback(Proxy(node, self.replica_client, self.replicas.class_at).take)
+        self.leases = LeaseClient(node, self.replica_client, lambda: options.member and not host.peers.gets_log)
+        self.singletons = Singletons(node, self.remote, self.leases, self.replicas.leases)
         self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)
         self.cluster_events = Events(self.mesh, self.raft_host)
         self.probe = Probe(self.raft_host)
@@ -119,6 +104,12 @@ class Parts:
         return (
             {node_id: at for node_id, at in self.mesh.address_book.known() if node_id in here} if here else {}
         )
+
+    def _describe(self) -> Schema:
+        """The commands that this node can read."""
+        types = self.types.common_types()
+        machines = [STORE] if self.raft_host.applier.callbacks.apply is None else [CALLBACK, STORE]
+        return Schema.of(machines, types, self.replicas.executor.describe(types))
 
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
         if self._has_roles and not is_open(address):
@@ -134,7 +125,6 @@ class Parts:
         Raises OSError, UnusableStorageError and StorageError.
         """
         node, options = self.node, self.node.options
-        self.log_client.session.start(node.loop)
         bound = await self.mesh.listen(options.listen)
         require_open()
         await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
@@ -143,16 +133,11 @@ class Parts:
         self.replicas.executor.adopt_context()
         self.raft_host.start()
         node.tick()
-        await self._spawn(
-            ACTORS_ACTOR, ActorService, node.registry, self.spawning, self.replicas.deliver, self._relay
-        )
+        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.replicas.deliver)
         if options.member:
-            runner = self.replicas.runner
-            await self._spawn(ACTOR, Operations, self.raft_host, self.remote, self.leader_calls)
-            await self._spawn(LOG_ACTOR, LogService, self.raft_host, runner.submit, self.leases.watch)
-            await self._spawn(
-                REPLICAS, ReplicaService, self.raft_host, self.reads, runner, self.replicas.deliveries
-            )
+            await self._spawn(ACTOR, Operations, self.raft_host, self.replicas, self.remote, self.leader_calls)
+            await self._spawn(LOG_ACTOR, LogService, self.raft_host)
+            await self._spawn(REPLICAS_ACTOR, ReplicaService, self.raft_host, self.replicas)
         self.singletons.start()
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(
@@ -166,6 +151,8 @@ class Parts:
     def end_raft(self, error: StorageError) -> None:
         """Ends Raft after a failure: all open calls get the error."""
         self.leases.end(error)
+        self.leader.end(error)
+        self.replica_client.session.end(error)
         self.replicas.end(NotExecutedError(f"Raft has ended on this node: {error}"))
         text = f"the command may still be committed; Raft has ended on this node: {error}"
         self.raft_host.end(error, CommitUncertainError(text))
@@ -189,10 +176,11 @@ class Parts:
         if self._watchdog is not None:
             self._watchdog.end()
         self.leader.end(SystemStoppedError("this node has shut down"))
-        self.log_client.session.end(SystemStoppedError("this node has shut down"))
+        self.replica_client.session.end(SystemStoppedError("this node has shut down"))
         self.replicas.end(NotExecutedError("this node has shut down"))
         self.cluster_events.end()
-        self.remote.end(SystemStoppedError("this node has shut down; the message may have been handled"))
+        text = "this node has shut down; the message may have been handled"
+        self.remote.end(SystemStoppedError(text).with_effect("maybe"))
         self.raft_host.end(
             SystemStoppedError("this node has shut down"),
             CommitUncertainError("this node has shut down; the command may still be committed"),

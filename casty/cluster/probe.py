@@ -67,7 +67,7 @@ class Probe:
             return f"it is impaired: {host.health.impairment}"
         if not self._commits:
             return "it has not caught up with a leader since its start"
-        applied = host.applier.last_applied if host.applier.machines.is_active else raft.commit_index
+        applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
         if applied < self._commits[0]:
             return f"it catches up: {raft.leader_commit - applied:,} entries are not applied yet"
         return ""

@@ -30,7 +30,8 @@ from casty.errors import (
 from casty.network.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated.leases import Lease, NodeLeases
+from casty.replicated.lease_expiry import HeldLeases
+from casty.replicated.leases import Lease, LeaseClient
 from casty.runtime.cell import Cell
 
 logger = logger_of(__name__)
@@ -89,10 +90,11 @@ class SingletonRef[M](ActorRef[M]):
 class Singletons:
     """The singletons that this node may run, and the way to those that others run."""
 
-    def __init__(self, node: Node, remote: RemoteMessaging, leases: NodeLeases) -> None:
+    def __init__(self, node: Node, remote: RemoteMessaging, leases: LeaseClient, held: HeldLeases) -> None:
         self._node = node
         self._remote = remote
         self._leases = leases
+        self._held = held
         self._names: set[str] = set()
         self._early: list[Callable[[], Coroutine[Any, Any, None]]] | None = []
         """What runs the singletons that were added before the start; None after it."""
@@ -112,8 +114,11 @@ class Singletons:
     ) -> ActorRef[Any]:
         """Lets this node run the actor when it gets the lease. Raises NameTakenError for a second call, or if
         another actor has the name."""
-        if self._early is None or not self._node.options.member:
-            await self._leases.require_log("singleton()")
+        if not self._node.options.member:
+            raise RuntimeError(
+                "singleton() needs a node that has the log. Start this one without member=False; with "
+                "join_only=True and change_members(learners=[...]) it gets the log, but does not vote"
+            )
         self._node.require_not_over("singleton()")
         if name in self._names:
             raise NameTakenError(f"singleton({name!r}, ...) was called on this node before")
@@ -210,18 +215,18 @@ class Singletons:
 
     def node_of(self, name: str) -> str | None:
         """The node that has the lease; this node if there is none."""
-        grant = self._leases.table.grants.get(_lease_of(name))
+        grant = self._held.grants.get(_lease_of(name))
         return self._node.known_as if grant is None else grant.holder
 
     def token_of(self, name: str) -> int | None:
         """The token of the lease, which is another one for each actor; None if no node has the lease."""
-        grant = self._leases.table.grants.get(_lease_of(name))
+        grant = self._held.grants.get(_lease_of(name))
         return None if grant is None else grant.token
 
     def target(self, name: str) -> ActorRef[Any] | None:
         """The ref of the actor on its present node; None if this node cannot reach one."""
         self._node.registry.check_loop()
-        grant = self._leases.table.grants.get(_lease_of(name))
+        grant = self._held.grants.get(_lease_of(name))
         if grant is None:
             return None
         holder = NodeId(grant.holder)
@@ -252,7 +257,7 @@ class Singletons:
             except StorageError as error:
                 raise ActorStoppedError(f"singleton {name} cannot be found any more: {error}") from None
             left = None if deadline is None else max(0.0, deadline - loop.time())
-            change, target = self._leases.next_change(_lease_of(name)), self.target(name)
+            change, target = self._held.next_change(_lease_of(name)), self.target(name)
             if target is not None:
                 try:
                     return await target.ask(message, timeout=left)

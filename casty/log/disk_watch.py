@@ -5,7 +5,8 @@ space beyond the reserve. A fast writer could use it up between two measurements
 entries that it proposes or receives. A disk is full when that count reaches the limit of that disk.
 
 What must never happen: the log takes the space of the snapshot that would replace it. So the leader refuses
-commands while no majority has room. A single full member hands over if it leads. It takes no entries while it
+commands while no majority has room. Only commands that add no state may use a share of the margin, which is a
+part of the reserve. A single full member hands over if it leads. It takes no entries while it
 saves a snapshot, and none that do not fit: the write that frees its log would wait behind them.
 """
 
@@ -77,19 +78,20 @@ class DiskWatch(MeshObserver):
         """`_spent` at the last two ticks. A measurement may lack the entries since the first of them."""
         self._limits: dict[ServerId, float] = {}
         """The value of `_spent` at which each disk is full."""
+        self._margins: dict[ServerId, int] = {}
         self._least = inf
         """The lowest limit."""
         self._slowest = deque([0.0], maxlen=SLOW_TICKS)
         self._is_measuring = False
         self._compacted_at = -inf
-        health.room = lambda: None if self.space is None else int(max(0, self._room(node.server)))
-        mesh.observers.append(self)
+        mesh.subscribe(self)
         node.on_tick(self._tick)
 
     # -------------------------------------------------------------------------------------------- measuring
 
     def _tick(self) -> None:
         storage, writer = self._log_storage.storage, self._log_storage.writer
+        self._report()
         self._marks.append(self._spent)
         if writer is None or not isinstance(storage, FileStorage):
             return
@@ -101,6 +103,12 @@ class DiskWatch(MeshObserver):
         if not self._is_measuring:
             self._node.create_task(self._measure(storage, self._marks[0]), eager=True)
 
+    def _report(self) -> None:
+        if self.space is None:
+            self._health.report(None, None)
+        else:
+            self._health.report(int(self._room(self._node.server)), self.space.margin)
+
     async def _measure(self, storage: FileStorage, mark: int) -> None:
         """A real disk may hang, so it is asked in a thread. If it fails, the next write reports that."""
         self._is_measuring, space = True, None
@@ -108,23 +116,28 @@ class DiskWatch(MeshObserver):
             space = storage.space() if platform.current().disk else await run_in_thread(storage.space)
         self._is_measuring = False
         self.space = space = space if space is not None and space.total else None  # some tell no size
-        self._set_limit(self._node.server, inf if space is None else mark + space.room)
-        if space is not None:
+        if space is None:
+            self._set_limit(self._node.server, inf, 0)
+        else:
+            self._set_limit(self._node.server, mark + space.room, space.margin)
             self._warn(space)
             self._compact()
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         if message.clock is not None and connection.server in self._health.voters:
             assert connection.server is not None, "it is a voter"
-            self._set_limit(connection.server, inf if message.room is None else self._marks[0] + message.room)
+            room = inf if message.room is None else message.room - (message.shortfall or 0)
+            self._set_limit(connection.server, self._marks[0] + room, message.margin or 0)
 
-    def _set_limit(self, server: ServerId, limit: float) -> None:
-        kept = (*self._health.voters, self._node.server)
-        self._limits = {each: old for each, old in self._limits.items() if each in kept} | {server: limit}
+    def _set_limit(self, server: ServerId, limit: float, margin: int) -> None:
+        for gone in self._limits.keys() - {*self._health.voters, self._node.server}:
+            del self._limits[gone], self._margins[gone]
+        self._limits[server] = limit
+        self._margins[server] = margin
         self._least = min(self._limits.values())
 
-    def _room(self, server: ServerId) -> float:
-        return self._limits.get(server, inf) - self._spent
+    def _room(self, server: ServerId, margin_share: float = 0.0) -> float:
+        return self._limits.get(server, inf) - self._spent + margin_share * self._margins.get(server, 0)
 
     def _warn(self, space: Space) -> None:
         if space.room < space.warning:
@@ -157,7 +170,7 @@ class DiskWatch(MeshObserver):
                 self._compacted_at = -inf
                 snapshotter.request_if_possible()
             return
-        is_long = snapshotter.unsaved_bytes >= max(space.margin // 4, self._room(self._node.server))
+        is_long = snapshotter.unsaved_bytes >= max(space.margin // 8, self._room(self._node.server))
         if space.free > space.snapshot and (is_long or now >= self._compacted_at + SNAPSHOT_SECONDS):
             self._compacted_at = now
             snapshotter.request_if_possible()
@@ -187,11 +200,11 @@ class DiskWatch(MeshObserver):
         """Counts an entry of `size` bytes that this node proposes."""
         self._spent += COST * (size + ENTRY_BYTES)
 
-    def _full_voters(self, cost: int) -> list[str]:
+    def _full_voters(self, cost: int, margin_share: float = 0.0) -> list[str]:
         """The voters without that much room, if the other connected ones are no majority."""
         voters, me = self._health.voters, self._node.server
         here = [voter for voter in voters if voter == me or self._mesh.routes.of(voter.node_id)]
-        full: list[str] = [voter.node_id for voter in here if self._room(voter) < cost]
+        full: list[str] = [voter.node_id for voter in here if self._room(voter, margin_share) < cost]
         return full if len(here) - len(full) < majority(len(voters)) else []
 
     @property
@@ -199,17 +212,28 @@ class DiskWatch(MeshObserver):
         """Why a leader must refuse even the smallest command; empty if it need not."""
         return _reason(self._full_voters(COST * ENTRY_BYTES))
 
-    def refusal(self, size: int = 0) -> NotExecutedError | None:
-        """Why this leader must not append a user's command of `size` bytes; None if it may.
+    def has_room(self, size: int) -> bool:
+        """Whether all disks have room for `size` more bytes of entries. This is cheap."""
+        return self._spent + COST * (size + ENTRY_BYTES) <= self._least
+
+    def fits(self, size: int) -> bool:
+        """Whether this disk can physically take `size` more bytes, and keeps half of its margin free."""
+        space = self.space
+        cost = COST * (size + ENTRY_BYTES)
+        return space is None or self._room(self._node.server) + space.reserve - cost > space.margin // 2
+
+    def refusal(self, size: int, margin_share: float = 0.0) -> NotExecutedError | None:
+        """Why this leader must not append `size` bytes, which may use that share of the margins; None if it
+        may.
 
         If only its own disk is full, it hands over or waits for its compaction. The error is no DiskFullError.
         """
-        cost = COST * (size + ENTRY_BYTES)
-        if self._spent + cost <= self._least:
+        if self.has_room(size):
             return None
-        if reason := _reason(self._full_voters(cost)):
+        cost = COST * (size + ENTRY_BYTES)
+        if reason := _reason(self._full_voters(cost, margin_share)):
             return DiskFullError(reason)
-        if (space := self.space) is None or cost <= self._room(self._node.server):
+        if (space := self.space) is None or cost <= self._room(self._node.server, margin_share):
             return None
         if cost <= space.room or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
             cost = max(cost, space.room + COST * space.log)  # an equal disk would soon hand back
@@ -219,7 +243,7 @@ class DiskWatch(MeshObserver):
 
     def admit(self, size: int) -> None:
         """Raises the error of `refusal`, and counts it."""
-        if self._spent + COST * (size + ENTRY_BYTES) > self._least and (error := self.refusal(size)):
+        if (error := self.refusal(size)) is not None:
             self._node.refused["disk_full"] += isinstance(error, DiskFullError)
             raise error
 

@@ -2,8 +2,8 @@
 
 How it works. Every event (a message, a finished write, a command) goes to `RaftLoop.post`. Once in each loop
 iteration, `RaftLoop` steps the core through all of them and gives the resulting `Ready` to `_perform`. This
-sends writes to the disk's thread (`LogStorage`), messages to `RaftPeers`, and committed entries to the task of
-the state machine (`Applier`). It waits for none of them; their results come back as events.
+sends writes to the disk's thread (`LogStorage`), messages to `RaftPeers`, and committed entries to the store
+and the apply callback (`Applier`). It waits for none of them; their results come back as events.
 
 What must never happen:
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -33,7 +33,8 @@ from casty.errors import (
     NotExecutedError,
     UnusableStorageError,
 )
-from casty.log.applier import Applier
+from casty.log.applier import Applier, BatchStore
+from casty.log.callback_applier import Sources
 from casty.log.compatibility import Compatibility
 from casty.log.disk_watch import DiskWatch
 from casty.log.health import Health
@@ -46,8 +47,9 @@ from casty.log.peers import RaftPeers
 from casty.log.proposals import Proposals
 from casty.log.readiness import Readiness
 from casty.log.skips import Skips
+from casty.log.snapshot_data import SnapshotData
 from casty.log.snapshot_files import SnapshotFiles, SnapshotLoader
-from casty.log.snapshotter import NO_CALLBACKS
+from casty.log.snapshotter import SnapshotSchedule
 from casty.network.connection import Connection
 from casty.network.endpoint import Identity
 from casty.network.mesh import Mesh
@@ -68,8 +70,8 @@ from casty.raft.events import (
 from casty.raft.messages import AppendEntriesRequest
 from casty.raft.node import Raft
 from casty.raft.types import Index, NodeId, PeerRevision, Write
-from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import Schema
 
 logger = logger_of(__name__)
 
@@ -87,43 +89,39 @@ _RAFT_FRAMES = (
 
 
 class RaftHost:
-    """Owns the core, the store of the log, the state machines, and the calls that wait for them."""
+    """Owns the core, the storage of the log, the applier, and the calls that wait for them."""
 
-    def __init__(self, node: Node, mesh: Mesh, commands: ValueCodec, types: TypeRegistry) -> None:
-        """`commands` encodes the appended commands, with types that every member can read."""
+    def __init__(
+        self, node: Node, mesh: Mesh, store: BatchStore, commands: ValueCodec, describe: Callable[[], Schema]
+    ) -> None:
+        """`commands` encodes users' values, with types that every member can read. `describe` returns what this
+        node can read."""
         options = node.options
         self.node = node
         self.mesh = mesh
         self.loop = loop = RaftLoop(self._perform, partial(node.failure.crash, "Raft"))
         self.log_storage = LogStorage(node, loop, self._on_persisted)
         self.snapshots = SnapshotFiles(node, loop, self.log_storage)
-        self.applier = applier = Applier(
-            commands.decode,
-            node.wire.values.encode,
-            self.log_storage.entries,
-            self.snapshots.save,
-            self.snapshots.read,
-            node.failure.happen,
-            snapshot_every=options.snapshot_every,
-            skips=Skips(options.skip_entries),
-            random=random_from(options.random_seed, str(options.listen), "snapshots"),
-        )
-        self.compatibility = Compatibility(types, applier.machines)
+        skips = Skips(options.skip_entries)
+        sources = Sources(self.log_storage.entries, self.snapshots.read, commands.decode, skips)
+        random = random_from(options.random_seed, str(options.listen), "snapshots")
+        schedule = SnapshotSchedule(options.snapshot_every, random)
+        self.applier = applier = Applier(store, sources, schedule, self._save_snapshot, node.failure.happen)
+        self.compatibility = Compatibility(describe)
         self.peers = RaftPeers(node, mesh, loop, self.log_storage, self.compatibility)
-        self.health = Health(node, mesh, loop, self.log_storage, applier, self.compatibility)
+        self.health = Health(node, mesh, loop, applier, self.compatibility)
         self.disks = DiskWatch(node, mesh, self.log_storage, applier.snapshotter, self.health)
-        self.snapshots.is_space_low = lambda: self.disks.is_low
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
         self.notices = Counter[type]()
         """How many notices of each type the core has reported."""
-        self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter, self.health)
+        self._snapshot_loader = SnapshotLoader(node, loop, self.snapshots, applier.snapshotter)
         self._requests: OrderedSet[asyncio.Future[Any]] = OrderedSet()
         """The calls of `request` and `read_index` that wait for their outcome."""
         self._known_peers: tuple[PeerRevision, ...] = ()
         """Those that the store remembers, for `start`."""
         self._log = LimitedLogger(logger, node.log_limiter)
-        mesh.handlers |= dict.fromkeys(_RAFT_FRAMES, self._on_message)
+        mesh.handle(dict.fromkeys(_RAFT_FRAMES, self._on_message))
 
     @property
     def raft(self) -> Raft | None:
@@ -160,23 +158,23 @@ class RaftHost:
         except ValueError as error:  # a configuration in its log
             raise UnusableStorageError(f"{options.directory}: {error}") from error
         self.log_storage.start(self._snapshot_loader.report)
-        self.health.recall()
 
     def start(self) -> None:
-        """Starts the mesh, the state machines and the core."""
+        """Starts the mesh, the applier and the core."""
         self.compatibility.follow(self.peers.configuration)
         self.peers.start(self._known_peers)
-        self.node.create_task(self._run_applier())
+        self.node.create_task(self._run_applier(self.applier.run_store))
+        self.node.create_task(self._run_applier(self.applier.run_callbacks))
         if self.raft is not None:
             self.loop.run()
 
-    async def _run_applier(self) -> None:
+    async def _run_applier(self, run: Callable[[], Awaitable[None]]) -> None:
         try:
-            await self.applier.run()
+            await run()
         except BaseException as error:  # without this, commands would silently no longer be applied
             if is_cancelled(error) or isinstance(error, GeneratorExit):
                 raise
-            self.node.failure.crash("the state machine's task", error)
+            self.node.failure.crash("the applier", error)
 
     def end(self, error: CastyError, outcome: CastyError) -> None:
         """Ends Raft on this node. Open appends fail with `outcome`, all other open calls with `error`."""
@@ -244,6 +242,9 @@ class RaftHost:
             write = write._replace(kept=(*write.kept, *self.applier.unrestored, *backups))
         self.log_storage.write(self.peers.with_revisions(write))
 
+    async def _save_snapshot(self, index: Index, data: SnapshotData) -> bool:
+        return await self.snapshots.save(index, data, lambda: self.disks.is_low)
+
     def _on_persisted(self, token: int) -> None:
         if self.snapshots.writes:
             self.snapshots.write_ended(token)
@@ -252,9 +253,9 @@ class RaftHost:
     # --------------------------------------------------------------------------------------------- requests
 
     async def require_member(self, call: str) -> None:
-        """Checks that a call may wait for the state machines.
+        """Checks that a call may wait for the apply callback.
 
-        Raises what `Node.require_running` raises, ReentrancyError in a callback of a state machine, and
+        Raises what `Node.require_running` raises, ReentrancyError in a callback, and
         RuntimeError on a node that takes no part in Raft.
         """
         await self.node.require_running(call)
@@ -262,10 +263,6 @@ class RaftHost:
         if self.raft is None:
             msg = f"{call} needs a node that takes part in Raft (member=True)"
             raise RuntimeError(msg)
-
-    async def wait_applied(self, index: Index) -> None:
-        """Waits until the log is applied up to `index`. Call `require_member` first."""
-        await self.applier.calls.outcome(self.applier.applied(index))
 
     async def request(self, event_for: Callable[[object], Event]) -> Outcome:
         """Gives the core a request for a change of the members or of the leader, and waits for the outcome."""
@@ -279,8 +276,6 @@ class RaftHost:
         before the call. Raises NotExecutedError if this node does not lead, or no longer leads.
         """
         await self.node.require_running("this call")
-        if why := self.health.impairment:
-            raise NotExecutedError(f"node {self.node.known_as} serves no reads: {why}")
         index: Index | None = await self._ask_core(ReadRequested) if self.raft is not None else None
         if index is None:
             raise NotExecutedError(f"node {self.node.known_as} does not lead")
@@ -315,6 +310,7 @@ class RaftHost:
         await self.node.require_running("create_snapshot()")
         await self.node.start_finished.wait()
         await self.require_member("create_snapshot()")
-        if not self.applier.machines.saves:
-            raise RuntimeError(NO_CALLBACKS)
+        callbacks = self.applier.callbacks
+        if not callbacks.has_snapshots and (callbacks.apply is not None or not self.applier.is_active):
+            raise RuntimeError("create_snapshot() needs set_snapshot_callbacks(create, restore) first")
         return await self.applier.calls.outcome(asyncio.shield(self.applier.snapshotter.create()))

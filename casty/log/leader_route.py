@@ -1,15 +1,13 @@
-"""`Leader`: asks an actor of the leader, and tries again when the leader changes."""
+"""`LeaderRoute`: asks an actor of the leader, and tries again when the leader changes."""
 
 from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Final
 
-from casty.base.deadlines import OverdueError
-from casty.base.futures import resolve, settle
+from casty.base.futures import resolve
 from casty.base.timer import Timer
 from casty.errors import ActorUnavailableError, CastyError, CommitUncertainError, NotExecutedError
 from casty.log.peers import RaftPeers
@@ -18,25 +16,30 @@ from casty.network.endpoint import Endpoint
 from casty.network.node import Node
 from casty.raft.types import ClusterId, NodeId
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated.session_client import PAUSE_SECONDS
-from casty.replicated.sessions import Applied, Done
+
+PAUSE_SECONDS = 0.05
+"""A call waits so long before its next attempt, unless another leader becomes known. That is short beside an
+election."""
 
 _TEMPORARY: Final = (NotExecutedError, CommitUncertainError, ActorUnavailableError)
 _NO_ANSWER: Final = "there is no answer yet"
 
 
-class Leader(ABC):
+class LeaderRoute(ABC):
     """The leader of the cluster, as the callers of one node or light client reach it."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self.observers: list[Callable[[NodeId], None]] = []
-        """Called with each new leader."""
+        self._observers: list[Callable[[NodeId], object]] = []
         self._endpoint = endpoint
         self._asked: dict[asyncio.Timeout, NodeId] = {}
         """The asks that have no answer yet."""
         self._paused: list[asyncio.Future[None]] = []
         self._timer = Timer(self._resume)
         self._ended: CastyError | None = None
+
+    def on_leader(self, observer: Callable[[NodeId], object]) -> None:
+        """Calls the function with each new leader."""
+        self._observers.append(observer)
 
     @property
     @abstractmethod
@@ -91,23 +94,6 @@ class Leader(ABC):
         except TimeoutError:
             raise _overdue(seconds or 0, reason) from None
 
-    async def request(self, send: Callable[[Done], None], seconds: float) -> Applied:
-        """Like `retry`, for an attempt that ends with a callback. It needs no timer of its own."""
-        loop = self._endpoint.loop
-        deadline, reason = loop.time() + seconds, _NO_ANSWER
-        while True:
-            outcome: asyncio.Future[Applied] = loop.create_future()
-            try:
-                send(partial(settle, outcome))
-                return await self._endpoint.deadlines.wait(outcome, deadline)
-            except _TEMPORARY as error:
-                reason = str(error)
-            except OverdueError:
-                raise _overdue(seconds, reason) from None
-            await self.pause()
-            if loop.time() >= deadline:
-                raise _overdue(seconds, reason)
-
     async def pause(self) -> None:
         """Waits until the leader changes, or for a moment. Raises the error of `end`."""
         if self._ended is None:
@@ -133,7 +119,7 @@ class Leader(ABC):
         """Gives up the asks of a former leader, because it may never answer."""
         if leader is None:
             return
-        for observer in self.observers:
+        for observer in self._observers:
             observer(leader)
         for scope, asked in self._asked.items():
             if asked != leader and not scope.expired():
@@ -141,14 +127,14 @@ class Leader(ABC):
         self._resume()
 
 
-class NodeLeader(Leader):
+class NodeRoute(LeaderRoute):
     """The leader as a node reaches it. It may be this node."""
 
     def __init__(self, node: Node, remote: RemoteMessaging, peers: RaftPeers) -> None:
         super().__init__(node)
         self._remote = remote
         self._peers = peers
-        peers.leader_observers.append(lambda: self.follow(peers.leader_id))
+        peers.on_leader(lambda: self.follow(peers.leader_id))
 
     @property
     def home(self) -> ClusterId | None:

@@ -124,6 +124,7 @@ class LogWriter:
     """Writes to a storage in a thread of its own, in order, and reports to the event loop what is durable.
 
     `durable` gets the highest token of each batch. `failed` gets the error that ends the thread, once.
+    `durations` gets the seconds that each write has taken, its fsync included.
     """
 
     def __init__(
@@ -132,9 +133,9 @@ class LogWriter:
         loop: asyncio.AbstractEventLoop,
         durable: Callable[[int], None],
         failed: Callable[[StorageError], None],
+        durations: Histogram | None = None,
     ) -> None:
-        self.on_write: Callable[[float], None] | None = None
-        """Called on the loop with the seconds that each write has taken, its fsync included."""
+        self._durations = durations
         self.slowest = 0.0
         """The seconds of the slowest write since this was last set to 0."""
         self._uptime = platform.current().uptime
@@ -194,8 +195,8 @@ class LogWriter:
         if self._open:
             self._busy_since = self._loop.time()
         self.slowest = max(self.slowest, batch.seconds)
-        if self.on_write is not None:
-            self.on_write(batch.seconds)
+        if self._durations is not None:
+            self._durations.observe(batch.seconds)
         self._durable(batch.token)
 
     def stop(self) -> None:
@@ -277,8 +278,7 @@ class LogStorage:
         node = self._node
         if isinstance(self.storage, FileStorage):
             self.storage.claims.may_wait = True
-            self.writer = LogWriter(self.storage, node.loop, self._durable, node.failure.happen)
-            self.writer.on_write = self.durations.observe
+            self.writer = LogWriter(self.storage, node.loop, self._durable, node.failure.happen, self.durations)
             self.writer.start()
             if node.options.scrub_rate is not None:
                 self.storage.scrub(node.options.scrub_rate, damaged)
@@ -304,19 +304,6 @@ class LogStorage:
     def damage(self) -> str:
         """What the scrubber has found in the log; empty if nothing."""
         return self.storage.damage if isinstance(self.storage, FileStorage) else ""
-
-    @property
-    def verdict(self) -> str:
-        """See `FileStorage.verdict`."""
-        return self.storage.verdict if isinstance(self.storage, FileStorage) else ""
-
-    async def keep_verdict(self, index: Index, verdict: str) -> None:
-        """See `FileStorage.keep_verdict`. A failure ends Raft, like that of any write."""
-        if isinstance(self.storage, FileStorage):
-            try:
-                await run_in_thread(self.storage.keep_verdict, index, verdict)
-            except StorageError as error:
-                self._node.failure.happen(error)
 
     def require_open(self) -> Storage:
         """The storage. Raises StorageError if it is closed."""

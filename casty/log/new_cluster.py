@@ -1,7 +1,7 @@
 """Makes a directory of a new cluster from what is left of an old one, or from a backup (spec RESTORE-1).
 
 The new log continues above every index that the old cluster can have reached. So fencing tokens rise, and no
-session gets the number of an old one.
+stamp repeats.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from itertools import chain
 from pathlib import Path
 
 from casty.base import platform
-from casty.log.requests import as_recovered, with_header
+from casty.log.entries import as_recovered
+from casty.log.snapshot_data import SnapshotData
 from casty.raft.configuration import decode_configuration
 from casty.raft.types import (
     ClusterId,
     Configuration,
     Entry,
-    EntryKind,
     HardState,
     Index,
     NodeId,
@@ -52,7 +52,8 @@ def begin_new_cluster(
     if snapshot is None:
         log = iter(log)
         head = next(log)
-        log, chunks = chain([head], log), [with_header([0, None, []])]  # the state before the first command
+        log = chain([head], log)
+        chunks = SnapshotData(None, None)  # the state before the first command
         snapshot = Snapshot(Index(0), head[0].term, (), decode_configuration(head[0].data))
     old, old_index = snapshot.configuration, snapshot.last_included_index
     index = Index(max(int(platform.current().time() * INDEXES_PER_SECOND), old_index + 1))
@@ -65,16 +66,9 @@ def begin_new_cluster(
         store.write([Write(1, HardState(term), store.save_snapshot(moved, chunks))])
         count = 1
         for part in log:
-            entries = tuple(_recovered(Index(at), entry) for at, entry in enumerate(part, old_index + count))
+            entries = tuple(as_recovered(Index(at), entry) for at, entry in enumerate(part, old_index + count))
             store.write([Write(1, first_index=Index(index + count), entries=entries)])
             count += len(part)
     finally:
         store.close()
     return cluster_id
-
-
-def _recovered(index: Index, entry: Entry) -> Entry:
-    """The same command, with its old index. Entries about the old members say nothing about the new cluster."""
-    if entry.kind is EntryKind.COMMAND:
-        return entry._replace(data=as_recovered(index, entry.data))
-    return Entry(entry.term, EntryKind.NOOP, b"")

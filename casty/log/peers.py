@@ -6,9 +6,9 @@ handshake's questions about the cluster (`ClusterView`), and announces what chan
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, cast
+from zlib import crc32
 
 from casty.base import _protocol as p
 from casty.base.limited_logger import LimitedLogger
@@ -39,6 +39,7 @@ from casty.raft.events import (
 )
 from casty.raft.messages import Refusal
 from casty.raft.types import ClusterId, Configuration, NodeId, PeerRevision, ServerId, StoreId, Write
+from casty.wire.member_schema import OF_VERSION_0_2, Schema
 from casty.wire.messages import ErrorFrame, Hello, Peers
 
 logger = logger_of(__name__)
@@ -58,8 +59,7 @@ class RaftPeers(MeshObserver):
     def __init__(
         self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage, compatibility: Compatibility
     ) -> None:
-        self.leader_observers: list[Callable[[], None]] = []
-        """Called when this node knows another leader, or none."""
+        self._leader_observers: list[Callable[[], None]] = []
         self.affiliation = Affiliation()
         self._node = node
         self._mesh = mesh
@@ -73,8 +73,12 @@ class RaftPeers(MeshObserver):
         """The leader according to other nodes, for a node that does not get the log."""
         self._request_routes: dict[NodeId, Connection] = {}
         """The connection for requests to each node, as last reported to the core."""
-        mesh.observers.append(self)
+        mesh.subscribe(self)
         node.on_tick(self._tick)
+
+    def on_leader(self, observer: Callable[[], None]) -> None:
+        """Calls the function when this node knows another leader, or none."""
+        self._leader_observers.append(observer)
 
     def start(self, known: Iterable[PeerRevision]) -> None:
         """Starts the mesh, and dials the peers that the store remembers."""
@@ -300,7 +304,7 @@ class RaftPeers(MeshObserver):
 
     def note_commands(self) -> None:
         """Tells the others that this node can read other commands than before."""
-        self._compatibility.renew(self._node.loop.time() if self._node.is_started else -math.inf)
+        self._compatibility.renew()
         if self._node.is_started:
             self._node.loop.call_soon(self.announce)  # several changes together
 
@@ -378,16 +382,13 @@ class RaftPeers(MeshObserver):
                 self._notify_leader_observers()
 
     def _note_commands_of(self, connection: Connection, commands: bytes | None) -> None:
-        """Notes the commands that a member can read. If its first PEER_LIST names none, it is of an older
-        version."""
+        """Notes the commands that a member can read. Its first PEER_LIST may name none (spec PEER-16)."""
         if connection.server is None or connection.hello is None or not connection.hello.member:
             return
         if commands is not None or not connection.has_listed:
             connection.has_listed = True
-            try:
-                self._compatibility.learn(connection.server, commands)
-            except ValueError as error:
-                raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
+            schema = None if commands is None else _schema_in(commands, connection.node_id)
+            self._compatibility.learn(connection.server, schema, crc32(commands or b""))
 
     def _note_revision(self, connection: Connection, revision: int | None) -> None:
         """Notes the revision of a member's data directory, from its hello or a later PEER_LIST (spec HELLO-11,
@@ -415,7 +416,7 @@ class RaftPeers(MeshObserver):
 
     def _notify_leader_observers(self) -> None:
         self._mesh.clients.announce()
-        for observer in self.leader_observers:
+        for observer in self._leader_observers:
             observer()
 
     def _close_other_clusters(self) -> None:
@@ -434,3 +435,15 @@ class RaftPeers(MeshObserver):
         for connection in self._mesh.routes.of(lost.server.node_id):
             if connection.server == lost.server and connection.boot_id == lost.boot_id:
                 self._mesh.close_with_error(connection, ProtocolError("STALE_DATA", "LEADER-10", why))
+
+
+def _schema_in(commands: bytes, sender: NodeId) -> Schema:
+    """Raises ProtocolError if the schema is invalid, or that of a member whose log has other commands."""
+    try:
+        schema = Schema.decode(commands)
+    except ValueError as error:
+        raise ProtocolError("BAD_PAYLOAD", "PEER-16", f"PEER_LIST.commands: {error}") from None
+    if schema.machines & OF_VERSION_0_2:
+        text = f"node {sender} runs Casty 0.2, and cannot share a log with later versions"
+        raise ProtocolError("VERSION_MISMATCH", "PEER-16", text)
+    return schema

@@ -11,10 +11,11 @@ from functools import partial
 from casty.base.containers import OrderedSet
 from casty.base.deadlines import OverdueError
 from casty.base.futures import settle
-from casty.errors import CastyError, NotExecutedError
+from casty.base.text import shown
+from casty.errors import CastyError, NotExecutedError, ProtocolError
 from casty.log.host import RaftHost
-from casty.log.leader_route import Leader
-from casty.log.log_service import ACTOR, index_of
+from casty.log.leader_route import LeaderRoute
+from casty.log.log_service import ACTOR, checked
 from casty.network.node import Node
 from casty.raft.types import Index
 
@@ -24,62 +25,77 @@ type Waiters = OrderedSet[asyncio.Future[None]]
 class ReadBarriers:
     """The reads of one member."""
 
-    def __init__(self, node: Node, host: RaftHost, leader: Leader) -> None:
+    def __init__(self, node: Node, host: RaftHost, route: LeaderRoute) -> None:
         self._node = node
         self._host = host
-        self._leader = leader
-        self._next: Waiters = OrderedSet()
-        """The reads that share the next question to the leader."""
+        self._route = route
+        self._for_store: Waiters = OrderedSet()
+        self._for_both: Waiters = OrderedSet()
+        """The reads that share the next question to the leader, by the states that they wait for."""
         self._is_reading = False
 
     async def wait(self, seconds: float) -> None:
         """See `LogReplicationMixin.read_barrier`."""
-        node, host = self._node, self._host
-        await host.require_member("read_barrier()")
-        if why := host.health.outvoted:
-            await asyncio.sleep(0)  # a loop of retries must let others run
-            raise NotExecutedError(f"this node serves no reads: {why}")
-        waiters, passed = self._next, node.loop.create_future()
+        await self._host.require_member("read_barrier()")
+        passed: asyncio.Future[None] = self._node.loop.create_future()
+        with self._host.applier.calls.waiting_for(passed):
+            await self._wait(self._for_both, passed, seconds)
+
+    async def wait_for_store(self, seconds: float) -> None:
+        """Like `wait`, but the apply callback may be behind. Raises NotExecutedError after `seconds`."""
+        await self._node.require_running("a read")
+        if self._host.raft is None:
+            raise NotExecutedError(f"node {self._node.known_as} has no log")
+        await self._wait(self._for_store, self._node.loop.create_future(), seconds)
+
+    async def _wait(self, waiters: Waiters, passed: asyncio.Future[None], seconds: float) -> None:
+        node = self._node
         waiters.add(passed)
         if not self._is_reading:
             self._is_reading = True
             node.create_task(self._read_for_all())
-        calls = host.applier.calls.open
-        calls[passed] = asyncio.current_task()
         try:
             await node.deadlines.wait(passed, node.loop.time() + seconds)
         except OverdueError:
             raise NotExecutedError(f"no leader has answered a read within {seconds:g} s") from None
         finally:
-            del calls[passed]
             waiters.discard(passed)
 
     async def _read_for_all(self) -> None:
         """Asks the leader for all reads that have come, again and again while there are more."""
+        applier = self._host.applier
         try:
-            while self._next:
-                waiters, self._next = self._next, OrderedSet()
+            while self._for_store or self._for_both:
+                for_store, self._for_store = self._for_store, OrderedSet()
+                for_both, self._for_both = self._for_both, OrderedSet()
                 try:
-                    applied = self._host.applier.applied(await self._leader.retry(self._read_index, None))
+                    index = await self._route.retry(self._read_index, None)
                 except CastyError as error:
-                    _end(waiters, error)
+                    _end(for_store, error)
+                    _end(for_both, error)
                     continue
-                if applied.done():
-                    _pass(waiters, applied)
-                else:
-                    applied.add_done_callback(partial(_pass, waiters))
+                if for_store:
+                    _end_after(applier.in_store.reached(index), for_store)
+                if for_both:
+                    _end_after(applier.applied(index), for_both)
         finally:
             self._is_reading = False
 
     async def _read_index(self) -> Index:
         """The leader's commit index, confirmed by a majority after this call."""
-        if self._leader.require() == self._node.identity.node_id:
+        if self._route.require() == self._node.identity.node_id:
             return await self._host.read_index()
-        return index_of(await self._leader.ask(ACTOR, {"op": "read"}))
+        answer = checked(await self._route.ask(ACTOR, {"op": "read"}))
+        if not isinstance(index := answer.get("index"), int):
+            raise ProtocolError("BAD_MESSAGE", "READ-1", f"{ACTOR} has answered {shown(answer)}")
+        return Index(index)
 
 
-def _pass(waiters: Waiters, applied: asyncio.Future[None]) -> None:
-    _end(waiters, applied.exception())
+def _end_after(applied: asyncio.Future[None], waiters: Waiters) -> None:
+    if applied.done():
+        _end(waiters, applied.exception())
+    else:
+        applied.add_done_callback(partial(_end_after, waiters=waiters))
 
 
 def _end(waiters: Waiters, error: BaseException | None) -> None:

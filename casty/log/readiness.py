@@ -61,7 +61,7 @@ class Readiness(MeshObserver):
         self._mesh = mesh
         self._loop = loop
         self._applier = applier
-        mesh.observers.append(self)
+        mesh.subscribe(self)
 
     async def wait(self, seconds: float | None) -> None:
         """See `wait_ready`."""
@@ -166,7 +166,7 @@ class Readiness(MeshObserver):
             return f"it leads, but has no answers from a majority; {self.diagnose(raft)[1]}"
         known, applier = f"leader {leader.node_id} is known", self._applier
         if index is not None:
-            needs = f"; {applier.lack}" if applier.lack is not None else ""
+            needs = f"; {applier.missing}" if applier.missing is not None else ""
             return f"{known}; {applier.last_applied:,} of {index:,} entries are applied here{needs}"
         if raft.awaits_its_place:
             return f"{known}; the cluster has not replaced the store that this node has lost"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
@@ -30,18 +31,29 @@ class CallbackCalls:
     """Knows which task runs the callbacks, and which calls wait for their results."""
 
     def __init__(self) -> None:
-        self.task: asyncio.Task[Any] | None = None
+        self._task: asyncio.Task[Any] | None = None
         """The task that runs the callbacks."""
-        self.is_idle = False
+        self._is_idle = False
         """The task waits for entries, so no callback is running."""
-        self.open: dict[asyncio.Future[Any], asyncio.Task[Any] | None] = {}
+        self._open: dict[asyncio.Future[Any], asyncio.Task[Any] | None] = {}
         """The results that depend on the running callback, each with the task that waits for it."""
         self._stuck: set[asyncio.Future[Any]] = set()
         """Those of them whose task the callback seemed to wait for at the last check."""
 
+    def begin(self) -> None:
+        """Notes that the current task runs the callbacks."""
+        self._task = asyncio.current_task()
+
+    @contextmanager
+    def idle(self) -> Generator[None]:
+        """The task of the callbacks waits in this block, and no callback runs."""
+        self._is_idle = True
+        yield
+        self._is_idle = False
+
     def ends_task(self, error: BaseException) -> bool:
         """Whether this exception ends the task itself, and is not an error of the user's callback."""
-        return is_cancelled(error) or is_torn_down(error, self.task)
+        return is_cancelled(error) or is_torn_down(error, self._task)
 
     async def run_callback(self, awaitable: Awaitable[object]) -> object:
         """Runs a coroutine callback. Its context marks the tasks that it starts."""
@@ -58,26 +70,32 @@ class CallbackCalls:
 
         It does the same in an actor that the callback has asked, directly or through others.
         """
-        if self.task is None or self.is_idle:
+        if self._task is None or self._is_idle:
             return
         self.refuse_itself(call)
-        if await circle_to_caller(self.task):
+        if await circle_to_caller(self._task):
             msg = f"an actor that a state machine callback waits for calls {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
     def refuse_itself(self, call: str) -> None:
         """Raises ReentrancyError if a callback makes the call itself."""
-        if self.task is not None and self.task is asyncio.current_task():
+        if self._task is not None and self._task is asyncio.current_task():
             msg = f"a callback of the state machine awaits {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
-    async def outcome[T](self, result: asyncio.Future[T]) -> T:
-        """Waits for a result that depends on the running callback, if there is one."""
-        self.open[result] = asyncio.current_task()
+    @contextmanager
+    def waiting_for(self, result: asyncio.Future[Any]) -> Generator[None]:
+        """In this block the current task waits for a result that depends on the running callback."""
+        self._open[result] = asyncio.current_task()
         try:
-            return await result
+            yield
         finally:
-            del self.open[result]
+            del self._open[result]
+
+    async def outcome[T](self, result: asyncio.Future[T]) -> T:
+        """Waits for such a result."""
+        with self.waiting_for(result):
+            return await result
 
     def stuck_calls(self) -> list[asyncio.Future[Any]]:
         """The calls in a deadlock: the callback waits for their caller, and they wait for the callback.
@@ -86,11 +104,11 @@ class CallbackCalls:
         may end by itself, for example by a timeout. So only calls that were already stuck at the last check are
         returned.
         """
-        if self.task is None or not self.open:
+        if self._task is None or not self._open:
             return []
-        waited_for = awaited_by(self.task)
-        before, self._stuck = self._stuck, {call for call, task in self.open.items() if task in waited_for}
-        return [call for call in self.open if call in self._stuck & before and not call.done()]
+        waited_for = awaited_by(self._task)
+        before, self._stuck = self._stuck, {call for call, task in self._open.items() if task in waited_for}
+        return [call for call in self._open if call in self._stuck & before and not call.done()]
 
     async def outlive_callback(self, call: str) -> None:
         """Waits until the callback that started the current task has returned, because it may wait for this

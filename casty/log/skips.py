@@ -60,24 +60,18 @@ class Skips:
                 msg = f"skip_entries names two entries of one index: {other} and {name}"
                 raise ValueError(msg)
 
-    def __bool__(self) -> bool:
-        return bool(self._names)
-
     def names(self, index: Index) -> bool:
         """Whether an entry of this index is to be skipped."""
         return index in self._names
 
-    def skips(self, index: Index, entry: Entry) -> bool:
-        """Whether to skip the entry. Raises ValueError if the name for this index is that of another entry."""
-        name = self._names.get(index)
-        if name is None:
-            return False
+    def check(self, index: Index, entry: Entry) -> None:
+        """Raises ValueError if the name for this index is that of another entry."""
+        name = self._names[index]
         here = name_of(index, entry)
         if entry.kind is not EntryKind.COMMAND or name != here:
             what = here if entry.kind is EntryKind.COMMAND else f"not a command but a {entry.kind} entry"
             msg = f"skip_entries names {name}, but entry {index} is {what} on this node; nothing was skipped"
             raise ValueError(msg)
-        return True
 
     def up_to(self, index: Index) -> list[str]:
         """The names with this index or a lower one."""

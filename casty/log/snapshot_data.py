@@ -1,4 +1,7 @@
-"""The data of a snapshot: the states of all state machines, behind a header (spec REQUEST-5).
+"""The data of a snapshot: the state of the store, and that of the apply callback (spec REQUEST-5).
+
+    the callback's state                                              if the store has got no batch
+    0xc1 │ size of the store's state, u64 │ 0 or 1 │ the store's state │ the callback's state, after a 1
 
 It is written and read in chunks, in other threads than that of the event loop.
 """
@@ -6,13 +9,11 @@ It is written and read in chunks, in other threads than that of the event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from casty.base.exceptions import safe_exception, text_of
-from casty.log.requests import HEADER_START, MARK, header_of, read_header
-from casty.raft.types import Millis
-from casty.values.packing import array_of_packed, pack
+from casty.log.entries import MARK
 
 type Chunks = bytes | bytearray | Iterator[bytes]
 type State = Chunks | Callable[[], Chunks]
@@ -23,26 +24,25 @@ type Read = Callable[[int, int], bytes]
 """Reads data from an offset on, of a size. Blocks."""
 
 CHUNK_BYTES: Final = 1 << 20
-"""How much of a large state is read at once."""
+"""How much of a large state is in memory at once. Smaller chunks would cost more writes to the disk."""
+
+_HEADER_BYTES: Final = 10
 
 
 class SnapshotData:
-    """The states of all machines between two commands. Another thread iterates over the chunks, once."""
+    """Both states after one entry; None for one that is left out. Another thread iterates over it, once."""
 
-    def __init__(self, time: Millis, sessions: object, states: Mapping[str, State]) -> None:
+    def __init__(self, store: Iterator[bytes] | None, callback: State | None) -> None:
         self.size = 0
         """Of the chunks so far, in bytes."""
-        self._time = time
-        self._sessions = sessions
-        self._states = states
-        self._sizes: dict[str, int] = {}
-        self._divided: set[str] = set()
-        """The machines whose states come in chunks, so that their sizes are known last."""
+        self._store = store
+        self._callback = callback
+        self._store_size = 0
 
     def __iter__(self) -> Iterator[bytes]:
-        """Raises what the machines raise, as an exception that a future may hold."""
+        """Raises what the snapshot callback raises, as an exception that a future may hold."""
         try:
-            for chunk in self._chunks({name: _made(state) for name, state in self._states.items()}):
+            for chunk in self._chunks():
                 self.size += len(chunk)
                 yield chunk
         except GeneratorExit:
@@ -55,40 +55,34 @@ class SnapshotData:
 
     def first(self) -> bytes | None:
         """What replaces the first chunk, after the last one; None if it is right."""
-        return self._header() if self._divided else None
+        return self._header() if self._store_size else None
 
     def whole(self) -> bytes:
         """All data at once."""
-        chunks = list(self)
-        return b"".join([self.first() or chunks[0], *chunks[1:]]) if chunks else b""
+        head, *rest = self
+        return b"".join([self.first() or head, *rest])
 
-    def _chunks(self, states: Mapping[str, bytes | Iterator[bytes]]) -> Iterator[bytes]:
-        self._divided = {name for name, state in states.items() if not isinstance(state, bytes)}
-        self._sizes = {name: len(state) if isinstance(state, bytes) else 0 for name, state in states.items()}
-        alone = states.get("") if len(states) == 1 and not self._time and self._sessions is None else None
-        if not isinstance(alone, bytes) or alone[:1] == bytes([MARK]):
+    def _chunks(self) -> Iterator[bytes]:
+        callback = _chunks_of(self._callback)
+        head = next(callback)
+        if self._store is not None or self._callback is None or head[:1] == MARK:
             yield self._header()
-        for name, state in states.items():
-            if isinstance(state, bytes):
-                yield state
-                continue
-            for chunk in _merged(state):
-                self._sizes[name] += len(chunk)
-                yield chunk
+        for chunk in _merged(self._store) if self._store is not None else ():
+            self._store_size += len(chunk)
+            yield chunk
+        yield head
+        yield from callback
 
     def _header(self) -> bytes:
-        """The header. Its length does not depend on sizes that are known last."""
-        states = [array_of_packed([pack(name), self._packed_size(name)]) for name in self._sizes]
-        return header_of(array_of_packed([pack(self._time), pack(self._sessions), array_of_packed(states)]))
-
-    def _packed_size(self, name: str) -> bytes:
-        size = self._sizes[name]
-        return b"\xcf" + size.to_bytes(8) if name in self._divided else pack(size)
+        return MARK + self._store_size.to_bytes(8) + bytes([self._callback is not None])
 
 
-def _made(state: State) -> bytes | Iterator[bytes]:
+def _chunks_of(state: State | None) -> Iterator[bytes]:
+    """At least one chunk. The first is empty only if the state is."""
+    if state is None:
+        return iter([b""])
     made = state() if callable(state) else state
-    return made if isinstance(made, Iterator) else as_bytes(made)
+    return _merged(made) if isinstance(made, Iterator) else iter([as_bytes(made)])
 
 
 def _merged(chunks: Iterator[bytes]) -> Iterator[bytes]:
@@ -125,37 +119,34 @@ def as_failure(error: BaseException) -> BaseException:
     return failure
 
 
-class Contents(NamedTuple):
-    """The header of a snapshot's data."""
+class Extent(NamedTuple):
+    """A part of the data, in bytes."""
 
-    time: Millis
-    sessions: object
-    """The dumped table; None if no session was open."""
-    states: dict[str, tuple[int, int]]
-    """Offset and size of each machine's state."""
+    offset: int
+    size: int
+
+
+class Contents(NamedTuple):
+    """Where the states are in the data of a snapshot."""
+
+    store: Extent
+    callback: Extent | None
+    """None if the apply callback had got no command."""
 
 
 def read_contents(read: Read, total: int) -> Contents:
     """Reads the header of `total` bytes of data. Raises ValueError if it is invalid."""
-    head = read(0, HEADER_START)
-    if head[:1] == bytes([MARK]):
-        head = read(0, HEADER_START + int.from_bytes(head[1:]))
-    header, offset = read_header(head)
-    if header is None:
-        return Contents(Millis(0), None, {"": (0, total)})
-    states: dict[str, tuple[int, int]] = {}
-    try:
-        time, sessions, sizes = header
-        for name, size in sizes:
-            states[str(name)] = offset, int(size)
-            offset += int(size)
-        if offset != total or any(size < 0 for _, size in states.values()):
-            msg = f"its states take {offset:,} bytes of {total:,}"
-            raise ValueError(msg)
-        return Contents(Millis(int(time)), sessions, states)
-    except (TypeError, ValueError) as error:
-        msg = f"the header of the snapshot is invalid: {error}"
-        raise ValueError(msg) from None
+    header = read(0, _HEADER_BYTES)
+    if header[:1] != MARK:
+        return Contents(Extent(0, 0), Extent(0, total))
+    store = Extent(_HEADER_BYTES, int.from_bytes(header[1:9]))
+    end = store.offset + store.size
+    if header[9:] == b"\1" and end <= total:
+        return Contents(store, Extent(end, total - end))
+    if header[9:] == b"\0" and end == total:
+        return Contents(store, None)
+    expected = f"the size of the store's state in {total:,} bytes of data, and then 0 or 1"
+    raise ValueError(f"the header of the snapshot is {header.hex(' ')}; expected c1, {expected}")
 
 
 def read_chunks(read: Read, offset: int, size: int) -> Iterator[bytes]:

@@ -17,7 +17,6 @@ from casty.base.logs import logger_of
 from casty.base.text import text_of
 from casty.base.threads import run_in_thread
 from casty.errors import StorageError
-from casty.log.health import Health
 from casty.log.log_storage import LogStorage
 from casty.log.loop import RaftLoop
 from casty.log.snapshot_data import SnapshotData
@@ -36,7 +35,6 @@ class SnapshotFiles:
         self._node = node
         self._loop = loop
         self._log_storage = log_storage
-        self.is_space_low: Callable[[], bool] = lambda: False
         self.backups: dict[int, Snapshot] = {}
         """The snapshots that `casty backup` copies, by the number of the backup. The storage keeps them."""
         self.writes: deque[tuple[int, Snapshot]] = deque()
@@ -48,7 +46,7 @@ class SnapshotFiles:
         """A part of the data. Blocks. Raises OSError."""
         return self._log_storage.require_open().read_chunk(snapshot, offset, size)
 
-    async def save(self, index: Index, data: SnapshotData) -> bool:
+    async def save(self, index: Index, data: SnapshotData, is_space_low: Callable[[], bool]) -> bool:
         """Saves the state after an entry. The core then drops the log entries that it replaces.
 
         Returns when the snapshot would survive a crash: a start ignores data that the log does not name.
@@ -64,7 +62,7 @@ class SnapshotFiles:
         latest = raft.snapshot
         if latest is None or (latest != saved and latest.last_included_index <= index):
             self._waiting = saved, asyncio.get_running_loop().create_future()
-            self._loop.post(SnapshotTaken(saved, keeps_entries=not self.is_space_low()))
+            self._loop.post(SnapshotTaken(saved, keeps_entries=not is_space_low()))
             await self._waiting[1]
         return True
 
@@ -96,14 +94,11 @@ class SnapshotFiles:
 class SnapshotLoader:
     """Reads the parts of a snapshot that the core sends to followers, and replaces a damaged snapshot."""
 
-    def __init__(
-        self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter, health: Health
-    ) -> None:
+    def __init__(self, node: Node, loop: RaftLoop, files: SnapshotFiles, snapshotter: Snapshotter) -> None:
         self._node = node
         self._loop = loop
         self._files = files
         self._snapshotter = snapshotter
-        self._health = health
         self._log = LimitedLogger(logger, node.log_limiter)
         self._sums: dict[ServerId, tuple[int, int]] = {}
         """The size and the checksum of what was read for each follower, from offset 0 on."""
@@ -112,10 +107,6 @@ class SnapshotLoader:
         """Gives the core a part. If the data is damaged, the core begins again with the snapshot that replaces
         it."""
         data = None
-        if self._health.impairment:  # spec REQUEST-8; the core asks again
-            await asyncio.sleep(self._node.options.election_timeout)
-            self._loop.post(ChunkLoaded(load, None))
-            return
         try:
             data = await run_in_thread(self._read_verified, load)
         except StorageError:

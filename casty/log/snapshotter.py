@@ -1,4 +1,4 @@
-"""`Snapshotter` takes snapshots of the state machines and saves them. `SnapshotSchedule` says when."""
+"""`Snapshotter` takes snapshots and saves them. `SnapshotSchedule` says when."""
 
 from __future__ import annotations
 
@@ -13,10 +13,9 @@ from casty.base.futures import fail, resolve, settle
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.errors import CastyError, SystemStoppedError
-from casty.log.machines import StateMachines
 from casty.log.reentrancy import CallbackCalls
 from casty.log.snapshot_data import SnapshotData, as_failure
-from casty.raft.types import Index
+from casty.raft.types import Index, Snapshot
 
 logger = logger_of(__name__)
 
@@ -25,8 +24,6 @@ SNAPSHOT_ENTRIES: Final = 100_000
 
 SNAPSHOT_BYTES: Final = 64 << 20
 """A snapshot is also due after so many bytes of commands, or as many as the last snapshot had."""
-
-NO_CALLBACKS: Final = "create_snapshot() needs set_snapshot_callbacks(create, restore) first"
 
 
 class SnapshotSchedule:
@@ -49,6 +46,19 @@ class SnapshotSchedule:
         """The size of the commands applied since that attempt."""
         self._most = self._draw()
 
+    def count(self, size: int) -> None:
+        """Counts an applied entry of `size` bytes."""
+        self.bytes += size
+
+    def note(self, index: Index, size: int) -> None:
+        """Notes a snapshot that was saved or restored."""
+        self.last_index = max(self.last_index, index)
+        self.last_bytes = size
+
+    def forget(self) -> None:
+        """Forgets the latest snapshot, because it is damaged."""
+        self.last_index = Index(0)
+
     def is_due(self, last_applied: Index) -> bool:
         """Whether enough was applied."""
         count = last_applied - max(self.last_index, self._tried_index)
@@ -67,25 +77,24 @@ class SnapshotSchedule:
 
 
 class Snapshotter:
-    """Collects the requests for a snapshot. The applier's task calls `take` between two commands.
+    """Collects the requests for a snapshot. The task of the callbacks calls `take` between two commands.
 
-    `save` stores a snapshot of the state after an index, and compacts the log. `wake` wakes the applier's task.
+    `save` stores a snapshot of the state after an index, and compacts the log. `refusal` says why none can be
+    taken, or is empty. `wake` wakes that task.
     """
 
     def __init__(
         self,
-        machines: StateMachines,
         calls: CallbackCalls,
         schedule: SnapshotSchedule,
         save: Callable[[Index, SnapshotData], Awaitable[bool]],
+        refusal: Callable[[], str],
         wake: Callable[[], None],
     ) -> None:
-        self.refusal: Callable[[], str] = lambda: ""
-        """Why the state must not be saved; empty if it may."""
         self.failure = ""
         """Why the last snapshot failed; empty if it did not."""
         self.failures = 0
-        self._machines = machines
+        self._refusal = refusal
         self._calls = calls
         self._schedule = schedule
         self._save = save
@@ -115,10 +124,19 @@ class Snapshotter:
         one."""
         return self._wanted is not None and not self.is_saving
 
-    @property
-    def _is_possible(self) -> bool:
-        """A node without state machines of the user saves its sessions and leases."""
-        return self._machines.saves or not self._machines.is_active
+    def follow(self, last_applied: Index) -> None:
+        """Requests a snapshot if one is due."""
+        if self._schedule.is_due(last_applied):
+            self.request_if_possible()
+
+    def note_restored(self, snapshot: Snapshot) -> None:
+        self._schedule.note(snapshot.last_included_index, snapshot.size)
+
+    def refuse(self, reason: str) -> None:
+        """Fails the open request, because the callback cannot reach the index of the store."""
+        if self.is_wanted:
+            settle(self._wanted, _refused(reason))
+            self._wanted = None
 
     def create(self) -> asyncio.Future[bool]:
         """Requests a snapshot of the state between two commands. Calls that overlap share one.
@@ -129,23 +147,20 @@ class Snapshotter:
         """
         if self._ended is not None:
             raise self._ended
-        if not self._is_possible:
-            raise RuntimeError(NO_CALLBACKS)
-        if refusal := self.refusal():
-            msg = f"this node saves no snapshot: {refusal}"
-            raise RuntimeError(msg)
+        if refusal := self._refusal():
+            raise _refused(refusal)
         self._calls.refuse_itself("create_snapshot()")
         return self._request()
 
     def replace(self) -> asyncio.Future[bool]:
         """Like `create`, but also if nothing was applied since the last one, whose data is damaged."""
-        self._schedule.last_index = Index(0)
+        self._schedule.forget()
         return self.create()
 
     def request_if_possible(self) -> None:
         """Requests a snapshot that has no caller. Its failure is logged."""
         is_idle = self._ended is None and self._wanted is None and not self.is_saving
-        if is_idle and self._is_possible and not self.refusal():
+        if is_idle and not self._refusal():
             self._request().add_done_callback(self._log_failure)
 
     def _request(self) -> asyncio.Future[bool]:
@@ -167,14 +182,14 @@ class Snapshotter:
         elif not isinstance(error, SystemStoppedError):
             self._log.error(f"the snapshot failed: {text_of(error, repr)}", key=("snapshot",), on_change=True)
 
-    async def take(self, index: Index) -> None:
+    async def take(self, index: Index, create: Callable[[], Awaitable[SnapshotData]]) -> None:
         """Gets the state after entry `index`. The next commands are applied while it is saved, and while its
         bytes are made if the callback returned a function or an iterator."""
-        wanted = self._wanted
-        assert wanted is not None, "`is_wanted` was asked first"
+        if (wanted := self._wanted) is None:  # after `end`
+            return
         self._schedule.begin(index)
         try:
-            data = await self._machines.snapshot() if index > self._schedule.last_index else None
+            data = await create() if index > self._schedule.last_index else None
         except BaseException as raised:
             error = safe_exception(raised)
             if self._calls.ends_task(error):
@@ -187,22 +202,21 @@ class Snapshotter:
                 resolve(wanted, False)
             else:
                 self._saving = asyncio.ensure_future(self._save_state(index, data))
-                self._saving.add_done_callback(partial(self._saved, wanted, index))
+                self._saving.add_done_callback(partial(self._saved, wanted))
         self._wanted = None
 
     async def _save_state(self, index: Index, data: SnapshotData) -> bool:
         is_saved = await self._save(index, data)
-        self._schedule.last_bytes = data.size
+        if is_saved:
+            self._schedule.note(index, data.size)
         return is_saved
 
-    def _saved(self, wanted: asyncio.Future[bool], index: Index, saving: asyncio.Task[bool]) -> None:
+    def _saved(self, wanted: asyncio.Future[bool], saving: asyncio.Task[bool]) -> None:
         if saving.cancelled():
             fail(wanted, self._ended or SystemStoppedError("the node ended while the snapshot was saved"))
         elif (error := saving.exception()) is not None:
             fail(wanted, error)
         else:
-            if saving.result():
-                self._schedule.last_index = max(self._schedule.last_index, index)
             resolve(wanted, saving.result())
         self._wake()  # another snapshot may be due
 
@@ -216,4 +230,8 @@ class Snapshotter:
         self._ended = self._ended or error
         settle(self._wanted, error)
         self._wanted = None
-        self.cancel()  # a callback may keep the applier's task from ending
+        self.cancel()  # a callback may keep its task from ending
+
+
+def _refused(reason: str) -> RuntimeError:
+    return RuntimeError(f"this node saves no snapshot: {reason}")

@@ -173,7 +173,7 @@ class HttpPort:
         cells = [cell for cell in parts.node.registry.cells() if cell.queued and cell.ref.address[0] != "$"]
         return {
             "health": dataclasses.asdict(parts.probe.health()),
-            **(status(parts.raft_host) if parts.node.is_running else {}),
+            **(status(parts.raft_host, parts.replicas) if parts.node.is_running else {}),
             "time": platform.current().time(),
             "events": list(self._events),
             "actors": {name: value for name, value in sample.items() if name.startswith("actor")},

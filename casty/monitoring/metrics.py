@@ -15,7 +15,6 @@ from casty.cluster.parts import Parts
 from casty.raft.events import Role
 from casty.raft.notices import Campaigning, Following, Leading
 from casty.replicated import layout
-from casty.runtime.meter import Meter
 from casty.runtime.registry import Registry
 
 
@@ -33,7 +32,7 @@ _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.
 METRICS: Final = {
     "node_info": Metric("gauge", "Always 1; the labels name this node.", ("node", "cluster", "version")),
     "node_ready": Metric("gauge", "1 if this node is ready, as /readyz says."),
-    "node_impaired": Metric("gauge", "1 if this member cannot apply the log, or its state is wrong."),
+    "node_impaired": Metric("gauge", "1 if this member lacks a callback that the log needs."),
     "raft_role": Metric("gauge", "1 for the role that this member has, else 0.", ("role",)),
     "raft_term": Metric("gauge", "The current term."),
     "raft_has_leader": Metric("gauge", "1 if this member knows a leader."),
@@ -85,11 +84,9 @@ type Sample = dict[str, Value]
 
 def measure(registry: Registry, parts: Parts | None) -> None:
     """Switches on the measurements that cost time. A second call does nothing."""
-    if registry.meter is None:
-        registry.meter = Meter()
-        if parts is not None:
-            parts.replicas.executor.meter = registry.meter
-            parts.raft_host.proposals.durations = Histogram()
+    registry.measure()
+    if parts is not None:
+        parts.raft_host.proposals.measure()
 
 
 def class_label(kind: type) -> str:
@@ -123,15 +120,15 @@ def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
 
 def of_node(parts: Parts) -> Sample:
     """All metrics of a node. Call `measure` first, and this in the node's event loop."""
-    node, host, data = parts.node, parts.raft_host, parts.raft_host.applier.machines.actors.data
+    node, data = parts.node, parts.replicas.store.data
     stored = Counter[type]()
-    for name, entity_type in parts.replicas.executor.entity_types.items():
+    for name, actor_class in parts.replicas.executor.classes.items():
         key = layout.actor_key(name)
-        stored[entity_type.kind] += data.count(key + b"/") + (data.get(key) is not None)
+        stored[actor_class.kind] += data.count(key + b"/") + (data.get(key) is not None)
     sample = of_actors(node.registry, stored) | {"node_ready": parts.probe.health().is_ready}
     if not node.is_running:
         return sample
-    now = status(host)
+    now = status(parts.raft_host, parts.replicas)
     labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
     sample["node_info"] = {labels: 1}
     sample["loop_lag_seconds"] = parts.loop_lag
@@ -157,8 +154,8 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "raft_leader_changes_total": host.notices[Leading] + host.notices[Following],
         "snapshot_failures_total": host.applier.snapshotter.failures,
         "clock_skew_seconds": now["skew"],
-        "sessions": len(host.applier.machines.sessions),
-        "leases": len(host.applier.machines.leases.grants),
+        "sessions": parts.replicas.store.data.count(layout.SESSIONS),
+        "leases": len(parts.replicas.leases.grants),
         "outbox_messages": now["outbox"]["waiting"],
         "outbox_age_seconds": now["outbox"]["age"],
         "outbox_dead_letters": now["outbox"]["dead"],

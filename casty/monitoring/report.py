@@ -38,8 +38,7 @@ class State(StrEnum):
     FULL = "has a full disk"
     HANGS = "waits for its disk"
     IMPAIRED = "is impaired"
-    LACKS = "lacks a state machine"
-    DIFFERS = "has another state"
+    LACKS = "lacks code"
     STUCK = "is stuck"
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
@@ -134,10 +133,16 @@ class Report:
         status = self.nodes[node_id] or {}
         return max(0, self.committed - status.get("applied", self.committed))
 
-    def lacking(self, node_id: str, what: str) -> list[str]:
-        """The names of the "machines" or "classes" that other members have, and this one has not."""
-        given = {each: (self.nodes[each] or {}).get(what, ()) for each in self.members}
-        return sorted({name for names in given.values() for name in names}.difference(given[node_id]))
+    def missing_code(self, node_id: str) -> list[str]:
+        """The callback and the classes that other members have, and this one has not, each as a phrase."""
+        own = self.nodes[node_id] or {}
+        if "classes" not in own:
+            return []
+        others = [self.nodes[each] or {} for each in self.members]
+        classes = {name for status in others for name in status.get("classes", ())} - set(own["classes"])
+        needs_callback = not own.get("callback") and any(status.get("callback") for status in others)
+        names = [f"the replicated actors {name!r}" for name in sorted(classes)]
+        return ["the apply callback", *names] if needs_callback else names
 
     @property
     def outbox(self) -> dict[str, Any] | None:
@@ -165,9 +170,7 @@ class Report:
         causes = {
             State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
             State.CUT_OFF: self._is_cut_off(member, status),
-            State.LACKS: any(
-                what in status and self.lacking(member.node_id, what) for what in ("machines", "classes")
-            ),
+            State.LACKS: self.missing_code(member.node_id),
             State.IMPAIRED: status.get("impaired"),
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
@@ -176,7 +179,6 @@ class Report:
             {State.FULL: space.get("is_full")}
             | causes
             | {
-                State.DIFFERS: status.get("difference") and not status.get("impaired"),
                 State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
                 State.DAMAGED: status.get("damage"),
                 State.UNSAVED: status.get("snapshot_failure"),
@@ -442,20 +444,13 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.SLOW:
             return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
         case State.LACKS:
-            machines = [
-                repr(name) if name else "the apply callback" for name in report.lacking(node_id, "machines")
-            ]
-            classes = [f"the replicated actors {name!r}" for name in report.lacking(node_id, "classes")]
-            names = ", ".join(machines + classes)
+            names = ", ".join(report.missing_code(node_id))
             return f"Other members have {names}. Start the same version of your program on all members."
         case State.IMPAIRED:
-            return f"{_sentence(status['impaired'])} It stores the log, but serves no reads."
-        case State.DIFFERS:
-            how = "Find the cause first. Then start the wrong one of the two again with an empty directory."
-            return f"{_sentence(status['difference'])} {how}"
+            return f"{_sentence(status['impaired'])} It stores the log, but takes no snapshot."
         case State.STUCK:
             return (
-                f"It has applied nothing for {status['stuck']:,.0f} s. Check what its state machines wait for."
+                f"It has applied nothing for {status['stuck']:,.0f} s. Check what its apply callback waits for."
             )
         case State.DAMAGED:
             return f"{status['damage']}. It cannot restart with it. Give it an empty directory, and replace it."

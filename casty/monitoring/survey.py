@@ -10,9 +10,9 @@ from typing import Any
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.parts import Parts
 from casty.errors import CastyError, NodeUnreachableError
+from casty.log.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Report, Status
 from casty.raft.types import NodeId
-from casty.replicated.session_client import PAUSE_SECONDS
 
 CATCH_UP_SECONDS = 1.0
 """How long a member has to apply what was committed when it was first asked. Later it counts as behind.

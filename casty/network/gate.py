@@ -11,17 +11,14 @@ from casty.base import _protocol as p
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import shown
-from casty.errors import SerializationError
 from casty.network.connection import Connection
 from casty.network.node import Node
 from casty.network.roles import (
     ADMINISTRATOR,
     FRAMES,
     MEMBER,
-    OPEN_MACHINES,
     Role,
     fields_of,
-    is_open,
     role_for,
 )
 from casty.wire.frames import Frame
@@ -29,7 +26,7 @@ from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFram
 
 logger = logger_of(__name__)
 
-LOGGED: Final = ("add", "learn", "remove", "to", "class", "name", "actor", "id")
+LOGGED: Final = ("add", "learn", "remove", "to", "actor", "id")
 """The fields of a call that the log shows. Others may hold data of the application."""
 
 
@@ -54,7 +51,7 @@ class Gate:
             return message
         needed = role_for(message.actor, message.message, connection.server and connection.node_id)
         if connection.role >= needed:
-            if needed is ADMINISTRATOR or _relays_to_casty(message):
+            if needed is ADMINISTRATOR:
                 log_call(message.actor, message.message, _who(connection))
             return message
         text = self._refuse(connection, _call(message.actor, message.message), needed)
@@ -63,11 +60,6 @@ class Gate:
         else:
             connection.send(wire.encode(ErrorFrame("FRAME_NOT_PERMITTED", "HELLO-15", text)))
         return None
-
-    def check_machine(self, connection: Connection, machine: str) -> None:
-        """Raises SerializationError unless the peer may send commands to that state machine."""
-        if connection.role < MEMBER and not is_open(machine, OPEN_MACHINES):
-            raise SerializationError(self._refuse(connection, f"a command for {shown(machine)}", MEMBER))
 
     def _refuse(self, connection: Connection, what: str, needed: Role) -> str:
         """Counts and logs a refusal. Returns its text."""
@@ -84,11 +76,6 @@ def log_call(actor: str, message: object, who: str) -> None:
     fields = fields_of(message)
     if (actor, fields.get("op")) != ("$cluster", "snapshot") or fields.get("backup") is None:
         logger.info("administrative call of %s: %s", who, _call(actor, message))
-
-
-def _relays_to_casty(message: ActorMessage | AskRequest) -> bool:
-    fields = fields_of(message.message)
-    return message.actor == "$actors" and fields.get("op") == "relay" and not is_open(fields.get("actor"))
 
 
 def _call(actor: str, message: object) -> str:

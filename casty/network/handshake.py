@@ -21,7 +21,7 @@ from casty.network.routes import Routes
 from casty.network.tls import TLS, certificate_names
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.frames import Frame
-from casty.wire.messages import ErrorFrame, Hello, Ping
+from casty.wire.messages import REQUESTS_VERSION, ErrorFrame, Hello, Ping
 
 logger = logger_of(__name__)
 
@@ -64,6 +64,13 @@ def check_hello(hello: Hello, me: Identity, cluster_id: ClusterId | None) -> Pro
             f"node {me.node_id} version {PROTOCOL_VERSION}"
         )
         return ProtocolError("VERSION_MISMATCH", "HELLO-4", text)
+    if hello.light and hello.requests != REQUESTS_VERSION:
+        theirs = "those of Casty 0.2" if hello.requests is None else f"of version {hello.requests}"
+        text = (
+            f"the requests of {hello.node_id} are {theirs}, those of {me.node_id} of version "
+            f"{REQUESTS_VERSION}: use one version of Casty for both"
+        )
+        return ProtocolError("VERSION_MISMATCH", "CLIENT-3", text)
     if hello.expected_size == 0:
         text = f"node {hello.node_id} expects a cluster of 0 members"
         return ProtocolError("BAD_PAYLOAD", "HELLO-5", text)
@@ -197,6 +204,7 @@ class Handshakes:
                     revision=self._cluster.revision,
                     boots=me.boots,
                     light=light,
+                    requests=REQUESTS_VERSION if light else None,
                 )
             )
         )

@@ -18,14 +18,14 @@ What must never happen:
 - under TLS, a frame reaches its handler without passing `Gate`;
 - a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
 
-`handlers` has a function for each frame type, and `observers` hear of peers that come and go.
+`handle` sets a function for each frame type, and subscribers hear of peers that come and go.
 """
 
 from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from casty.base import _protocol as p
@@ -86,6 +86,10 @@ KEEPS_CONNECTION = frozenset({"BAD_PAYLOAD"})
 """Errors that concern one frame only. The connection stays open."""
 
 
+type Handler = Callable[[Connection, Any], None]
+"""Takes a decoded frame."""
+
+
 class MeshObserver:
     """Gets the events of `Mesh`. Every method does nothing unless it is overridden."""
 
@@ -128,8 +132,8 @@ class Mesh:
         self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
-        self.observers: list[MeshObserver] = []
-        self.handlers: dict[int, Callable[[Connection, Any], None]] = {
+        self._observers: list[MeshObserver] = []
+        self._handlers: dict[int, Handler] = {
             p.PEER_LIST: self._on_peers,
             p.PING: self._on_ping,
             p.ERROR: self._on_error,
@@ -141,6 +145,16 @@ class Mesh:
         self._dial_timer = Timer(self._dial_due)
         node.on_tick(self._tick)
         node.on_tick(self._check_certificates)
+
+    def subscribe(self, observer: MeshObserver) -> None:
+        self._observers.append(observer)
+
+    def handle(self, handlers: Mapping[int, Handler]) -> None:
+        """Sets the functions that get the frames of these types."""
+        self._handlers |= handlers
+
+    def handler_of(self, frame_type: int) -> Handler:
+        return self._handlers[frame_type]
 
     # ------------------------------------------------------------------------------- the start and the end
 
@@ -246,7 +260,7 @@ class Mesh:
             logger.debug("%s", said, extra={"peer": str(where)})
         self._fail_dial(dial)
         self._dial_soon()
-        for observer in self.observers:
+        for observer in self._observers:
             observer.dial_failed()
         if isinstance(error, ssl.SSLCertVerificationError):
             why = f"its certificate is not trusted: {error.verify_message}"
@@ -323,7 +337,7 @@ class Mesh:
             self._leave_reverse(older)
         if hello.member:
             self.address_book.arrived(connection.server)
-        for observer in self.observers:
+        for observer in self._observers:
             observer.peer_up(connection)
         self.refusals.forget_stale(
             connection.node_id, str(connection.dial.address) if connection.dial is not None else ""
@@ -391,11 +405,11 @@ class Mesh:
                 self._go_reverse(connection.node_id)
         if self.routes.of(connection.node_id):
             self.await_dial(connection.node_id)
-        for observer in self.observers:
+        for observer in self._observers:
             observer.route_lost(connection.node_id)
 
     def _announce_route(self, connection: Connection, lane: str) -> None:
-        for observer in self.observers:
+        for observer in self._observers:
             observer.route_opened(connection, lane)
 
     # ----------------------------------------------------------------------------------------------- frames
@@ -408,7 +422,7 @@ class Mesh:
             else:
                 self._handshakes.read(connection, frame)
             return
-        handler = self.handlers.get(frame.type)
+        handler = self._handlers.get(frame.type)
         if handler is None or (connection.server is None and frame.type not in FRAME_TYPES):
             self._skip(connection, frame.type)
             return
@@ -460,7 +474,7 @@ class Mesh:
             connection.send(self.node.wire.encode_error(fault))
 
     def _on_peers(self, connection: Connection, message: Peers) -> None:
-        for observer in self.observers:
+        for observer in self._observers:
             observer.peers_listed(connection, message)
         if message.leader is not None:
             self.address_book.is_up(message.leader, self.node.loop.time())
@@ -538,7 +552,7 @@ class Mesh:
             self._announce_refusal()
 
     def _announce_refusal(self) -> None:
-        for observer in self.observers:
+        for observer in self._observers:
             observer.refused()
 
     def close_with_error(self, connection: Connection, fault: ProtocolError) -> None:
@@ -591,7 +605,7 @@ class Mesh:
             self._leave_reverse(connection)
         self._dial_soon()
         self.pings.connection_ended(connection)
-        for observer in self.observers:
+        for observer in self._observers:
             observer.connection_ended(connection)
 
     def _note_silence(self, connection: Connection, dial: Dial) -> None:

@@ -1,6 +1,6 @@
-"""What each role may send: the one table of frames, operations and state machines (spec HELLO-15). Pure.
+"""What each role may send: the one table of frames and operations (spec HELLO-15). Pure.
 
-Default deny: what the table does not name is for members only. Actors and state machines of the application
+Default deny: what the table does not name is for members only. Actors of the application
 are open to all roles. Their names do not begin with `$`.
 """
 
@@ -56,27 +56,24 @@ FRAMES: Final[Mapping[int, Role]] = {
 }
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
-    "$actors": {"watch": CLIENT, "group": CLIENT, "relay": CLIENT, "spawn": ADMINISTRATOR, "deliver": MEMBER},
+    "$actors": {"watch": CLIENT, "group": CLIENT, "deliver": MEMBER},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
-    "$log": dict.fromkeys(("execute", "read", "renew", "watch"), CLIENT),
+    "$log": {"read": CLIENT},
+    "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
-    "$replicas": dict.fromkeys(("show", "outbox", "retry", "drop"), ADMINISTRATOR)
-    | {"query": CLIENT, "keys": CLIENT},
+    "$replicas": dict.fromkeys(("show", "outbox", "retry", "drop"), ADMINISTRATOR) | {"keys": CLIENT},
 }
 
-OPEN_ACTORS: Final = frozenset({"$echo", "$kv", "$sleep"})
+OPEN_ACTORS: Final = frozenset({"$counter", "$echo", "$kv", "$sleep"})
 """The application of `casty node`."""
 
-OPEN_MACHINES: Final = frozenset({"$leases", "$replicas", "$sessions"})
-"""A command for `$replicas` is always a message for an actor. Only the leader makes the stored writes."""
-
-OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors"}
+OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$probes"}
 """Only a member's answer for these actors is true."""
 
 
-def is_open(name: object, own: frozenset[str] = OPEN_ACTORS) -> bool:
-    """Whether all roles may send anything to this actor; with OPEN_MACHINES, to this state machine."""
-    return type(name) is str and (not name.startswith("$") or name in own)
+def is_open(name: object) -> bool:
+    """Whether all roles may send anything to this actor."""
+    return type(name) is str and (not name.startswith("$") or name in OPEN_ACTORS)
 
 
 def fields_of(message: object) -> dict[str, object]:
@@ -91,12 +88,6 @@ def role_for(actor: str, message: object, sender: str | None) -> Role:
     fields = fields_of(message)
     if type(op := fields.get("op")) is not str:
         return MEMBER
-    match actor, op:
-        case "$actors", "relay" if not is_open(fields.get("actor")):  # the next node would see a member
-            return MEMBER
-        case "$actors", "watch" | "group" if fields.get("node") != sender:  # it replaces an ask of that node
-            return MEMBER
-        case "$log", "execute" if not is_open(fields.get("machine"), OPEN_MACHINES):
-            return MEMBER
-        case _:
-            return OPERATIONS.get(actor, {}).get(op, MEMBER)
+    if actor == "$actors" and op in ("watch", "group") and fields.get("node") != sender:
+        return MEMBER  # it replaces an ask of that node
+    return OPERATIONS.get(actor, {}).get(op, MEMBER)

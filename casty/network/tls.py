@@ -135,6 +135,11 @@ class Certificates:
         return self._in_use.own[0].name
 
     @property
+    def own(self) -> Caller:
+        """This process, as its peers see it."""
+        return Caller.of(self._in_use.own)
+
+    @property
     def expires(self) -> dict[str, float]:
         """When the own certificate ("node") and its "authority" expire, in seconds since 1970."""
         _, _, own, trusted = self._in_use

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from casty.raft.messages import Message, Refusal
 from casty.raft.notices import Notice
-from casty.raft.types import ClusterId, Entry, Index, Millis, NodeId, ServerId, Snapshot, Term, Write
+from casty.raft.types import ClusterId, Entry, EntryKind, Index, Millis, NodeId, ServerId, Snapshot, Term, Write
 
 
 class Role(StrEnum):
@@ -38,8 +38,8 @@ class Proposed(NamedTuple):
 
     proposal: object
     data: bytes
-    is_awaited: bool = False
-    """Another server waits until it has applied the entry too, so it must be told of the commit at once."""
+    kind: EntryKind = EntryKind.COMMAND
+    """A leader may also need an entry without effect."""
 
 
 class Persisted(NamedTuple):

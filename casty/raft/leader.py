@@ -55,7 +55,7 @@ def become_leader(state: State) -> None:
 
 def propose(state: State, event: Proposed) -> None:
     """Appends a command, or reports that it was not appended."""
-    proposal, data, is_awaited = event
+    proposal, data, kind = event
     leadership = state.leadership
     if leadership is None or leadership.transfer is not None:
         state.out.refused.append(proposal)
@@ -64,10 +64,8 @@ def propose(state: State, event: Proposed) -> None:
     if log.size_of(first, log.last_index) > state.options.uncommitted_bytes_max:
         state.out.overloaded.append(proposal)
         return
-    index = state.append(EntryKind.COMMAND, data)
+    index = state.append(kind, data)
     state.proposals[index] = proposal
-    if is_awaited:
-        leadership.awaited_index = index
 
 
 def on_heartbeat_due(state: State, leadership: Leadership) -> None:
@@ -287,10 +285,9 @@ def advance_leader_commit(state: State) -> None:
     reached = leadership.quorum.committed(_matches(leadership) | {state.me: state.disk.index})
     if reached <= state.commit_index or state.log.term_at(reached) != leadership.term:
         return
-    is_awaited = leadership.awaited_index > state.commit_index
     state.commit_index = reached
-    if leadership.announce_at is None or is_awaited:
-        leadership.announce_at = Millis(state.now + (0 if is_awaited else state.options.announce_ms))
+    if leadership.announce_at is None:
+        leadership.announce_at = Millis(state.now + state.options.announce_ms)
 
 
 def _matches(leadership: Leadership) -> dict[ServerId, Index]:

@@ -147,6 +147,12 @@ class Raft:
         return self._state.me
 
     @property
+    def first_index_of_term(self) -> Index | None:
+        """The first entry that this server has appended as the leader of its term; None if it does not lead."""
+        leadership = self._state.leadership
+        return None if leadership is None else leadership.first_index
+
+    @property
     def log(self) -> Log:
         return self._state.log
 

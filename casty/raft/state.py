@@ -113,8 +113,6 @@ class Leadership:
     """The first entry of its term."""
     is_steady: bool = True
     """This server votes, and the configuration in force asks for no further step of a change."""
-    awaited_index: Index = Index(0)
-    """The last entry whose commit must be announced at once."""
     overtaken_index: Index = Index(0)
     overtaken_at: Millis | None = None
     """Since when a majority of the others has `overtaken_index` on disk, and this server has not."""

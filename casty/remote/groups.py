@@ -61,7 +61,7 @@ class RemoteGroups(MeshObserver):
         self._groups.on_new = self._follow_on_all
         self._groups.on_use = self._keep
         self._node.on_tick(self._sweep)
-        remote.mesh.observers.append(self)
+        remote.mesh.subscribe(self)
 
     def _keep(self, group: SharedGroup) -> None:
         self._used[group.name] = group

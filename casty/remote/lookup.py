@@ -100,13 +100,16 @@ class Lookups(MeshObserver):
     def __init__(self, node: Node, mesh: Mesh) -> None:
         self.open: OrderedSet[Search] = OrderedSet()
         self.requests: OpenRequests[Search] = OpenRequests()
-        self.replicated_class: Callable[[str], str | None] = lambda name: None
-        """The class of the replicated actor with that name; None if this node has none."""
+        self._replicated_class: Callable[[str], str | None] = lambda name: None
         self.node = node
         self.mesh = mesh
         self._log = LimitedLogger(logger, node.log_limiter)
-        mesh.observers.append(self)
-        mesh.handlers |= {p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response}
+        mesh.subscribe(self)
+        mesh.handle({p.LOOKUP_REQ: self._on_request, p.LOOKUP_RES: self._on_response})
+
+    def find_replicated_with(self, class_at: Callable[[str], str | None]) -> None:
+        """Sets the function that returns the class of a replicated actor, or None if this node has none."""
+        self._replicated_class = class_at
 
     async def find(self, name: str, timeout: float | None) -> Found:
         """The actor of that name on another node, or on this one if it is spawned meanwhile.
@@ -182,7 +185,7 @@ class Lookups(MeshObserver):
         name, number = message.actor, message.id
         if (cell := self.node.registry.find_live(name)) is not None:
             answer = LookupResponse(name, number, True, class_name(cell.kind))
-        elif (kind := self.replicated_class(name)) is not None:
+        elif (kind := self._replicated_class(name)) is not None:
             answer = LookupResponse(name, number, True, kind, replicated=True)
         else:
             answer = LookupResponse(name, number, False)

@@ -213,13 +213,15 @@ class RemoteMessaging(MeshObserver):
         self.reaching: dict[NodeId, int] = {}
         """The number of callers that wait for the first connection to each node."""
         self._ask_timer = Timer(self._give_up_overdue)
-        mesh.observers.append(self)
-        mesh.handlers |= {
-            p.ACTOR_MSG: self._on_actor_message,
-            p.ASK_REQ: self._on_ask_request,
-            p.ASK_RES: self._on_ask_response,
-            p.CONTEXT: lambda connection, message: None,
-        }
+        mesh.subscribe(self)
+        mesh.handle(
+            {
+                p.ACTOR_MSG: self._on_actor_message,
+                p.ASK_REQ: self._on_ask_request,
+                p.ASK_RES: self._on_ask_response,
+                p.CONTEXT: lambda connection, message: None,
+            }
+        )
         tracing = node.registry.tracing
         self.context = RemoteContext(node, mesh, tracing) if tracing is not None else None
         """Sends and reads the context variables of messages."""

@@ -1,5 +1,5 @@
 """`Service`, the base class of the actors that a node offers to others, and `$actors`, which every node has
-(spec WATCH-1, GROUP-1, SPAWN-1)."""
+(spec WATCH-1, GROUP-1, REPLICA-9)."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ from casty.actor import Actor, Context
 from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.errors import CastyError, OverloadedError
-from casty.remote.relay import Relay, Relayed
-from casty.remote.spawning import Spawning
 from casty.remote.watches import ACTOR
 from casty.runtime.context import MessageContext
 from casty.runtime.registry import Registry
@@ -98,17 +96,15 @@ class OpenAsks:
 
 
 class ActorService(Service):
-    """`$actors`: tells other nodes about the actors of this one, and spawns actors for them."""
+    """`$actors`: tells other nodes about the actors of this one, and takes the messages of the outbox."""
 
-    def __init__(self, registry: Registry, spawning: Spawning, deliver: Deliver, relay: Relay) -> None:
+    def __init__(self, registry: Registry, deliver: Deliver) -> None:
         super().__init__()
-        self._relay = relay
         self._deliver = deliver
         self._registry = registry
-        self._spawning = spawning
-        self.watches, self.groups, self.spawns, self.deliveries, self.relays = (
-            OpenAsks(self, registry) for _ in range(5)
-        )
+        self.watches = OpenAsks(self, registry)
+        self.groups = OpenAsks(self, registry)
+        self.deliveries = OpenAsks(self, registry)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -118,8 +114,6 @@ class ActorService(Service):
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
             case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
-            case {"op": "spawn", "class": str(kind), "name": (str() | None) as name, "arguments": dict()}:
-                self.spawns.answer(("", ctx), ctx, partial(self._spawning.spawn, kind, name, msg["arguments"]))
             case {
                 "op": "deliver",
                 "actor": str(address),
@@ -130,19 +124,8 @@ class ActorService(Service):
                 self.deliveries.answer(
                     ("", ctx), ctx, partial(self._deliver, address, data, msg["context"], name)
                 )
-            case {
-                "op": "relay",
-                "kind": "send" | "ask" | "watch",
-                "actor": str(),
-                "node": str() | None,
-                "message": bytes(),
-                "context": bytes() | None,
-                "timeout_ms": int() | None,
-            }:
-                request = Relayed(*(msg[field] for field in Relayed._fields))
-                self.relays.answer(("", ctx), ctx, partial(self._relay.answer, request))
             case _:
-                ops = "watch, group, spawn, deliver and relay"
+                ops = "watch, group and deliver"
                 raise ValueError(f"{ACTOR} takes the ops {ops} with their fields, not {shown(msg)}")
 
     async def _end_of(self, address: str) -> list[str]:
@@ -161,8 +144,8 @@ class ActorService(Service):
             await groups.changed(name)
 
     async def on_stop(self) -> None:
-        """Answers the open watches and relayed messages first, because all actors of this node have ended."""
-        watches = [task for asks in (self.watches, self.relays) for _, task in asks.open.values()]
+        """Answers the open watches first, because all actors of this node have ended."""
+        watches = [task for _, task in self.watches.open.values()]
         if watches:
             await asyncio.wait(watches, timeout=LAST_ANSWERS_SECONDS)
         await super().on_stop()

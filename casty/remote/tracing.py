@@ -33,11 +33,9 @@ class RemoteContext(MeshObserver):
         self._log = LimitedLogger(logger, node.log_limiter)
         self._values: dict[Connection, dict[object, object]] = {}
         """For the next message of each connection."""
-        handlers = mesh.handlers
-        handlers[p.CONTEXT] = self._on_context
-        for kind in (p.ACTOR_MSG, p.ASK_REQ):
-            handlers[kind] = partial(self._handle, handlers[kind])
-        mesh.observers.append(self)
+        surrounded = {kind: partial(self._handle, mesh.handler_of(kind)) for kind in (p.ACTOR_MSG, p.ASK_REQ)}
+        mesh.handle({p.CONTEXT: self._on_context, **surrounded})
+        mesh.subscribe(self)
 
     def frame(self, node_id: str) -> bytes:
         """The frame for a message of the caller to that node. Empty if there is nothing to send."""

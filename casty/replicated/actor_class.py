@@ -1,4 +1,4 @@
-"""`EntityType`: one class of replicated actors under one name. It creates objects from attributes, and fits the
+"""`ActorClass`: one class of replicated actors under one name. It creates objects from attributes, and fits the
 attributes of other versions to the class (ACTOR-61)."""
 
 from __future__ import annotations
@@ -14,13 +14,14 @@ from casty.base.exceptions import text_of
 from casty.errors import ActorStartError, SerializationError
 from casty.replicated.actor import ReplicatedActor
 from casty.replicated.layout import KEPT, looks_renamed
+from casty.replicated.store import Writes
 from casty.replicated.table import Table
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import class_name, message_types
 from casty.values.dataclass_codec import listed
 from casty.values.packing import is_map
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import ActorClass
+from casty.wire.member_schema import ClassSchema
 
 type Values = dict[str, Any]
 """The attributes of an object."""
@@ -30,7 +31,7 @@ class ShapeError(Exception):
     """The stored attributes do not fit the class. The text names both shapes and the remedy."""
 
 
-class EntityType:
+class ActorClass:
     """The class, its arguments, and the names of its attributes."""
 
     def __init__(
@@ -58,13 +59,13 @@ class EntityType:
             name: type(value) for name, value in first.items() if type(value) in (Table, dict)
         }
 
-    def describe(self, types: Mapping[str, type]) -> ActorClass:
+    def describe(self, types: Mapping[str, type]) -> ClassSchema:
         """The class as other members learn it. `types` are this node's types by their names on the wire."""
         messages = None
         if (accepted := self.accepted) is not None:
             named = {name for name, cls in types.items() if issubclass(cls, accepted)}
             messages = frozenset(named | set(map(class_name, accepted)))
-        return ActorClass(class_name(self.kind), messages, self.attributes, self._migrate is not None)
+        return ClassSchema(class_name(self.kind), messages, self.attributes, self._migrate is not None)
 
     def refusal(self, message: object) -> str:
         """Why the class does not take the message; empty if it does."""
@@ -192,8 +193,11 @@ class EntityType:
         plain: dict[str, object] = {}
         for name, value in values.items():
             encode = partial(self.encode, name)
-            is_table = value.__class__ is Table
-            plain[name] = (id(value), list(Table.writes_of(value, b"", encode))) if is_table else encode(value)
+            if value.__class__ is Table:
+                Table.save(value, b"", encode, writes := Writes())
+                plain[name] = id(value), writes.ranges, writes.keys
+            else:
+                plain[name] = encode(value)
         return plain
 
     def _error(self, stored: Collection[str], why: str) -> ShapeError:

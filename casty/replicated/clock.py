@@ -1,42 +1,58 @@
-"""`LogClock` gives the time that a leader writes into a command (spec REQUEST-3). Pure.
+"""`LogClock` gives the time that a leader writes into a batch, and that actors see (spec REQUEST-3).
 
-The time of the log never decreases, so one wrong clock must not move it. It follows the time that a majority of
-the voters' clocks has reached. If it is ahead of that, it goes on a little slower than real time. So it never
-stands still, and the clocks catch up.
-
-All times are in seconds. `uptime` is that of a clock that never jumps.
+The time of the store never decreases, so one wrong clock must not move it. It follows the time that a majority
+of the voters' clocks has reached. If it is ahead of that, it goes on a little slower than real time. So it
+never stands still, and the clocks catch up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Final
 
+from casty.base import platform
+from casty.raft.types import Millis
+from casty.replicated.store import Store, Writes
+
 AHEAD_RATE: Final = 0.95
-"""The speed of a log that is ahead of the clocks."""
-
-
-def majority_time(clocks: Sequence[float], voters: int, silent: int) -> float | None:
-    """The time that a majority of the voters' clocks has reached: the median, or the lower of two.
-
-    `silent` voters are connected, but tell no clock. Returns None if no majority is connected.
-    """
-    majority = voters // 2 + 1
-    if not clocks or len(clocks) + silent < majority:
-        return None
-    return sorted(clocks)[-min(majority, len(clocks))]
+"""The speed of a time that is ahead of the clocks. A timer is then late by at most 5 % of its delay."""
 
 
 class LogClock:
-    """The time of the log, continued by the time that has passed since."""
+    """`agreed_time` returns the seconds since 1970 by the voters' clocks, or None without a majority."""
 
-    def __init__(self) -> None:
-        self._time = 0.0
-        self._at = 0.0
+    def __init__(self, store: Store, agreed_time: Callable[[], float | None]) -> None:
+        self._store = store
+        self._agreed_time = agreed_time
+        self._platform = platform.current()
+        self._least = 0.0
+        """The time of the store in seconds, continued until `_least_at`; 0 while the store has no time."""
+        self._least_at = 0.0
+        self._now = Millis(0)
+        self._now_at = -1.0
+        """Like `_least_at`, by a clock that never jumps."""
+        store.subscribe(self._follow_store)
 
-    def advance(self, log_time: float, uptime: float) -> float:
-        """The least time for the next command; 0 while the log has no time. `log_time` is what is applied."""
-        if log_time:
-            self._time = max(log_time, self._time + AHEAD_RATE * (uptime - self._at) if self._time else 0.0)
-            self._at = uptime
-        return self._time
+    def now(self) -> Millis:
+        """The present. All calls of one millisecond share the work."""
+        uptime = self._platform.uptime()
+        if not 0 <= uptime - self._now_at < 0.001:
+            least, agreed = self._continued(uptime), self._agreed_time()
+            seconds = (least or self._platform.time()) if agreed is None else max(least, agreed)
+            self._now = Millis(int(1000 * seconds))
+            self._now_at = uptime
+        return max(self._now, self._store.time)
+
+    @property
+    def ahead_seconds(self) -> float:
+        """How far the time of the store is ahead of the voters' clocks."""
+        agreed = self._agreed_time()
+        return 0.0 if agreed is None else max(0.0, self._continued(self._platform.uptime()) - agreed)
+
+    def _continued(self, uptime: float) -> float:
+        return self._least and self._least + AHEAD_RATE * (uptime - self._least_at)
+
+    def _follow_store(self, writes: Writes | None) -> None:
+        uptime = self._platform.uptime()
+        self._least = max(self._store.time / 1000, self._continued(uptime))
+        self._least_at = uptime

@@ -22,11 +22,12 @@ from casty.network.node import Node
 from casty.raft.types import NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.watches import ACTOR
-from casty.replicated.deploys import Versions
-from casty.replicated.layout import Channel, Letter
-from casty.replicated.leader import Runner
-from casty.replicated.pending import Ahead
-from casty.replicated.sessions import Applied
+from casty.replicated.deploys import Deploys
+from casty.replicated.layout import Channel, OutboxMessage
+from casty.replicated.leader import Leader
+from casty.replicated.outbox import Outbox
+from casty.replicated.pending import PendingState
+from casty.replicated.store import Store
 
 logger = logger_of(__name__)
 
@@ -57,22 +58,31 @@ class Deliveries:
     """The channels to ordinary actors that have messages."""
 
     def __init__(
-        self, node: Node, host: RaftHost, remote: RemoteMessaging, runner: Runner, versions: Versions
+        self,
+        node: Node,
+        host: RaftHost,
+        remote: RemoteMessaging,
+        store: Store,
+        leader: Leader,
+        outbox: Outbox,
+        deploys: Deploys,
     ) -> None:
         self.problems: dict[Channel, str] = {}
         """Why the last delivery of a channel has failed."""
         self._node = node
         self._host = host
         self._remote = remote
-        self._runner = runner
-        self._versions = versions
+        self._store = store
+        self._leader = leader
+        self._outbox = outbox
+        self._deploys = deploys
         self._log = LimitedLogger(logger, node.log_limiter)
         self._pauses: dict[Channel, float] = {}
         """The channels that are ready, deliver or pause, each with its next pause."""
         self._receivers: dict[tuple[str, str], _Receiver] = {}
         self._work: OrderedSet[asyncio.Task[None] | asyncio.TimerHandle] = OrderedSet()
-        runner.on_committed = self.add
-        host.peers.leader_observers.append(self.cancel)
+        outbox.on_ordinary(self.add)
+        host.peers.on_leader(self.cancel)
 
     def add(self, channel: Channel) -> None:
         """Notes that a channel has a committed message."""
@@ -84,7 +94,10 @@ class Deliveries:
         """Ends all deliveries. The next leader repeats them."""
         for work in self._work:
             work.cancel()
-        self._work, self._pauses, self._receivers, self.problems = OrderedSet(), {}, {}, {}
+        self._work = OrderedSet()
+        self._pauses = {}
+        self._receivers = {}
+        self.problems = {}
 
     def _schedule(self, channel: Channel) -> None:
         receiver = self._receivers.setdefault(channel[:2], _Receiver(NodeId(channel.node) or None))
@@ -129,26 +142,24 @@ class Deliveries:
 
     async def _deliver_round(self, receiver: _Receiver, channel: Channel) -> bool:
         """Delivers the first messages of a channel. Returns whether it has more."""
-        store, prefix = self._host.applier.machines.actors, channel.prefix()
-        if self._versions.is_replicated(channel):  # a member has declared the name meanwhile
-            if self._runner.ahead is not None:
-                self._runner.ahead.note(channel)
-                self._runner.wake()
+        store, prefix = self._store, channel.prefix()
+        if self._deploys.is_replicated(channel):  # a member has declared the name meanwhile
+            await self._leader.change(lambda pending: self._outbox.message_sent(channel))
             return False
-        removals: list[asyncio.Future[Applied]] = []
+        removals: list[asyncio.Future[None]] = []
         try:
             for key, value in list(islice(store.data.with_prefix(prefix), ROUND_SIZE)):
                 if store.data.get(key) is not None:  # an operator may have dropped it
-                    await self._deliver(receiver, channel, Letter.decode(value))
+                    await self._deliver(receiver, channel, OutboxMessage.decode(value))
                     self._pauses[channel] = PAUSE_SECONDS
-                    removals.append(self._runner.change(partial(_remove, key)))
+                    removals.append(self._leader.change(partial(_remove, key)))
         except CastyError:
             await _all_of(removals)
             raise
         await _all_of(removals)
         return store.data.first(prefix) is not None
 
-    async def _deliver(self, receiver: _Receiver, channel: Channel, letter: Letter) -> None:
+    async def _deliver(self, receiver: _Receiver, channel: Channel, sent: OutboxMessage) -> None:
         """Returns when `receive` has returned (spec REPLICA-9). A slow one gets no second copy meanwhile."""
         node_id = receiver.node_id
         if node_id is None and self._node.registry.find_live(channel.receiver) is not None:
@@ -159,17 +170,17 @@ class Deliveries:
                 raise ActorNotFoundError(f"only {found.node_id}, which is no member, has {channel.receiver}")
             node_id = found.node_id
         receiver.node_id = node_id
-        fields = {"message": letter.message, "context": letter.context, "id": letter.detail}
+        fields = {"message": sent.message, "context": sent.context, "id": sent.delivery_id}
         await self._remote.ask_remote(
             node_id, ACTOR, {"op": "deliver", "actor": channel.receiver, **fields}, None
         )
 
 
-def _remove(key: bytes, ahead: Ahead) -> bool:
-    return ahead.remove(key)
+def _remove(key: bytes, pending: PendingState) -> None:
+    pending.set(key, None)
 
 
-async def _all_of(removals: list[asyncio.Future[Applied]]) -> None:
+async def _all_of(removals: list[asyncio.Future[None]]) -> None:
     """Waits until the messages have left the outbox. Raises the first error of the log."""
     if removals:
         await asyncio.wait(removals)

@@ -3,42 +3,37 @@
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable, Iterator, Mapping
+import logging
+from collections.abc import Callable, Mapping
 from functools import partial
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
-from casty.base.exceptions import safe_exception, text_of
+from casty.base.exceptions import for_log, line_of, safe_exception, text_of
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
 from casty.errors import SerializationError
+from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated import layout
 from casty.replicated.actor import ReplicatedActor, is_query
-from casty.replicated.actor_class import EntityType
-from casty.replicated.layout import Call, Channel, Letter
-from casty.replicated.sessions import NOTHING, Response, Status
-from casty.replicated.store import Write, version_of
-from casty.replicated.transaction import Environment, StoredTimer, Transaction, UnreadableError, current
-from casty.runtime.meter import Meter
+from casty.replicated.actor_class import ActorClass
+from casty.replicated.layout import TIMER_TYPE, Channel
+from casty.replicated.pending import View
+from casty.replicated.requests import NIL, NOT_FOUND, OK, failure
+from casty.replicated.store import Writes
+from casty.replicated.transaction import Environment, Owner, StoredTimer, Transaction, UnreadableError, current
 from casty.runtime.no_await import run_without_await
 from casty.runtime.tracing import Tracing
 from casty.values.dataclass_codec import DataclassCodec
 from casty.values.types import CommonTypes
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import TIMER_TYPE
+from casty.wire.member_schema import ClassSchema
 
 logger = logger_of(__name__)
 
 LARGE_BYTES: Final = 8192
 """Attributes of more bytes make each message slow, so the log warns."""
-
-TEXT_MAX: Final = 10_000
-"""Characters of an error that its response holds."""
-
-NOT_FOUND: Final = "$ActorNotFoundError"
-OVERLOADED: Final = "$OverloadedError"
-"""The types of two failures that are not the actor's own (spec REPLICA-1)."""
 
 _TIMER_CODEC: Final = DataclassCodec(StoredTimer, TIMER_TYPE)
 _give_context: Final = vars(ReplicatedActor)["context"].__set__
@@ -57,19 +52,12 @@ class StateTypes(CommonTypes):
 
 
 class Result(NamedTuple):
-    """What a message has done; see `Run`."""
+    """What a message has done. It has no writes if it has failed, or if it is a query."""
 
-    actor: bytes
-    read: bytes
-    response: Response
-    record: bytes | None = None
-    writes: tuple[Write, ...] | list[Write] = ()
+    status: str
+    data: bytes
+    writes: Writes
     sent: tuple[Channel, ...] = ()
-
-
-def failure(kind: str, text: str) -> Response:
-    """The response for an error: its type and its text, as ActorFailedError shows them."""
-    return Response(Status.FAILED, (f"{kind}: {text[:TEXT_MAX]}" if text else kind).encode(errors="replace"))
 
 
 def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
@@ -89,26 +77,34 @@ def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
 class Executor:
     """The classes of replicated actors that this node has."""
 
-    def __init__(
-        self, states: ValueCodec, messages: ValueCodec, replies: ValueCodec, tracing: Tracing | None = None
-    ) -> None:
+    def __init__(self, node: Node, states: ValueCodec, messages: ValueCodec, replies: ValueCodec) -> None:
         """The codecs are those of `Environment`."""
-        self.entity_types: dict[str, EntityType] = {}
+        self.classes: dict[str, ActorClass] = {}
+        """Those that the program has declared, by the name of their actors."""
         self.environment = Environment(
-            self.entity_types, states, messages, replies, partial(encode_context, tracing, replies)
+            self.classes, states, messages, replies, partial(encode_context, node.tracing, replies)
         )
-        self.on_error: Callable[[str, object, BaseException], None] = lambda address, message, error: None
-        """Called when `receive` has failed."""
-        self.meter: Meter | None = None
-        self._tracing = tracing
+        self._node = node
+        self._built_in: dict[str, ActorClass] = {}
+        self._tracing = node.tracing
         self._variables = contextvars.Context()
         self._large: set[str] = set()
         self.adopt_context()
 
-    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> EntityType:
-        """Adds a class. Raises the errors of `EntityType`."""
-        added = self.entity_types[name] = EntityType(name, kind, arguments, self.environment.states)
-        return added
+    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
+        """Adds a class. Raises the errors of `ActorClass`."""
+        self.classes[name] = ActorClass(name, kind, arguments, self.environment.states)
+
+    def add_built_in(self, name: str, kind: type[ReplicatedActor[Any]]) -> None:
+        """Adds a class that every member has. Lookups, metrics and traces do not show it.
+
+        Its messages are plain values, so each may be sent as a query.
+        """
+        self._built_in[name] = ActorClass(name, kind, {}, self.environment.states)
+
+    def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
+        """The classes as other members learn them. `types` are this node's types by their names on the wire."""
+        return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}
 
     def adopt_context(self) -> None:
         """Lets each `receive` begin with the caller's context variables, except for those that travel."""
@@ -133,36 +129,39 @@ class Executor:
 
     def run(
         self,
-        data: SortedMap,
-        call: Call,
-        now: Millis,
-        stamps: Iterator[bytes] | None,
-        timer: tuple[bytes, Letter] | None = None,
+        view: View,
+        address: str,
+        message: bytes,
+        context: bytes | None,
+        sender: Owner | None = None,
+        *,
+        before: Writes | None = None,
     ) -> Result:
-        """Runs a message; without `stamps`, a query. `timer` is the one that has sent it.
+        """Runs a message, or a query if the view has no stamps. `before` ends or moves the timer that sends it.
 
-        Raises UnreadableError. Every other failure is a response, and its result changes nothing.
+        Raises UnreadableError. Every other failure is a result.
         """
-        transaction = Transaction(self.environment, data, call.address, now, stamps)
-        if timer is not None:
-            transaction.fire_timer(*timer)
-        if self.meter is None or (entity_type := self.entity_types.get(transaction.name)) is None:
-            return self.in_context(call.context, self._run, transaction, call.message)
-        totals, began = self.meter.totals[entity_type.kind], perf_counter()
-        result = self.in_context(call.context, self._run, transaction, call.message)
+        transaction = Transaction(self.environment, view, address, sender)
+        if before is not None:
+            transaction.begin_with(before)
+        meter = self._node.registry.meter
+        if meter is None or (actor_class := self.classes.get(transaction.name)) is None:
+            return self.in_context(context, self._run, transaction, message)
+        totals, began = meter.totals[actor_class.kind], perf_counter()
+        result = self.in_context(context, self._run, transaction, message)
         totals.seconds += perf_counter() - began
         totals.messages += 1
-        totals.failures += result.response.status is Status.FAILED
+        totals.failures += result.status != OK
         return result
 
     def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
         """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does
         not run. Raises UnreadableError, and the errors of `Transaction.check`."""
-        transaction = Transaction(self.environment, data, address, Millis(0), None)
+        transaction = Transaction(self.environment, View(data, Millis(0)), address)
         token = current.set(transaction)
         try:
             if message is None:
-                transaction.check(self.entity_types[transaction.name])
+                transaction.check(self.classes[transaction.name])
             else:
                 self._decode(transaction, message)
         finally:
@@ -170,55 +169,66 @@ class Executor:
 
     def _run(self, transaction: Transaction, data: bytes) -> Result:
         current.set(transaction)
-        entity_type, message = self._decode(transaction, data)
-        read = version_of(transaction.record)
+        actor_class, message = self._decode(transaction, data)
         try:
             if is_query(message):
-                transaction.stamps = None
-            elif transaction.stamps is None:
+                transaction.forbid_writes()
+            elif transaction.stamps is None and transaction.name in self.classes:
                 raise TypeError(f"{type(message).__qualname__} is no Query in this version")
-            actor = transaction.load(entity_type)
+            actor = transaction.load(actor_class)
             _give_context(actor, transaction)
             if self._tracing is None:
                 run_without_await(actor.receive(message, transaction))
             else:
                 with self._tracing.around("receive", transaction.self_ref, message):
                     run_without_await(actor.receive(message, transaction))
-            record, writes = (None, []) if transaction.stamps is None else transaction.save(entity_type, actor)
+            writes = Writes() if transaction.stamps is None else transaction.save(actor_class, actor)
         except (UnreadableError, KeyboardInterrupt):
             raise
         except BaseException as raised:  # also SystemExit: a timer would end one leader after the other
             if transaction.unreadable is not None:
                 raise transaction.unreadable from None
             error = safe_exception(raised)
-            self.on_error(transaction.address, message, error)
-            return Result(transaction.actor_key, read, failure(type(error).__name__, text_of(error)))
+            self._log_error(transaction.address, message, error)
+            return Result(*failure(type(error).__name__, text_of(error)), Writes())
         if transaction.unreadable is not None:
             raise transaction.unreadable
-        if record is not None and len(record) > LARGE_BYTES:
-            self._warn_of_size(entity_type, record)
-        response = NOTHING if transaction.answer is None else Response(Status.OK, transaction.answer)
-        sent = tuple([channel for channel, _ in transaction.sent])
-        return Result(transaction.actor_key, read, response, record, writes, sent)
+        if (record := writes.keys.get(transaction.actor_key)) is not None and len(record) > LARGE_BYTES:
+            self._warn_of_size(actor_class, record)
+        sent = tuple([channel for channel, _ in transaction.sent]) if transaction.sent else ()
+        return Result(OK, transaction.answer or NIL, writes, sent)
 
-    def _decode(self, transaction: Transaction, data: bytes) -> tuple[EntityType, object]:
+    def _log_error(self, address: str, message: object, error: BaseException) -> None:
+        """Logs once for each class and type of error, because an actor may refuse messages by raising."""
+        key = ("receive", address.partition("/")[0], type(error))
+        suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
+        level = logging.DEBUG if suffix is None else logging.ERROR
+        if logger.isEnabledFor(level):
+            text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
+            kind = type(message).__qualname__
+            fields = {"node": self._node.known_as, "actor": address}
+            logger.log(
+                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
+            )
+
+    def _decode(self, transaction: Transaction, data: bytes) -> tuple[ActorClass, object]:
         """The class and the message. Raises UnreadableError."""
-        entity_type = self.entity_types.get(transaction.name)
-        if entity_type is None:
+        actor_class = self.classes.get(transaction.name) or self._built_in.get(transaction.name)
+        if actor_class is None:
             raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {transaction.name!r}")
         try:
             message = self.environment.states.decode(data)
         except SerializationError as error:
             text = f"the message for {transaction.address} cannot be read: {error}"
             raise UnreadableError("UnreadableMessage", text) from error
-        if refusal := entity_type.refusal(message):
+        if refusal := actor_class.refusal(message):
             raise UnreadableError("UnhandledMessage", refusal)
-        return entity_type, message
+        return actor_class, message
 
-    def _warn_of_size(self, entity_type: EntityType, record: bytes) -> None:
-        if entity_type.name not in self._large:
-            self._large.add(entity_type.name)
+    def _warn_of_size(self, actor_class: ActorClass, record: bytes) -> None:
+        if actor_class.name not in self._large:
+            self._large.add(actor_class.name)
             attributes = layout.attributes_of(record).items()
             size, name = max((len(value), name) for name, value in attributes if isinstance(value, bytes))
             text = "attribute %r of %s has %d bytes, which each message reads: use a Table for what grows"
-            logger.warning(text, name, entity_type.kind.__qualname__, size)
+            logger.warning(text, name, actor_class.kind.__qualname__, size)

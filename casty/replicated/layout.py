@@ -1,67 +1,54 @@
-"""What the keys and values of `$replicas` mean (spec REPLICA-6). Pure.
+"""What the keys and values of the store mean (spec REPLICA-6). Pure.
 
-    a actor                                    version, attributes
-    r actor 0 table key                        a row
-    t actor 0 kind stamp                       a timer
-    d due actor 0 kind stamp                   nothing: the timers in the order of their times
-    o receiver 0 node 0 sender 0 stamp         a message in the outbox
-    x receiver 0 node 0 sender 0 stamp         a dead letter
-    h code                                     when a leader with this code last handed over
-
-A stamp is the leader's term and a number. It serves as a version, too. Stamps rise and never repeat.
+a actor                                    the stamp of its last change, and its attributes
+r actor 0 table key                        a row
+t actor 0 time stamp                       a timer
+i actor 0 kind stamp                       the time of a timer that repeats
+d time stamp actor                         nothing: all timers in the order of their times
+o receiver 0 node 0 sender 0 stamp         a message in the outbox
+x receiver 0 node 0 sender 0 stamp         a dead letter
+s session                                  its owner, its last serial, and when it was used
+p session serial                           the replies of one batch, up to that serial
+k                                          the last token of any lease
+h code                                     when a leader with this code last handed over
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
-from itertools import count
-from types import NoneType
-from typing import Any, Final, NamedTuple, cast
+from collections.abc import Callable, Collection
+from typing import Any, Final, Literal, NamedTuple, cast
 
-from casty.base.sorted_map import SortedMap, end_of
-from casty.base.text import shown
-from casty.errors import SerializationError
 from casty.raft.types import Millis
-from casty.replicated.store import VERSION_BYTES, Write
-from casty.values.packing import has_form, pack, unpack, unpack_small
+from casty.replicated.store import STAMP_BYTES, TIME_BYTES, Writes
+from casty.values.packing import pack, unpack, unpack_small
 
-ACTORS, ROWS, TIMERS, DUE, OUTBOX, DEAD, HAND_OVERS = b"a", b"r", b"t", b"d", b"o", b"x", b"h"
-ONCE, EVERY, IDLE = b"o", b"e", b"i"
-"""The kinds of timers."""
-
-TIME_BYTES: Final = 8
+ACTORS: Final = b"a"
+ROWS: Final = b"r"
+TIMERS: Final = b"t"
+REPEATING: Final = b"i"
+DUE: Final = b"d"
+OUTBOX: Final = b"o"
+DEAD: Final = b"x"
+SESSIONS: Final = b"s"
+REPLIES: Final = b"p"
+LAST_TOKEN: Final = b"k"
+HAND_OVERS: Final = b"h"
 
 KEPT: Final = "?"
 """Follows the name of an attribute that the class did not have when the actor was last saved."""
+
+TIMER_TYPE: Final = "casty:Timer"
+"""The name of the dataclass by which a state refers to a timer."""
+
+ADDRESS_BYTES_MAX: Final = 255
+OWN_ADDRESS_BYTES_MAX: Final = ADDRESS_BYTES_MAX + 32
+"""The address of a lease has a prefix before a user's name."""
 
 type Attributes = dict[str, bytes | int]
 """The encoded value of each attribute, or the number of its table."""
 
 
-def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:
-    """Whether the stored names lack one of the class, and have another one that no version has kept before."""
-    has_other = any(name not in attributes and not name.endswith(KEPT) for name in stored)
-    return has_other and any(name not in stored and name + KEPT not in stored for name in attributes)
-
-
-def stamps(term: int) -> Iterator[bytes]:
-    """All stamps of the leader of this term."""
-    head = term.to_bytes(8)
-    return (head + number.to_bytes(8) for number in count(1))
-
-
-def id_of(key: bytes) -> str:
-    """The stamp at the end of a key, for people."""
-    return f"{int.from_bytes(key[-VERSION_BYTES:-8])}.{int.from_bytes(key[-8:])}"
-
-
-def stamp_of(name: str) -> bytes | None:
-    """The stamp for what `id_of` returns; None for any other text."""
-    try:
-        term, number = map(int, name.split("."))
-        return term.to_bytes(8) + number.to_bytes(8)
-    except (ValueError, OverflowError):
-        return None
+# ------------------------------------------------------------------------------------------------------ actors
 
 
 def address_of(name: str, key: str) -> str:
@@ -69,13 +56,31 @@ def address_of(name: str, key: str) -> str:
     return f"{name}/{key}" if key else name
 
 
+def is_address(text: str) -> bool:
+    """Whether a replicated actor can have this address."""
+    name, slash, key = text.partition("/")
+    most = OWN_ADDRESS_BYTES_MAX if name[:1] == "$" else ADDRESS_BYTES_MAX
+    return bool(name) and bool(key or not slash) and "\0" not in text and len(text.encode()) <= most
+
+
 def actor_key(address: str) -> bytes:
     return ACTORS + address.encode()
 
 
+def version_of(record: bytes | None) -> bytes:
+    """The stamp in the record of an actor; empty if there is no such actor."""
+    return record[:STAMP_BYTES] if record is not None else b""
+
+
 def attributes_of(record: bytes) -> Attributes:
-    attributes: Attributes = unpack_small(record[VERSION_BYTES:])
+    attributes: Attributes = unpack_small(record[STAMP_BYTES:])
     return attributes
+
+
+def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:
+    """Whether the stored names lack one of the class, and have another one that no version has kept before."""
+    has_other = any(name not in attributes and not name.endswith(KEPT) for name in stored)
+    return has_other and any(name not in stored and name + KEPT not in stored for name in attributes)
 
 
 def prefix_of(space: bytes, address: str) -> bytes:
@@ -87,28 +92,23 @@ def table_prefix(address: str, table: int) -> bytes:
     return prefix_of(ROWS, address) + table.to_bytes(2)
 
 
-def deletion(prefix: bytes) -> Write:
-    """The write that deletes all keys with this prefix."""
-    return [prefix, None, end_of(prefix)]
+def address_in(key: bytes) -> str:
+    """The actor of a row or a timer, or the receiver of a message."""
+    return key[1 : key.index(0)].decode()
 
 
-class Letter(NamedTuple):
-    """A stored message."""
+def id_of(key: bytes) -> str:
+    """The stamp at the end of a key, for people."""
+    return f"{int.from_bytes(key[-STAMP_BYTES:-8])}.{int.from_bytes(key[-8:])}"
 
-    time: Millis
-    """When a timer is due, when a message was sent, or when it became a dead letter."""
-    message: bytes
-    context: bytes | None
-    """The context variables of its sender."""
-    detail: Any
-    """The interval of a timer in milliseconds, the delivery id of a message, or the error of a dead letter."""
 
-    def encode(self) -> bytes:
-        return self.time.to_bytes(TIME_BYTES) + pack([self.message, self.context, self.detail])
-
-    @classmethod
-    def decode(cls, value: bytes) -> Letter:
-        return cls(time_of(value), *cast("list[Any]", unpack(value[TIME_BYTES:])))
+def stamp_of(name: str) -> bytes | None:
+    """The stamp for what `id_of` returns; None for any other text."""
+    try:
+        index, number = map(int, name.split("."))
+        return index.to_bytes(8) + number.to_bytes(8)
+    except (ValueError, OverflowError):
+        return None
 
 
 def time_of(value: bytes) -> Millis:
@@ -116,21 +116,99 @@ def time_of(value: bytes) -> Millis:
     return Millis(int.from_bytes(value[:TIME_BYTES]))
 
 
-def due_key(timer: bytes, time: Millis) -> bytes:
-    """The key that puts the timer with this key in the order of the times."""
-    return DUE + time.to_bytes(TIME_BYTES) + timer[1:]
+# ------------------------------------------------------------------------------------------------------ timers
+
+type TimerKind = Literal["o", "e", "i"]
+
+ONCE: Final = "o"
+EVERY: Final = "e"
+IDLE: Final = "i"
+
+_ORDER_BYTES: Final = TIME_BYTES + STAMP_BYTES
 
 
-def timer_at(data: SortedMap, due: bytes) -> tuple[bytes, Letter] | None:
-    """The key and the value of the timer for a `due_key`; None if it is no longer due then."""
-    timer = TIMERS + due[1 + TIME_BYTES :]
-    value = data.get(timer)
-    return (timer, Letter.decode(value)) if value is not None and time_of(value) == time_of(due[1:]) else None
+class Timer(NamedTuple):
+    """A message that an actor gets from itself at a time."""
+
+    address: str
+    time: Millis
+    stamp: bytes
+    """It stays the same when the time changes."""
+    message: bytes
+    context: bytes | None
+    kind: TimerKind
+    interval: int
+    """In milliseconds; 0 for the kind ONCE."""
+
+    @classmethod
+    def decode(cls, key: bytes, value: bytes) -> Timer:
+        return cls(address_in(key), due_time(key), key[-STAMP_BYTES:], *cast("list[Any]", unpack(value)))
+
+    @classmethod
+    def find(cls, handle: bytes, get: Callable[[bytes], bytes | None]) -> Timer | None:
+        """The timer with this `handle`, or with this `key`; None if it is over."""
+        key = handle
+        if handle.startswith(REPEATING):
+            key = prefix_of(TIMERS, address_in(handle)) + (get(handle) or b"") + handle[-STAMP_BYTES:]
+        value = get(key)
+        return None if value is None else cls.decode(key, value)
+
+    @property
+    def key(self) -> bytes:
+        return prefix_of(TIMERS, self.address) + self.time.to_bytes(TIME_BYTES) + self.stamp
+
+    @property
+    def handle(self) -> bytes:
+        """A key that stays the same until the timer is over."""
+        if self.kind == ONCE:
+            return self.key
+        return prefix_of(REPEATING, self.address) + self.kind.encode() + self.stamp
+
+    def write_to(self, writes: Writes) -> None:
+        key = self.key
+        writes.keys[key] = pack((self.message, self.context, self.kind, self.interval))
+        writes.keys[due_key(key)] = b""
+        if self.kind != ONCE:
+            writes.keys[self.handle] = self.time.to_bytes(TIME_BYTES)
+
+    def delete_in(self, writes: Writes) -> None:
+        key = self.key
+        writes.keys[key] = writes.keys[due_key(key)] = writes.keys[self.handle] = None
+
+    def move_in(self, writes: Writes, time: int) -> None:
+        self.delete_in(writes)
+        self._replace(time=Millis(time)).write_to(writes)
+
+    def fire_in(self, writes: Writes, now: Millis) -> None:
+        """Ends the timer, or moves it by whole intervals to the first time after `now`."""
+        if self.kind == ONCE:
+            self.delete_in(writes)
+        else:
+            self.move_in(writes, now + self.interval - (now - self.time) % self.interval)
 
 
-def owner_of(key: bytes) -> str:
-    """The actor of a row or a timer."""
-    return key[1 : key.index(0)].decode()
+def due_time(timer_key: bytes) -> Millis:
+    """When the timer with this key is due."""
+    return time_of(timer_key[-_ORDER_BYTES:])
+
+
+def due_key(timer_key: bytes) -> bytes:
+    """The key that puts a timer among those of all actors."""
+    return DUE + timer_key[-_ORDER_BYTES:] + timer_key[1 : -_ORDER_BYTES - 1]
+
+
+def timer_key(due: bytes) -> bytes:
+    """The reverse of `due_key`."""
+    return TIMERS + due[1 + _ORDER_BYTES :] + b"\0" + due[1 : 1 + _ORDER_BYTES]
+
+
+def note_change(writes: Writes, address: str, record: bytes | None, stamp: bytes) -> None:
+    """Gives an actor a new stamp, because one of its timers has changed without a message."""
+    if record is not None:
+        writes.keys[actor_key(address)] = stamp + record[STAMP_BYTES:]
+
+
+# -------------------------------------------------------------------------------------------------- the outbox
 
 
 class Channel(NamedTuple):
@@ -151,36 +229,34 @@ class Channel(NamedTuple):
         return cls(receiver.decode(), node.decode(), sender.decode())
 
 
-class Call(NamedTuple):
-    """A message of a client for a replicated actor (spec REPLICA-1)."""
+class OutboxMessage(NamedTuple):
+    """A message that a replicated actor has sent."""
 
-    address: str
+    time: Millis
     message: bytes
-    context: bytes | None = None
+    context: bytes | None
+    """The context variables of its sender."""
+    delivery_id: bytes
 
     def encode(self) -> bytes:
-        return pack(self)
+        return self.time.to_bytes(TIME_BYTES) + pack(self[1:])
 
     @classmethod
-    def decode(cls, command: bytes) -> Call:
-        """Raises SerializationError if the command has another form."""
-        fields: Any
-        try:
-            fields = unpack(command)
-        except Exception:
-            fields = command
-        if has_form(fields, _CALLS) and is_address(fields[0]):
-            return cls(*fields)
-        raise SerializationError(
-            f"the command is {shown(fields)}; expected the name of an actor, a message and a context"
-        )
+    def decode(cls, value: bytes) -> OutboxMessage:
+        return cls(time_of(value), *cast("list[Any]", unpack(value[TIME_BYTES:])))
 
 
-def is_address(text: str) -> bool:
-    """Whether a replicated actor can have this address."""
-    name, slash, key = text.partition("/")
-    return bool(name) and bool(key or not slash) and "\0" not in text and len(text.encode()) <= _NAME_BYTES_MAX
+class DeadLetter(NamedTuple):
+    """The message of a timer or of the outbox, after it has failed at this time."""
 
+    time: Millis
+    message: bytes
+    context: bytes | None
+    error: str
 
-_NAME_BYTES_MAX: Final = 255
-_CALLS: Final = [(str, bytes, NoneType), (str, bytes, bytes)]
+    def encode(self) -> bytes:
+        return self.time.to_bytes(TIME_BYTES) + pack(self[1:])
+
+    @classmethod
+    def decode(cls, value: bytes) -> DeadLetter:
+        return cls(time_of(value), *cast("list[Any]", unpack(value[TIME_BYTES:])))

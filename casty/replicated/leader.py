@@ -1,14 +1,17 @@
-"""`Runner`: on the leader, it runs the messages of replicated actors and appends the results.
+"""`Leader`: on the member that leads, it owns the pending state and appends its writes as batches (spec
+REPLICA-8).
 
-How it works. Requests wait in one queue. Once in each loop iteration the runner gives them, and the timers and
-outbox messages that are due, to `Ahead`, and appends the runs as one entry. It does not wait for the commit, so
-many messages for one actor are in flight.
+How it works.
 
-After an election, and after a run has had no effect, `Ahead` is wrong. The runner then appends an empty batch,
-waits until that is applied, and copies the committed state (spec REPLICA-8).
+1. It waits until the store has passed every entry of its log, also its own. It then copies the store.
+2. The scheduler runs one transaction after the other on that copy, the pending state.
+3. The writes of one time slice are one batch. The leader does not wait for the commit, so many messages for one
+   actor are in flight.
+4. If a batch has no effect, or the term ends, it drops the pending state and begins at 1.
 
-What must never happen: a command of a session overtakes an earlier request of that session. So commands for
-other state machines use the same queue, unless it is empty.
+What must never happen: an answer leaves before its batch is applied. It may come from a state that never
+exists. That is also true of a failure, of the answer to a copy, and of "expired". So such a batch may have no
+writes.
 """
 
 from __future__ import annotations
@@ -16,277 +19,335 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, cast
+from typing import Final
 
-from casty.base.futures import settle
+from casty.base import platform
+from casty.base.futures import fail, settle
 from casty.base.timer import Timer
-from casty.errors import CastyError, NotExecutedError, OverloadedError
+from casty.errors import CastyError, DiskFullError, NotExecutedError
 from casty.log.host import RaftHost
-from casty.log.requests import REPLICAS, SESSIONS, ClientRequest
+from casty.log.leader_route import PAUSE_SECONDS
+from casty.log.log_service import UnsupportedError
 from casty.network.node import Node
-from casty.raft.types import Index, Millis
-from casty.replicated import layout
-from casty.replicated.deploys import Versions
-from casty.replicated.executor import Executor, failure
-from casty.replicated.layout import Call, Channel
-from casty.replicated.pending import Ahead
-from casty.replicated.sessions import EARLY, Applied, Done
-from casty.replicated.store import Batch, Outcome, Run
-from casty.replicated.transaction import UnreadableError
+from casty.raft.types import Index, NodeId
+from casty.replicated.callers import Caller
+from casty.replicated.clock import LogClock
+from casty.replicated.layout import Channel
+from casty.replicated.pending import PendingState
+from casty.replicated.requests import Answer, Response, failure, refusal
+from casty.replicated.scheduler import Kind, Scheduler, SliceObserver
+from casty.replicated.sessions import Sessions
+from casty.replicated.store import Store, Writes, stamps
 
-RUNS_MAX = 1024
-RUN_SECONDS: Final = 0.01
-"""After so many requests, or after this time, other tasks run. Stored messages have the same share."""
+BATCH_BYTES = 1 << 20
+"""A batch ends at this size, so that a follower applies it in a few milliseconds. A larger transaction has its
+own."""
 
-OPEN_MAX: Final = 4
-"""Stored messages wait while so many batches are not applied, because no client waits to limit them."""
+OPEN_BATCHES_MAX: Final = 4
+"""While so many batches are not applied, work waits and makes the next one larger. With fewer, a message often
+waits for a whole commit before its own begins."""
 
-RETRIES: Final = 64
-"""So many channels and timers that cannot run are tried again each second."""
+BOOKKEEPING_BYTES: Final = 1024
+"""What a batch needs besides one transaction and its reply: its stamps, and the record of a session."""
 
-type Job = Callable[[Ahead], bool]
-"""Adds one run and returns True, or adds none."""
+SMALL_REPLY_BYTES: Final = 1024
+"""A reply up to this size does not count as growth, so a message that deletes can still answer."""
 
-type Work = tuple[Done, ClientRequest, Call | Callable[[], None]] | tuple[Done, None, Job]
-"""A message for a replicated actor, a command with the function that appends it, or the leader's own work."""
+NO_GROWTH_SHARE: Final = 0.5
+"""Of the disks' margin, for transactions that add nothing. The rest is for sessions and leases."""
+
+LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
+WRITING: Final = (Kind.RENEWALS, *LIMITED)
+"""The kinds of work that need the pending state. A renewal must not wait for the limit of open batches."""
+
+type Job[T] = Callable[[PendingState], T]
+"""Work of the leader itself."""
 
 
-class Runner:
-    """Takes all requests of sessions on the leader."""
+class LeaderObserver:
+    """Hears what the leader does. The default methods do nothing."""
 
-    def __init__(self, node: Node, host: RaftHost, executor: Executor, versions: Versions) -> None:
-        self.ahead: Ahead | None = None
-        """None on other members, and while the leader waits for its log."""
-        self.on_committed: Callable[[Channel], None] = lambda channel: None
-        """Called when a message for an ordinary actor is committed."""
+    def pending_state_begins(self) -> None:
+        """Called with a new pending state. All that was known of the last one is void."""
+
+    def message_sent(self, channel: Channel) -> None:
+        """Called when a transaction has put a message into the outbox."""
+
+    def writes_refused(self, error: CastyError) -> None:
+        """Called when this member can append no batch for now, because it does not lead, for example."""
+
+
+@dataclass(slots=True)
+class _Waiters:
+    """What waits until one batch is applied."""
+
+    answers: dict[Caller, list[Answer]] = field(default_factory=dict[Caller, list[Answer]])
+    callbacks: list[Callable[[CastyError | None], None]] = field(
+        default_factory=list[Callable[[CastyError | None], None]]
+    )
+    is_limited: bool = False
+    """The batch has more than renewals, so it counts for the limit."""
+
+    def end(self, error: CastyError | None) -> None:
+        for caller, answers in self.answers.items():
+            promised = sum([len(data) for _, _, data in answers])
+            caller.respond(
+                answers if error is None else [refusal(each[0], error) for each in answers], promised
+            )
+        for callback in self.callbacks:
+            callback(error)
+
+
+class Leader(SliceObserver):
+    """Steps of the kinds in WRITING run only while there is a pending state. They may use it without a
+    check."""
+
+    pending: PendingState
+    sessions: Sessions
+    """Both are valid while `is_ready`."""
+
+    def __init__(self, node: Node, host: RaftHost, store: Store, clock: LogClock, scheduler: Scheduler) -> None:
+        self.is_ready = False
+        self.bytes_max = host.proposals.bytes_max - BOOKKEEPING_BYTES
+        """The limit for the writes and the reply of one transaction."""
         self._node = node
         self._host = host
-        self._executor = executor
-        self._versions = versions
-        self._machines = host.applier.machines
-        self._queue: deque[Work] = deque()
-        self._callers: list[tuple[int, Done]] = []
-        """Those of the runs that are in no batch yet, each with the place of its run."""
-        self._serials: dict[int, int] = {}
-        """The last serial of each session that will be executed."""
-        self._term = 0
+        self._store = store
+        self._clock = clock
+        self._scheduler = scheduler
+        self._observers: list[LeaderObserver] = []
+        self._first_index: Index | None = None
+        """That of the term which `_stamps` belong to."""
         self._stamps: Iterator[bytes] = iter(())
-        self._now = Millis(0)
-        self._barrier: object = None
-        """Stands for the empty batch that the runner waits for."""
+        self._next = _Waiters()
         self._open = 0
-        self._is_due = False
-        self._timer = Timer(self.wake)
-        host.peers.leader_observers.append(self._follow_leader)
+        self._open_limited = 0
+        self._jobs: deque[tuple[Job[object], asyncio.Future[object]]] = deque()
+        self._pause = Timer(self._begin)
+        self._catching_up: asyncio.Future[None] | None = None
+        scheduler.pause(WRITING)
+        scheduler.subscribe(self)
+        host.peers.on_leader(self._begin)
         node.on_tick(self._tick)
 
-    def submit(
-        self, request: ClientRequest, seconds: float | None, done: Done, *, is_awaited: bool = False
-    ) -> None:
-        """Executes a request after those that came before. See `Proposals.propose` for the errors."""
-        propose = self._host.proposals.propose
-        if request.machine == REPLICAS:
-            self._queue.append((done, request, Call.decode(request.command)))
-        elif self._queue:
-            self._queue.append((done, request, partial(propose, request, seconds, done, is_awaited=is_awaited)))
-        else:
-            propose(request, seconds, done, is_awaited=is_awaited)
-            if self.ahead is not None or self._barrier is not None:
-                self._follow(request)
+    def subscribe(self, observer: LeaderObserver) -> None:
+        self._observers.append(observer)
+
+    def refusal(self) -> CastyError | None:
+        """Why this member takes no request that writes; None if it does."""
+        if not self._host.proposals.leads:
+            return NotExecutedError(f"node {self._node.known_as} does not lead")
+        if why := self._host.compatibility.batch_refusal:
+            return UnsupportedError(f"{why}, and replicated actors and leases need one on every member")
+        return None
+
+    # ------------------------------------------------------------------------------------- the pending state
+
+    def _begin(self) -> None:
+        """Copies the store as soon as it has passed the whole log. May be called at any time."""
+        raft, error = self._host.raft, self.refusal()
+        first_index = None if raft is None else raft.first_index_of_term
+        if error is not None or first_index != self._first_index:
+            self._drop()
+        if error is not None:
+            self._refuse_waiting(error)
             return
-        self.wake()
+        assert first_index is not None, "this node leads"
+        if first_index != self._first_index:
+            self._first_index = first_index
+            self._stamps = stamps(first_index)
+        if self.is_ready or self._open:  # the last open batch calls this again
+            return
+        if self._host.health.is_handing_over:
+            self._begin_later()
+        elif self._host.applier.in_store.value < first_index:
+            self._begin_after(first_index)
+        else:
+            self._copy_store()
 
-    def change(self, job: Job) -> asyncio.Future[Applied]:
-        """Does work of the leader itself. The response is EARLY if it has no effect."""
-        outcome: asyncio.Future[Applied] = self._node.loop.create_future()
-        self._queue.append((partial(settle, outcome), None, job))
-        self.wake()
-        return outcome
+    def _begin_later(self) -> None:
+        self._pause.set(self._node.loop, self._node.loop.time() + PAUSE_SECONDS)
 
-    def wake(self) -> None:
-        """Looks for work in the next loop iteration."""
-        if not self._is_due:
-            self._is_due = True
-            self._node.loop.call_soon(self._work)
+    def _begin_after(self, index: Index) -> None:
+        def begin(reached: asyncio.Future[None]) -> None:
+            if not reached.cancelled():
+                self._begin()
+
+        if self._catching_up is not None:
+            self._catching_up.cancel()
+        self._catching_up = self._host.applier.in_store.reached(index)
+        self._catching_up.add_done_callback(begin)
+
+    def _copy_store(self) -> None:
+        self.pending = PendingState(self._store, self._stamps)
+        self.sessions = Sessions(self.pending, platform.current().random.randbytes)
+        self.is_ready = True
+        self._scheduler.resume(WRITING)
+        for observer in self._observers:
+            observer.pending_state_begins()
+
+    def _drop(self) -> None:
+        """Forgets the pending state. The open batches still get their outcomes."""
+        if self.is_ready:
+            self.is_ready = False
+            self._scheduler.pause(WRITING)
+            del self.pending, self.sessions  # they would keep the memory of an old state
+            waiters, self._next = self._next, _Waiters()
+            waiters.end(NotExecutedError("the leader has not appended it"))
+
+    def _refuse_waiting(self, error: CastyError) -> None:
+        jobs, self._jobs = self._jobs, deque()
+        for _, outcome in jobs:
+            fail(outcome, error)
+        for observer in self._observers:
+            observer.writes_refused(error)
 
     def _tick(self) -> None:
-        if self.ahead is not None:
-            self.ahead.retry(RETRIES)
-            sessions = self._machines.sessions
-            self._serials = {number: last for number, last in self._serials.items() if number in sessions}
-        if self._host.proposals.leads and (self.ahead is not None or self._machines.actors.data):
-            self.wake()
+        self._begin()
+        if self.is_ready and self.sessions.first_idle(self._clock.now()) is not None:
+            self._scheduler.add(Kind.BACKGROUND, self._end_idle_session)
 
-    def _follow_leader(self) -> None:
-        self.ahead = self._barrier = None
-        self._timer.cancel()
-        if self._queue or self._machines.actors.data:
-            self.wake()
+    def _end_idle_session(self) -> bool:
+        if (session := self.sessions.first_idle(self.pending.now)) is not None:
+            self.make_room(0)
+            self.sessions.close(session)
+        return session is not None
 
     def end(self, error: CastyError) -> None:
-        """Fails the requests that wait."""
-        self.ahead = self._barrier = None
-        self._timer.cancel()
-        self._refuse(error)
+        """Fails all that waits, because Raft ends on this node."""
+        self._drop()
+        self._refuse_waiting(error)
+        self._pause.cancel()
 
-    # ---------------------------------------------------------------------------------------------- running
+    def hand_over(self, successor: NodeId) -> None:
+        """Appends the present batch, and lets that voter lead. Meanwhile no transaction runs."""
+        self._append_batch()
+        self._host.health.transfer(successor)
+        self._drop()
+        self._begin_later()
 
-    def _work(self) -> None:
-        self._is_due = False
-        try:
-            self._host.proposals.require_runs()
-        except CastyError as error:
-            if not isinstance(error, OverloadedError):
-                self.ahead = None
-            self._refuse(error)
-            return
-        raft, ahead = self._host.raft, self.ahead
-        assert raft is not None, "this node leads"
-        if raft.term != self._term:
-            self._term, self._stamps, ahead, self._barrier = raft.term, layout.stamps(raft.term), None, None
-        if ahead is None:
-            self._recover()
-            return
-        ahead.now = self._now = max(self._now, self._host.health.now())
-        try:
-            self._run_queue(ahead)
-            self._run_stored(ahead)
-        finally:  # also after a KeyboardInterrupt in `receive`
-            self._flush(ahead)
-        self._versions.hand_over()
-        self._plan(ahead)
+    # ------------------------------------------------------------------------------------------ transactions
 
-    def _plan(self, ahead: Ahead) -> None:
-        when, loop = ahead.next_time if self._open < OPEN_MAX else None, self._node.loop
-        if self._queue or (when is not None and when <= self._now):
-            self.wake()
+    def too_large(self, size: int) -> Response | None:
+        """The failure of a transaction whose writes and reply take `size` bytes; None if it fits an entry."""
+        if size <= self.bytes_max:
+            return None
+        text = f"its changes and its reply have {size:,} bytes; the limit is {self.bytes_max:,}"
+        return failure("MessageTooLargeError", text)
+
+    def admission(self, writes: Writes, size: int, reply: bytes = b"") -> NotExecutedError | None:
+        """Why the disks do not take this transaction now; None if they do (spec REQUEST-9).
+
+        `size` is that of the writes and the reply. With full disks, only a transaction that adds nothing is
+        admitted. So deleting, expiring and draining go on.
+        """
+        if self._host.disks.has_room(self.pending.size + size):
+            return None
+        stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
+        if not self.pending.adds_more_than(writes, -stored_reply - size):
+            return self.way_out_refusal(size, NO_GROWTH_SHARE)
+        grows = self.pending.adds_more_than(writes, -stored_reply)
+        return self.disk_refusal(size, 0.0 if grows else NO_GROWTH_SHARE)
+
+    def disk_refusal(self, size: int, margin_share: float) -> NotExecutedError | None:
+        """Why the disks do not take `size` more bytes, which may use that share of their margin."""
+        return self._host.disks.refusal(self.pending.size + size, margin_share)
+
+    def way_out_refusal(self, size: int, margin_share: float) -> NotExecutedError | None:
+        """The same for a session, a lease, or a transaction that frees more than it writes.
+
+        Another program may have taken the space for the snapshot. Then only a smaller state helps, so these go
+        on while they fit.
+        """
+        error = self.disk_refusal(size, margin_share)
+        is_way_out = isinstance(error, DiskFullError) and self._host.disks.fits(self.pending.size + size)
+        return None if is_way_out else error
+
+    def make_room(self, size: int, *, is_limited: bool = True) -> None:
+        """Ends the batch if `size` more bytes do not fit it. Call it before each change of the pending
+        state."""
+        if self.pending.size + size > min(BATCH_BYTES, self.bytes_max) and self.pending.size:
+            self._append_batch()
+        self._next.is_limited |= is_limited
+
+    def write(self, writes: Writes, size: int, sent: tuple[Channel, ...] = ()) -> None:
+        """Makes a transaction a part of the next batch. `size` is `writes.size()`, for which there is room."""
+        self.pending.add(writes, size)
+        for channel in sent:
+            for observer in self._observers:
+                observer.message_sent(channel)
+
+    def answer(self, caller: Caller, answer: Answer) -> None:
+        """Sends the answer when the next batch is applied."""
+        if (answers := self._next.answers.get(caller)) is None:
+            answers = self._next.answers[caller] = []
+        answers.append(answer)
+        caller.promise(len(answer[2]))
+
+    def when_applied(self, callback: Callable[[CastyError | None], None]) -> None:
+        """Calls the function with the outcome of the next batch: None if it has taken effect."""
+        self._next.callbacks.append(callback)
+
+    def change[T](self, job: Job[T]) -> asyncio.Future[T]:
+        """Does a small change as background work, also if the disks are full.
+
+        The future has the result of the job when its batch is applied. It fails with NotExecutedError, or with
+        CommitUncertainError if the term has ended meanwhile.
+        """
+        outcome = self._node.loop.create_future()
+        if (error := self.refusal()) is not None:
+            fail(outcome, error)
         else:
-            self._timer.set(loop, None if when is None else loop.time() + (when - self._now) / 1000)
+            self._jobs.append((job, outcome))
+            self._scheduler.add(Kind.BACKGROUND, self._run_job)
+        return outcome
 
-    def _run_queue(self, ahead: Ahead) -> None:
-        queue, time = self._queue, self._node.loop.time
-        end = time() + RUN_SECONDS
-        for _ in range(min(len(queue), RUNS_MAX)):
-            done, request, work = queue.popleft()
-            try:
-                if isinstance(work, Call) and request is not None:
-                    self._run_request(ahead, request, work)
-                elif request is not None:
-                    self._flush(ahead)
-                    cast("Callable[[], None]", work)()
-                    self._follow(request)
-                    continue
-                elif not cast("Job", work)(ahead):
-                    done(Applied(Index(0), EARLY))
-                    continue
-            except CastyError as error:
-                done(error)
-            else:
-                self._callers.append((ahead.size - 1, done))
-            if time() > end:
-                return
+    def _run_job(self) -> bool:
+        if self._jobs:
+            job, outcome = self._jobs.popleft()
+            self.make_room(0)
+            result = job(self.pending)
+            self.when_applied(lambda error: settle(outcome, error or result))
+        return bool(self._jobs)
 
-    def _run_request(self, ahead: Ahead, request: ClientRequest, call: Call) -> None:
-        """Adds a run as the last one. Raises NotExecutedError if this leader does not run the message."""
-        origin = request[3:]
-        if request.serial > (self._machines.sessions.last_serial(request.session) or 0):  # it has no response
-            self._host.disks.admit(len(request.command))
-        if not self._is_next(request):
-            ahead.add(Run(origin, read=None))  # the session table answers it
+    # ----------------------------------------------------------------------------------------------- batches
+
+    def slice_begins(self) -> None:
+        if self.is_ready and (raft := self._host.raft) is not None and self.refusal() is None:
+            self.pending.advance(self._clock.now(), raft.commit_index)
+        elif self.is_ready:
+            self._begin()
+
+    def step_failed(self) -> None:
+        self._drop()
+        self._begin_later()
+
+    def slice_ends(self) -> None:
+        if self.is_ready:
+            self._append_batch()
+
+    def _append_batch(self) -> None:
+        waiters = self._next
+        if not (self.pending.size or waiters.answers or waiters.callbacks):
             return
-        try:
-            ahead.run_request(origin, call)
-        except UnreadableError as error:
-            if self._versions.find_successor(ahead, call, error):
-                raise NotExecutedError(f"the leader hands over to another version: {error}") from None
-            ahead.fail_request(origin, call.address, failure(error.kind, str(error)))
-        self._serials[request.session] = request.serial
-
-    def _is_next(self, request: ClientRequest) -> bool:
-        """Whether the session will execute the request, after all that this leader has appended."""
-        last = self._serials.get(request.session)
-        if last is None:
-            last = self._machines.sessions.last_serial(request.session)
-        return last is not None and request.after <= last < request.serial
-
-    def _follow(self, request: ClientRequest) -> None:
-        if request.machine != SESSIONS and self._is_next(request):
-            self._serials[request.session] = request.serial
-
-    def _run_stored(self, ahead: Ahead) -> None:
-        time = self._node.loop.time
-        end = time() + RUN_SECONDS
-        ahead.is_paused = self._host.disks.refusal() is not None
-        for _ in range(RUNS_MAX if self._open < OPEN_MAX else 0):
-            if not ahead.run_stored() or time() > end:
-                return
-
-    # -------------------------------------------------------------------------------------------- appending
-
-    def _flush(self, ahead: Ahead) -> None:
-        channels, ahead.ordinary = ahead.ordinary, []
-        if (batch := ahead.take_batch()) is None:
-            for channel in channels:
-                self.on_committed(channel)
-            return
-        callers, self._callers = self._callers, []
+        self._next = _Waiters()
+        self.sessions.write_changes()
+        batch = self.pending.take_batch()
         self._open += 1
-        self._host.proposals.propose_runs(batch, self._now, partial(self._finish, ahead, callers, channels))
+        self._open_limited += waiters.is_limited
+        if self._open_limited >= OPEN_BATCHES_MAX:
+            self._scheduler.pause(LIMITED)
+        self._host.proposals.propose(batch.encode(), partial(self._end_batch, waiters), batch)
 
-    def _finish(
-        self,
-        ahead: Ahead,
-        callers: list[tuple[int, Done]],
-        channels: list[Channel],
-        outcome: Applied | CastyError,
-    ) -> None:
-        """Answers the callers of a batch."""
+    def _end_batch(self, waiters: _Waiters, error: CastyError | None) -> None:
         self._open -= 1
-        if isinstance(outcome, Applied):
-            responses, has_conflict = cast("Outcome", outcome.result)
-            for place, done in callers:
-                done(Applied(outcome.index, responses[place]))
-            for channel in channels:
-                self.on_committed(channel)
-        else:
-            has_conflict = True
-            for _, done in callers:
-                done(outcome)
-        if ahead is not self.ahead:
-            return
-        if has_conflict:
-            self.ahead = None
-            self.wake()
-        elif self._open == OPEN_MAX - 1:
-            self._plan(ahead)
-
-    def _recover(self) -> None:
-        self.ahead = None
-        if self._barrier is None:
-            self._serials.clear()
-            self._barrier = barrier = object()
-            self._host.proposals.propose_runs(
-                Batch.of([], []), self._host.health.now(), partial(self._resume, barrier)
-            )
-
-    def _resume(self, barrier: object, outcome: Applied | CastyError) -> None:
-        if barrier is not self._barrier:
-            return
-        self._barrier = None
-        if not isinstance(outcome, Applied):
-            self._refuse(outcome if isinstance(outcome, OverloadedError) else NotExecutedError(str(outcome)))
-            return
-        data, bytes_max = self._machines.actors.data.copy(), self._host.proposals.bytes_max
-        self.ahead = ahead = Ahead(data, self._stamps, self._executor, bytes_max, self._versions.is_replicated)
-        ahead.on_full = partial(self._flush, ahead)
-        ahead.on_unreadable = partial(self._versions.report, ahead)
-        self._now = max(self._now, self._machines.time)
-        self.wake()
-
-    def _refuse(self, error: CastyError) -> None:
-        """Fails the requests in the queue. None of them was appended."""
-        queue, self._queue = self._queue, deque()
-        for done, _, work in queue:
-            is_final = isinstance(work, Call) or isinstance(error, OverloadedError)
-            done(error if is_final else NotExecutedError(str(error)))
+        self._open_limited -= waiters.is_limited
+        if error is not None:
+            self._drop()
+        if not self.is_ready:
+            self._begin_later()  # the core may refuse batches for a while, and each attempt copies the store
+        elif waiters.is_limited and self._open_limited == OPEN_BATCHES_MAX - 1:
+            self._scheduler.resume(LIMITED)
+        waiters.end(error)

@@ -1,4 +1,4 @@
-"""`LeaseDeadlines`: until when the holder of a lease may act, and from when on another node may take the lease.
+"""`LeaseDeadlines`: until when the holder of a lease may act, and from when on the leader may free it.
 Pure.
 
 What must never happen: two nodes hold one lease at the same moment. No clock is shared, and the time of the log
@@ -6,15 +6,15 @@ comes from clocks that may jump. So each node only measures durations, with its 
 
     the holder       asks ─ is renewed ───── asks again ─────────────── stops ─────────── has ended
                      0                       1/4 of the duration        3/4               4/4
-    another node           applies the renewal ───────────────────────────────────────────────── may take it
+    the leader             applies the renewal ───────────────────────────────────────────────── frees it
                            0                                                                     5/4
 
 1. The holder counts from the moment before it asked for its last renewal that succeeded.
-2. The other node counts from the moment at which it applied that renewal, or later. That is after 1.
+2. The leader counts from the moment at which it applied that renewal, or later. That is after 1.
 3. It waits for a quarter of the duration longer. So the holder has ended even if one clock runs up to 25 %
    faster than the other. Linux lets a clock run 10 % too fast or too slow while it is being corrected.
-4. It names the renewal that it has seen, and gets the lease only if there was no later one in the log
-   (`casty.replicated.lease_table`). If a later one follows after all, the holder is refused.
+4. It names the renewal that it has seen, and frees the lease only if there was no later one
+   (`casty.replicated.lease_actor`). If a later one follows after all, the holder is refused.
 
 The clock also counts while a computer is suspended (`Platform.uptime`). Otherwise a laptop that wakes up after
 an hour would believe that it still holds its leases.
@@ -27,8 +27,8 @@ from __future__ import annotations
 
 import math
 
-RENEW, STOP, TAKE = 0.25, 0.75, 1.25
-"""When the holder asks for the next renewal, when it begins to stop, and when another node may take the lease.
+RENEW, STOP, FREE = 0.25, 0.75, 1.25
+"""When the holder asks for the next renewal, when it begins to stop, and when the leader frees the lease.
 In parts of the duration."""
 
 
@@ -66,6 +66,6 @@ class LeaseDeadlines:
 
 
 def free_at(duration: float, applied_at: float) -> float:
-    """When another node may take the lease, if it has applied the last renewal at `applied_at` by its own
+    """When the leader may free the lease, if it has applied the last renewal at `applied_at` by its own
     clock."""
-    return applied_at + TAKE * duration
+    return applied_at + FREE * duration

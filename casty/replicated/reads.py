@@ -1,227 +1,181 @@
-"""`Reads`: queries and lists of replicated actors. They use the committed state, and no entry in the log.
+"""`Reads`: a member answers queries and observers from its store, after a read barrier (spec REPLICA-11).
 
-A member reads its own copy after a read barrier. Other nodes and light clients ask the leader (spec
-REPLICA-11).
+They need no entry in the log, and never see the pending state.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
+from collections.abc import Sequence
 from functools import partial
-from itertools import islice
-from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from casty.base.containers import OrderedSet
-from casty.base.futures import resolve
-from casty.base.sorted_map import end_of
-from casty.errors import ActorUnavailableError, CastyError, NotExecutedError
+from casty.base.text import shown
+from casty.errors import CastyError, NotExecutedError, SerializationError
 from casty.log.host import RaftHost
-from casty.log.leader_route import Leader
-from casty.log.log_service import error_of
 from casty.log.read_barriers import ReadBarriers
-from casty.log.requests import REPLICAS, ClientRequest
-from casty.network.endpoint import Endpoint
 from casty.network.node import Node
-from casty.raft.types import Millis
+from casty.raft.types import Millis, NodeId
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated import layout
-from casty.replicated.deploys import Versions
-from casty.replicated.executor import Executor, failure
-from casty.replicated.layout import Call
-from casty.replicated.leader import RUN_SECONDS
-from casty.replicated.log_client import LogClient
-from casty.replicated.sessions import Applied, Done, Response, Status
-from casty.replicated.store import version_of
+from casty.replicated.callers import REQUEST_BYTES, OpenFrame
+from casty.replicated.clock import LogClock
+from casty.replicated.deploys import Deploys
+from casty.replicated.executor import Executor
+from casty.replicated.observers import Observers
+from casty.replicated.pending import View
+from casty.replicated.requests import FORWARD, OBSERVE, UNCHANGED, Done, Response, failure, refusal
+from casty.replicated.scheduler import Kind, Scheduler
+from casty.replicated.sender import Request, RequestSender
+from casty.replicated.store import Store
 from casty.replicated.transaction import UnreadableError
-from casty.values.packing import is_map
-
-WAIT_SECONDS = 10.0
-"""How long a query waits for a change. Its caller then asks again, so a member that is cut off is noticed."""
+from casty.values.packing import pack
 
 BARRIER_SECONDS: Final = 5.0
-PAGE_SIZE = 1000
+"""Several elections take less. A client then asks again, perhaps another member."""
 
-type Message = dict[str, Any]
+SHARED_BYTES_MAX: Final = 16 << 20
+"""So many bytes of answers are kept for other observers, for at most a second. The largest reply fits."""
 
-
-class LeaderReads:
-    """Lets the leader answer."""
-
-    def __init__(self, endpoint: Endpoint, leader: Leader, log: LogClient) -> None:
-        self._endpoint = endpoint
-        self._leader = leader
-        self._log = log
-
-    async def read(self, request: Message, seconds: float | None) -> Message:
-        """The answer to a request for `$replicas`, whichever node leads. Raises NotExecutedError after
-        `seconds`."""
-        await self._endpoint.require_running("a read")
-        return await self._leader.retry(partial(self._attempt, request), seconds)
-
-    async def _attempt(self, request: Message) -> Message:
-        return checked(await self._leader.ask(REPLICAS, request))
-
-    async def query(self, command: bytes, seconds: float) -> Response:
-        """Like `read` for a query, but it shares a frame and a barrier with others (spec SESSION-9)."""
-        await self._endpoint.require_running("a read")
-        return (await self._leader.request(partial(self._send, command), seconds)).response
-
-    def _send(self, command: bytes, done: Done) -> None:
-        self._log.send(ClientRequest(command, machine=REPLICAS), None, done)
+type Query = tuple[str, bytes, bytes | None]
+"""An address, a message, and its context variables."""
 
 
-class Reads(LeaderReads):
-    """The reads of a node. A member answers from its own copy, also for others."""
+class _Shared(NamedTuple):
+    """The response of one version of an actor to an observer, at one time."""
+
+    version: bytes
+    time: Millis
+    response: Response
+
+
+class Reads:
+    """The reads of one member, for itself and for others."""
 
     def __init__(
         self,
         node: Node,
         host: RaftHost,
-        remote: RemoteMessaging,
-        leader: Leader,
-        log: LogClient,
         barriers: ReadBarriers,
+        store: Store,
+        clock: LogClock,
+        scheduler: Scheduler,
         executor: Executor,
-        versions: Versions,
+        deploys: Deploys,
+        remote: RemoteMessaging,
+        sender: RequestSender,
     ) -> None:
-        super().__init__(node, leader, log)
         self._node = node
         self._host = host
-        self._remote = remote
         self._barriers = barriers
+        self._store = store
+        self._clock = clock
         self._executor = executor
-        self._versions = versions
-        self._store = host.applier.machines.actors
-        self._changes: dict[bytes, OrderedSet[asyncio.Future[None]]] = {}
-        """The queries that wait for a change, by the key of their actor."""
-        self._queries: list[tuple[Call, Done]] = []
-        """Those that share the next barrier."""
+        self._deploys = deploys
+        self._remote = remote
+        self._sender = sender
+        self._observers = Observers(node, store, scheduler, self._queue)
+        self._shared: dict[Query, _Shared] = {}
+        self._shared_bytes = 0
+        node.on_tick(self._forget_shared)
 
     @property
-    def _has_copy(self) -> bool:
-        host = self._host
-        is_able = host.peers.gets_log and not host.health.impairment and bool(self._executor.entity_types)
-        return is_able or host.proposals.leads
+    def is_able(self) -> bool:
+        """Whether this node should answer its own reads. Otherwise it asks the leader."""
+        return self._host.proposals.leads or (self._host.peers.gets_log and bool(self._executor.classes))
 
-    async def _attempt(self, request: Message) -> Message:
-        return await (self.answer(request) if self._has_copy else super()._attempt(request))
+    async def barrier(self) -> None:
+        """Waits until the store has all that was committed. Raises NotExecutedError."""
+        await self._barriers.wait_for_store(BARRIER_SECONDS)
 
-    def _send(self, command: bytes, done: Done) -> None:
-        if self._has_copy:
-            self.submit(command, done)
-        else:
-            super()._send(command, done)
-
-    def submit(self, command: bytes, done: Done) -> None:
-        """Answers a query from this member's copy. Raises SerializationError if it has another form."""
-        self._queries.append((Call.decode(command), done))
-        if len(self._queries) == 1:
-            self._node.create_task(self._answer_all())
-
-    async def _answer_all(self) -> None:
-        queries, self._queries = self._queries, []
+    async def take(self, frame: OpenFrame) -> None:
+        """Queues the reads of a frame after one barrier."""
         try:
             await self.barrier()
         except CastyError as error:
-            for _, done in queries:
-                done(error)
-            return
-        time, end = self._node.loop.time, -inf
-        index, now = self._host.applier.last_applied, Millis(0)
-        for call, done in queries:
-            if time() > end:
-                if now:
-                    await asyncio.sleep(0)
-                end, now = time() + RUN_SECONDS, self._host.health.now()
-            try:
-                done(Applied(index, self._executor.run(self._store.data, call, now, None).response))
-            except UnreadableError:
-                self._node.create_task(self._answer_slowly(call, done))
-
-    async def _answer_slowly(self, call: Call, done: Done) -> None:
-        """Answers a query that another member may have to run."""
-        try:
-            answer = await self.answer({"op": "query", "command": call.encode()})
-        except CastyError as error:
-            done(error)
+            frame.refuse(NotExecutedError(str(error)))
         else:
-            done(Applied(self._host.applier.last_applied, response_in(answer)))
+            self._queue(frame)
 
-    async def barrier(self) -> None:
-        """Waits until this member has applied all that was committed. Raises NotExecutedError."""
-        await self._barriers.wait(BARRIER_SECONDS)
-        if self._host.applier.lack and not self._host.applier.machines.is_active:
-            raise NotExecutedError(f"node {self._node.known_as} applies nothing: {self._host.applier.lack}")
+    def _queue(self, frame: OpenFrame) -> None:
+        if frame.requests.kind == OBSERVE:
+            frame.caller.queue(Kind.OBSERVERS, self._observe).add(frame)
+        else:
+            frame.caller.queue(Kind.QUERIES, self._query).add(frame)
 
-    async def answer(self, request: Message) -> Message:
-        """Answers a valid request from this member's copy."""
-        await self.barrier()
-        if request["op"] == "keys":
-            return {"keys": self._keys(request["name"], request["prefix"], request["after"])}
-        call = Call.decode(request["command"])
-        key, known = layout.actor_key(call.address), request.get("known")
-        if known == version_of(self._store.data.get(key)) and not await self._has_changed(key):
-            return {"version": known}
-        data = self._store.data
+    def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        number, address, message, context = item
+        self._answer(frame, (address, message, context), partial(_respond, frame, number))
+        return True
+
+    def _observe(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Observers share an answer if their queries and their context variables are equal."""
+        number, address, message, context, known = item
+        key, query = layout.actor_key(address), (address, message, context)
+        version, shared = layout.version_of(self._store.data.get(key)), self._shared.get(query)
+        if version == known and frame.may_wait:
+            self._observers.add(key, frame, item)
+        elif version == known:
+            _respond(frame, number, Response(UNCHANGED))
+        elif shared is not None and shared.version == version and shared.time >= frame.arrived:
+            _respond(frame, number, shared.response)
+        else:
+            respond = partial(_respond, frame, number)
+            self._answer(frame, query, partial(self._share, query, version, self._clock.now(), respond))
+        return True
+
+    def _share(
+        self, query: Query, version: bytes, time: Millis, respond: Done, outcome: Response | CastyError
+    ) -> None:
+        if isinstance(outcome, Response):
+            outcome = Response(outcome.status, pack((version, outcome.data)))
+            if self._shared_bytes > SHARED_BYTES_MAX:
+                self._forget_shared()
+            self._shared[query] = _Shared(version, time, outcome)
+            self._shared_bytes += REQUEST_BYTES + len(query[1]) + len(outcome.data)
+        respond(outcome)
+
+    def _forget_shared(self) -> None:
+        self._shared.clear()
+        self._shared_bytes = 0
+
+    def _answer(self, frame: OpenFrame, query: Query, done: Done) -> None:
+        """Runs a query, or passes it to a member whose version can run it."""
+        address, message, context = query
+        if not layout.is_address(address):
+            done(SerializationError(f"the query is for {shown(address)}; expected the name of an actor"))
+            return
         try:
-            _, version, response, *_ = self._executor.run(data, call, self._host.health.now(), None)
+            result = self._executor.run(View(self._store.data, self._clock.now()), address, message, context)
         except UnreadableError as error:
-            can_run = self._versions.able(data, call, error)
-            for server in self._host.health.serving if not request.get("forwarded") else ():
-                if can_run(server):
-                    return await self._forward(server.node_id, request)
-            version, response = version_of(data.get(key)), failure(error.kind, str(error))
-        return {"version": version, "status": response.status.value, "data": response.data}
+            is_able = self._deploys.able(self._store.data, address, message, error)
+            others = self._host.health.serving if frame.requests.kind != FORWARD else ()
+            if (other := next(filter(is_able, others), None)) is None:
+                done(failure(error.kind, str(error)))
+            else:
+                self._forward(other.node_id, frame, query, done)
+        else:
+            done(Response(result.status, result.data))
 
-    async def _forward(self, node_id: Any, request: Message) -> Message:
+    def _forward(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
+        size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
+
+        def end(outcome: Response | CastyError) -> None:
+            frame.caller.release(size)
+            if isinstance(outcome, CastyError):
+                outcome = NotExecutedError(f"another member can run the query, but has not answered: {outcome}")
+            done(outcome)
+
+        frame.caller.hold(size)
         try:
-            async with asyncio.timeout(BARRIER_SECONDS + WAIT_SECONDS):
-                return checked(
-                    await self._remote.ask_remote(node_id, REPLICAS, request | {"forwarded": True}, None)
-                )
-        except (ActorUnavailableError, TimeoutError) as error:
-            raise NotExecutedError(f"{node_id} can run the query, but has not answered: {error}") from None
-
-    async def _has_changed(self, key: bytes) -> bool:
-        """Waits until the actor has another version, but not for long."""
-        waiters, change = self._changes.setdefault(key, OrderedSet()), self._node.loop.create_future()
-        waiters.add(change)
-        self._store.observers[key] = partial(_resolve_all, waiters)
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(WAIT_SECONDS):
-                    await change
-            return not change.cancelled()
-        finally:
-            waiters.discard(change)
-            if not waiters:
-                del self._changes[key]
-                self._store.observers.pop(key, None)
-
-    def _keys(self, name: str, prefix: str, after: str | None) -> list[str]:
-        """The next page of keys."""
-        data, head = self._store.data, layout.actor_key(f"{name}/")
-        first = head + prefix.encode()
-        start = first if after is None else max(first, head + after.encode() + b"\0")
-        keys = [key[len(head) :].decode() for key, _ in islice(data.items(start, end_of(first)), PAGE_SIZE)]
-        has_empty_key = after is None and not prefix and data.get(layout.actor_key(name)) is not None
-        return ["", *keys] if has_empty_key else keys
+            if (connection := self._remote.connection_to(node_id)) is None:
+                raise NotExecutedError(f"{node_id} is not connected")
+            self._sender.send(connection, Request(FORWARD, query, size), end)
+        except CastyError as error:
+            end(error)
 
 
-def _resolve_all(waiters: OrderedSet[asyncio.Future[None]]) -> None:
-    for waiter in waiters:
-        resolve(waiter, None)
-
-
-def response_in(answer: Message) -> Response:
-    """The response in the answer to a query."""
-    return Response(Status(answer["status"]), answer["data"])
-
-
-def checked(answer: object) -> Message:
-    """The answer of `$replicas`. Raises the error for its code."""
-    if not is_map(answer) or "code" in answer:
-        raise error_of(answer)
-    return answer
+def _respond(frame: OpenFrame, number: int, outcome: Response | CastyError) -> None:
+    if isinstance(outcome, Response):
+        frame.caller.respond_soon((number, outcome.status, outcome.data))
+    else:
+        frame.caller.respond_soon(refusal(number, outcome))

@@ -1,19 +1,19 @@
 """`ReplicaClient`: takes the messages, asks and queries of this node to replicated actors.
 
 A ref to a replicated actor holds only its name. A message goes through the session of this node, so it takes
-effect exactly once.
+effect exactly once. A read waits for the earlier messages, so all calls of one client have one order.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
+from contextlib import aclosing
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from casty.actor import Asker, Envelope, Terminated
 from casty.base.arguments import SECONDS_MAX
-from casty.base.futures import settle
 from casty.errors import (
     ActorFailedError,
     ActorNotFoundError,
@@ -22,25 +22,38 @@ from casty.errors import (
     CastyError,
     CommitUncertainError,
     DiskFullError,
-    MailboxFullError,
-    NodeUnreachableError,
     NotExecutedError,
+    NotSentError,
     OverloadedError,
     ResultLostError,
+    SerializationError,
     StorageError,
 )
+from casty.log.log_service import checked
 from casty.log.proposals import check_size
-from casty.log.requests import REPLICAS
 from casty.network.endpoint import Endpoint
 from casty.network.node import Node
 from casty.replicated.actor import ReplicatedRef, is_query
-from casty.replicated.executor import NOT_FOUND, OVERLOADED, encode_context
-from casty.replicated.layout import Call, address_of
-from casty.replicated.log_client import LogClient
-from casty.replicated.reads import LeaderReads, response_in
+from casty.replicated.executor import encode_context
+from casty.replicated.layout import address_of
+from casty.replicated.requests import (
+    ACTOR,
+    DISK_FULL,
+    LOST,
+    NOT_FOUND,
+    OBSERVE,
+    OK,
+    OVERLOADED,
+    QUERY,
+    UNCHANGED,
+    Response,
+)
+from casty.replicated.route import Route
+from casty.replicated.sender import Request
 from casty.replicated.sends import SEND_SECONDS, End, Sends
-from casty.replicated.sessions import LOST, Applied, Response, Status
+from casty.replicated.session_client import SessionClient
 from casty.runtime.tracing import Tracing
+from casty.values.packing import unpack
 from casty.values.value_codec import ValueCodec
 
 
@@ -91,11 +104,11 @@ class TracedClusterRef[M](ClusterRef[M]):
 class ReplicaClient:
     """The replicated actors, as one node or light client reaches them."""
 
-    def __init__(self, endpoint: Endpoint, log: LogClient, reads: LeaderReads, messages: ValueCodec) -> None:
+    def __init__(self, endpoint: Endpoint, route: Route, messages: ValueCodec) -> None:
         self.sends = Sends(endpoint)
+        self.session = SessionClient(endpoint, route)
+        self.route = route
         self._endpoint = endpoint
-        self._log = log
-        self._reads = reads
         self._messages = messages
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
@@ -104,83 +117,112 @@ class ReplicaClient:
         address, tracing = address_of(name, key), self._endpoint.tracing
         return ClusterRef(self, address) if tracing is None else TracedClusterRef(self, address, tracing)
 
-    def _command(self, address: str, message: object) -> bytes:
-        """Raises SerializationError, MessageTooLargeError, and RuntimeError outside the event loop."""
+    def _encode(self, message: object) -> tuple[bytes, bytes | None]:
+        """The message and the caller's context variables.
+
+        Raises SerializationError, MessageTooLargeError, and RuntimeError outside the event loop.
+        """
         endpoint = self._endpoint
         endpoint.check_loop()
-        context = encode_context(endpoint.tracing, endpoint.wire.values)
-        command = Call(address, self._messages.encode(message), context).encode()
-        check_size(command, endpoint.wire.frame_bytes_max)
-        return command
+        data, context = self._messages.encode(message), encode_context(endpoint.tracing, endpoint.wire.values)
+        check_size(len(data) + len(context or b""), endpoint.wire.frame_bytes_max)
+        return data, context
 
-    def _reply(self, response: Response, address: str, message: object) -> Any:
+    def reply_in(self, response: Response, address: str, message: object) -> Any:
         """The reply in a response. Raises the error of a failure."""
-        if response.status is Status.OK:
-            return self._log.decode(response.data)
+        if response.status == OK:
+            try:
+                return self._endpoint.wire.values.decode(response.data)
+            except SerializationError as error:
+                text = f"the message has taken effect, but its reply cannot be decoded: {error}"
+                raise ResultLostError(_with_actor(text, address, message)) from error
         kind, _, text = response.data.decode(errors="replace").partition(": ")
-        if response.data.startswith(LOST):
+        if kind == LOST:
             raise ResultLostError(_with_actor(text, address, message))
         if kind in _ERRORS:
             raise _ERRORS[kind](_with_actor(f"the message has no effect: {text}", address, message))
-        raise ActorFailedError(kind, text, None, address, type(message).__qualname__)
+        raise ActorFailedError(kind, text, None, address, type(message).__qualname__).with_effect("no")
 
     # --------------------------------------------------------------------------------------------- messages
 
     async def ask(self, address: str, message: object, timeout: float | None) -> Any:
         """Raises the errors of `ActorRef.ask`."""
-        command, seconds = self._command(address, message), SECONDS_MAX if timeout is None else timeout
+        data, context = self._encode(message)
+        seconds = SECONDS_MAX if timeout is None else timeout
         try:
             if not self._endpoint.is_started:
                 raise NotExecutedError("this node has not started")
+            await self._endpoint.require_running("ask()")
             if is_query(message):
-                if self.sends.open:  # a query is not in the log, so it could overtake them
-                    seconds = await self.sends.follow(address, seconds)
-                response = await self._reads.query(command, seconds)
+                response = await self._query(address, data, context, seconds)
             else:
-                await self._log.admit("ask()")
-                outcome: asyncio.Future[Applied] = self._endpoint.loop.create_future()
-                call = self._log.session.begin(command, REPLICAS, seconds, partial(settle, outcome))
-                try:
-                    response = (await outcome).response
-                except asyncio.CancelledError:
-                    self._log.session.give_up(call)
-                    raise
+                response = await self.session.call(address, data, context, seconds)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
-        return self._reply(response, address, message)
+        return self.reply_in(response, address, message)
+
+    async def send(self, address: str, message: object) -> None:
+        """Sends a message in the order of the calls. Waits only while many others are on their way."""
+        data, context = self._encode(message)
+        if (end := await self.sends.begin(address, message)) is not None:
+            self.session.begin(address, data, context, SEND_SECONDS, partial(_end_send, end))
+
+    # ------------------------------------------------------------------------------------------------ reads
+
+    async def _query(self, address: str, message: bytes, context: bytes | None, seconds: float) -> Response:
+        deadline = self._endpoint.loop.time() + seconds
+        if not self.session.is_settled:
+            await self.session.settle(seconds)
+        request = Request(QUERY, (address, message, context), _size_of(address, message, context))
+        return await self.route.repeat(request, seconds, deadline)
 
     async def observe(self, address: str, query: object) -> AsyncGenerator[Any]:
         """See `ReplicatedRef.observe`."""
-        request = {"op": "query", "command": self._command(address, query), "known": None}
-        await self.sends.follow(address, SECONDS_MAX)
+        data, context = self._encode(query)
+        await self._endpoint.require_running("observe()")
+        await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
+        async with aclosing(self.responses(address, data, context)) as responses:
+            async for response in responses:
+                yield self.reply_in(response, address, query)
+
+    async def responses(self, address: str, query: bytes, context: bytes | None) -> AsyncGenerator[Response]:
+        """The response to a query now, and again after each change of the actor."""
+        known: bytes | None = None
         while True:
-            answer = await self._reads.read(request, None)
-            if "status" in answer:
-                request["known"] = answer["version"]
-                yield self._reply(response_in(answer), address, query)
+            await self._endpoint.require_running("observe()")
+            request = Request(OBSERVE, (address, query, context, known), _size_of(address, query, context))
+            response = await self.route.leader.retry(partial(self.route.attempt, request), None)
+            if response.data.startswith(LOST.encode()):  # it has no version, because it fits no frame
+                yield response
+            elif response.status != UNCHANGED:
+                known, data = cast("list[bytes]", unpack(response.data))
+                yield Response(response.status, data)
 
     async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
         """See `LogReplicationMixin.keys`."""
         request: dict[str, Any] = {"op": "keys", "name": name, "prefix": prefix, "after": None}
-        while keys := (await self._reads.read(request, seconds))["keys"]:
+
+        async def next_page() -> list[str]:
+            keys: list[str] = checked(await self.route.leader.ask(ACTOR, request))["keys"]
+            return keys
+
+        await self._endpoint.require_running("keys()")
+        await self.session.settle(seconds)
+        while keys := await self.route.leader.retry(next_page, seconds):
             for key in keys:
                 yield key
             request["after"] = keys[-1]
 
-    async def send(self, address: str, message: object) -> None:
-        """Sends a message in the order of the calls. Waits only while many others are on their way."""
-        command = self._command(address, message)
-        if (end := await self.sends.begin(address, None, message)) is not None:
-            self._log.session.begin(command, REPLICAS, SEND_SECONDS, partial(_end_send, end))
+
+def _size_of(address: str, message: bytes, context: bytes | None) -> int:
+    return 4 * len(address) + len(message) + len(context or b"")
 
 
-def _end_send(end: End, outcome: Applied | CastyError) -> None:
-    if isinstance(outcome, Applied):
-        status, data = outcome.response
-        end(None if status is Status.OK else data.decode(errors="replace").removeprefix("$"), False)
+def _end_send(end: End, outcome: Response | CastyError) -> None:
+    if isinstance(outcome, Response):
+        end(None if outcome.status == OK else outcome.data.decode(errors="replace").removeprefix("$"), False)
     else:
-        why = None if isinstance(outcome, ResultLostError) else str(outcome)
-        end(why, isinstance(outcome, CommitUncertainError))
+        end(None if outcome.effect == "yes" else str(outcome), isinstance(outcome, CommitUncertainError))
 
 
 class Proxy:
@@ -211,7 +253,11 @@ class Proxy:
                 asker.reply(value)
 
 
-_ERRORS: dict[str, type[CastyError]] = {NOT_FOUND: ActorNotFoundError, OVERLOADED: OverloadedError}
+_ERRORS: dict[str, type[CastyError]] = {
+    NOT_FOUND: ActorNotFoundError,
+    OVERLOADED: OverloadedError,
+    DISK_FULL: DiskFullError,
+}
 
 
 def _with_actor(text: object, address: str, message: object) -> str:
@@ -225,14 +271,12 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
         case DiskFullError():
             return DiskFullError(text)
         case NotExecutedError():
-            return NodeUnreachableError(f"the message was not handled: {text}")
+            return NotSentError(f"the message was not handled: {text}")
         case CommitUncertainError():
             return AskTimeoutError(text)
-        case OverloadedError():
-            return MailboxFullError(text)
         case ResultLostError():
             return ResultLostError(text)
         case StorageError():
-            return ActorStoppedError(text)
+            return ActorStoppedError(text).with_effect("no")  # an open call ends as uncertain
         case _:
             return error

@@ -1,60 +1,103 @@
-"""`Replicas`: the parts of one node that belong to replicated actors."""
+"""`Replicas`: creates the parts of one node that belong to replicated actors."""
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from casty.base.exceptions import for_log, line_of
-from casty.base.logs import logger_of
+from casty.base import _protocol as p
 from casty.errors import CastyError
 from casty.log.host import RaftHost
+from casty.log.leader_route import LeaderRoute
+from casty.log.read_barriers import ReadBarriers
 from casty.network.node import Node
 from casty.remote.messaging import RemoteMessaging
+from casty.replicated import lease_actor
 from casty.replicated.actor import ReplicatedActor
+from casty.replicated.clock import LogClock
 from casty.replicated.deliveries import Deliveries
-from casty.replicated.deploys import Versions
+from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
-from casty.replicated.leader import Runner
+from casty.replicated.handler import RequestHandler
+from casty.replicated.leader import Leader
+from casty.replicated.lease_expiry import HeldLeases
+from casty.replicated.messages import Messages
+from casty.replicated.outbox import Outbox
+from casty.replicated.reads import Reads
+from casty.replicated.route import NodeRoute
+from casty.replicated.scheduler import Scheduler
+from casty.replicated.sender import RequestSender
+from casty.replicated.store import Store
+from casty.replicated.timers import Timers
 from casty.runtime.delivery import Delivery
 from casty.runtime.message_types import class_name
 
-logger = logger_of(__name__)
-
 
 class Replicas:
-    """The classes of this member, and what runs them while it leads."""
+    """Each part knows only those that are created before it."""
 
-    def __init__(self, node: Node, host: RaftHost, remote: RemoteMessaging, executor: Executor) -> None:
-        self.executor = executor
-        self.versions = Versions(node, host, executor)
-        self.runner = Runner(node, host, executor, self.versions)
-        self.deliveries = Deliveries(node, host, remote, self.runner, self.versions)
+    def __init__(
+        self,
+        node: Node,
+        host: RaftHost,
+        remote: RemoteMessaging,
+        to_leader: LeaderRoute,
+        barriers: ReadBarriers,
+        store: Store,
+        executor: Executor,
+    ) -> None:
         self._node = node
         self._host = host
-        executor.on_error = self._log_error
-        remote.lookups.replicated_class = self.class_at
-        host.compatibility.classes = lambda types: {
-            name: entity_type.describe(types) for name, entity_type in executor.entity_types.items()
-        }
-        node.on_tick(self._retire)
+        self.store = store
+        self.executor = executor
+        executor.add_built_in(lease_actor.NAME, lease_actor.LeaseActor)
+        self.clock = clock = LogClock(store, host.health.agreed_time)
+        self.scheduler = scheduler = Scheduler(node)
+        self.leader = leader = Leader(node, host, store, clock, scheduler)
+        self.deploys = deploys = Deploys(node, host, leader, executor)
+        self.timers = Timers(node, leader, scheduler, executor, deploys)
+        self.outbox = Outbox(node, leader, scheduler, executor, deploys)
+        self.deliveries = Deliveries(node, host, remote, store, leader, self.outbox, deploys)
+        self.leases = HeldLeases(node, store, leader, executor)
+        sender = RequestSender(node.wire)
+        self.reads = Reads(node, host, barriers, store, clock, scheduler, executor, deploys, remote, sender)
+        messages = Messages(node, leader, executor, self.timers, deploys)
+        self.handler = RequestHandler(node, host.mesh, clock, scheduler, leader, messages, self.reads)
+        self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
+        host.mesh.handle({p.REQUESTS: self.handler.take})
+        host.mesh.handle({p.RESPONSES: sender.take})
+        host.mesh.subscribe(sender)
+        host.mesh.subscribe(self.handler)
+        remote.lookups.find_replicated_with(self.class_at)
 
     def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
-        """Declares the actors with that name on this node. Raises what `EntityType` raises, and ValueError."""
+        """Declares the actors with that name on this node. Raises what `ActorClass` raises, and ValueError."""
+        self._require_free(name)
+        if name in self.deploys.retired:
+            raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
+        self.executor.add(name, kind, arguments)
+        self._host.applier.activate()
+        self._host.peers.note_commands()
+
+    def retire(self, name: str) -> None:
+        """See `LogReplicationMixin.retire`."""
+        self._require_free(name)
+        self.deploys.retire(name)
+
+    def _require_free(self, name: str) -> None:
         if "/" in name:
             msg = f"the name of replicated actors contains no slash, because their keys follow one: {name!r}"
             raise ValueError(msg)
-        machines = self._host.applier.machines
-        machines.require_free(name)
-        self.executor.add(name, kind, arguments)
-        machines.add_actors(name)
+        if name in self.executor.classes:
+            raise ValueError(
+                f"there are already replicated actors {name!r}; each class needs a name of its own"
+            )
 
     def class_at(self, address: str) -> str | None:
         """The class of the replicated actor with that address; None if this node has none."""
-        entity_type = self.executor.entity_types.get(address.partition("/")[0])
-        return None if entity_type is None else class_name(entity_type.kind)
+        actor_class = self.executor.classes.get(address.partition("/")[0])
+        return None if actor_class is None else class_name(actor_class.kind)
 
     async def deliver(self, address: str, message: bytes, context: bytes | None, delivery_id: bytes) -> None:
         """Gives a message of the outbox to an actor of this node, and waits until `receive` has returned."""
@@ -64,26 +107,9 @@ class Replicas:
         await delivery.outcome
 
     def end(self, error: CastyError) -> None:
-        """Ends the leader's work."""
-        self.runner.end(error)
+        """Ends the leader's work, and the requests that this node has given itself."""
+        self.leader.end(error)
+        self.route.end()
+        self.timers.end()
+        self.leases.end()
         self.deliveries.cancel()
-
-    def _retire(self) -> None:
-        """Deletes the actors of a retired name, when no member may have their class."""
-        if (ahead := self.runner.ahead) is not None:
-            for name in sorted(self._host.applier.machines.retired):
-                if self._host.compatibility.all_lack_class(name) and ahead.has_actors(name):
-                    self.runner.change(lambda ahead, name=name: ahead.retire(name))  # type: ignore[misc]
-
-    def _log_error(self, address: str, message: object, error: BaseException) -> None:
-        """Logs once for each class and type of error, because an actor may refuse messages by raising."""
-        key = ("receive", address.partition("/")[0], type(error))
-        suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
-        level = logging.DEBUG if suffix is None else logging.ERROR
-        if logger.isEnabledFor(level):
-            text = "replicated actor %s failed in receive of %s, so nothing has changed: %s%s"
-            kind = type(message).__qualname__
-            fields = {"node": self._node.known_as, "actor": address}
-            logger.log(
-                level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
-            )

@@ -1,4 +1,4 @@
-"""`Sends`: the messages that were sent to another process, and whose outcome is not known yet."""
+"""`Sends`: the messages that were sent to replicated actors, and whose outcome is not known yet."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import Callable
 from functools import partial
 
+from casty.base.containers import OrderedSet
 from casty.dead_letters import DeadLetter
-from casty.errors import NotExecutedError
 from casty.network.endpoint import Endpoint
 
 SEND_SECONDS = 30.0
@@ -28,47 +28,35 @@ class Sends:
     """Limits the messages on their way, and reports those that fail as dead letters."""
 
     def __init__(self, endpoint: Endpoint) -> None:
-        self.open: dict[asyncio.Event, str] = {}
-        """In order: an event that is set at the end, and the address."""
+        self._open: OrderedSet[asyncio.Event] = OrderedSet()
+        """Each is set when its message has an outcome."""
         self._endpoint = endpoint
         self._room = asyncio.Semaphore(SENDS_MAX)
 
-    async def begin(self, address: str, node_id: str | None, message: object) -> End | None:
+    async def begin(self, address: str, message: object) -> End | None:
         """Waits until there is room, in the order of the calls. Returns None if the message is a dead
         letter."""
         if not self._endpoint.is_started or self._endpoint.is_ending:
             why = "its sender has ended" if self._endpoint.is_ending else "this node has not started"
-            self._endpoint.dead_letters.add(DeadLetter(message, address, node_id, why))
+            self._endpoint.dead_letters.add(DeadLetter(message, address, None, why))
             return None
         await self._room.acquire()
         is_over = asyncio.Event()
-        self.open[is_over] = address
-        return partial(self._end, is_over, node_id, message)
+        self._open.add(is_over)
+        return partial(self._end, is_over, address, message)
 
     def _end(
-        self, is_over: asyncio.Event, node_id: str | None, message: object, why: str | None, is_unsure: bool
+        self, is_over: asyncio.Event, address: str, message: object, why: str | None, is_unsure: bool
     ) -> None:
-        address = self.open.pop(is_over)
+        self._open.discard(is_over)
         self._room.release()
         is_over.set()
         if why is not None:
-            self._endpoint.dead_letters.add(DeadLetter(message, address, node_id, why, is_unsure))
-
-    async def follow(self, address: str, seconds: float) -> float:
-        """Waits until the messages to that actor are handled. Returns how many of the seconds are left."""
-        loop = self._endpoint.loop
-        end = loop.time() + seconds
-        try:
-            async with asyncio.timeout_at(end):
-                for is_over in [is_over for is_over, target in self.open.items() if target == address]:
-                    await is_over.wait()
-        except TimeoutError:
-            raise NotExecutedError(f"a message sent before it is not handled after {seconds:g} s") from None
-        return max(0.0, end - loop.time())
+            self._endpoint.dead_letters.add(DeadLetter(message, address, None, why, is_unsure))
 
     async def drain(self) -> None:
         """Waits until all messages are handled, but not for long."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_SECONDS):
-                for is_over in list(self.open):
+                for is_over in list(self._open):
                     await is_over.wait()

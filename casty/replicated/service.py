@@ -1,29 +1,33 @@
-"""`$replicas`, an actor on every member: it answers queries of other nodes, and requests of operators (spec
+"""`$replicas`, an actor on every member: it lists the keys of replicated actors, and answers operators (spec
 REPLICA-11, REPLICA-12)."""
 
 from __future__ import annotations
 
-import asyncio
+from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from typing import Any, Final
 
 from casty.actor import Context
+from casty.base import platform
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
-from casty.cluster.admin import outbox_status
-from casty.errors import CastyError, NotExecutedError, SerializationError
+from casty.errors import CastyError, SerializationError
 from casty.log.host import RaftHost
 from casty.log.log_service import refusal_of
-from casty.log.requests import REPLICAS
+from casty.raft.types import Millis
 from casty.remote.service import Service
 from casty.replicated import layout
-from casty.replicated.deliveries import Deliveries
-from casty.replicated.layout import DEAD, OUTBOX, TIMERS, Channel, Letter
-from casty.replicated.leader import Runner
-from casty.replicated.reads import Message, Reads
-from casty.replicated.sessions import Status
-from casty.replicated.store import VERSION_BYTES
+from casty.replicated.layout import DEAD, OUTBOX, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
+from casty.replicated.pending import PendingState
+from casty.replicated.replicas import Replicas
+from casty.replicated.requests import ACTOR
+from casty.replicated.scheduler import Kind
+from casty.replicated.store import STAMP_BYTES, Writes
 from casty.replicated.table import split_row
+
+PAGE_SIZE = 1000
+"""So many keys are one step of the scheduler, and one answer."""
 
 ITEMS_MAX: Final = 100
 VALUE_BYTES_MAX: Final = 16_384
@@ -34,22 +38,34 @@ DEAD_MARK: Final = "d"
 """Begins the id of a dead letter. A timer that repeats has the same stamp as its dead letter."""
 
 CHANNELS_MAX: Final = 10_000
-"""So many channels are searched for those with a problem."""
+"""So many channels are searched for the oldest ones."""
+
+type Message = dict[str, Any]
+
+
+def outbox_status(data: SortedMap, now: Millis) -> Message:
+    """How many messages, timers and dead letters are stored, and the seconds since the oldest message was
+    sent."""
+    oldest = min((min(values) for _, values in data.parts(OUTBOX, end_of(OUTBOX)) if values), default=None)
+    return {
+        "waiting": data.count(OUTBOX),
+        "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
+        "timers": data.count(TIMERS),
+        "dead": data.count(DEAD),
+    }
 
 
 class ReplicaService(Service):
     """Works on many requests at the same time."""
 
-    def __init__(self, host: RaftHost, reads: Reads, runner: Runner, deliveries: Deliveries) -> None:
+    def __init__(self, host: RaftHost, replicas: Replicas) -> None:
         super().__init__()
         self._host = host
-        self._reads = reads
-        self._runner = runner
-        self._deliveries = deliveries
+        self._replicas = replicas
 
     @property
     def _data(self) -> SortedMap:
-        return self._host.applier.machines.actors.data
+        return self._replicas.store.data
 
     async def receive(self, msg: Message, ctx: Context[Message]) -> None:
         self.reply_later(ctx, self._answer(msg))
@@ -57,24 +73,33 @@ class ReplicaService(Service):
     async def _answer(self, request: Message) -> Message:
         try:
             match request:
-                case {"op": "query", "command": bytes()}:
-                    return await self._reads.answer(request)
-                case {"op": "keys", "name": str(), "prefix": str(), "after": str() | None}:
-                    return await self._reads.answer(request)
+                case {"op": "keys", "name": str(name), "prefix": str(prefix), "after": str() | None as after}:
+                    return await self._read(partial(self._keys, name, prefix, after))
                 case {"op": "show", "actor": str(address)}:
-                    await self._reads.barrier()
-                    return self._show(address)
+                    return await self._read(partial(self._show, address))
                 case {"op": "outbox"}:
                     self._host.proposals.require_leading()
-                    await self._reads.barrier()
-                    return {**outbox_status(self._host), "channels": self._channels(), "letters": self._dead()}
+                    return await self._read(self._outbox)
                 case {"op": "retry" | "drop" as op, "id": str(name)}:
                     return {"found": await self._change(name, is_retry=op == "retry")}
                 case _:
-                    ops = "query, keys, show, outbox, retry and drop with their fields"
-                    raise SerializationError(f"{REPLICAS} takes the ops {ops}, not {shown(request)}")
+                    ops = "keys, show, outbox, retry and drop with their fields"
+                    raise SerializationError(f"{ACTOR} takes the ops {ops}, not {shown(request)}")
         except CastyError as error:
             return refusal_of(error)
+
+    async def _read(self, read: Callable[[], Message]) -> Message:
+        await self._replicas.reads.barrier()
+        return await self._replicas.scheduler.run(Kind.QUERIES, read)
+
+    def _keys(self, name: str, prefix: str, after: str | None) -> Message:
+        """The next page of keys."""
+        data, head = self._data, layout.actor_key(f"{name}/")
+        first = head + prefix.encode()
+        start = first if after is None else max(first, head + after.encode() + b"\0")
+        keys = [key[len(head) :].decode() for key, _ in islice(data.items(start, end_of(first)), PAGE_SIZE)]
+        has_empty_key = after is None and not prefix and data.get(layout.actor_key(name)) is not None
+        return {"keys": ["", *keys] if has_empty_key else keys}
 
     def _show(self, address: str) -> Message:
         data = self._data
@@ -91,49 +116,58 @@ class ReplicaService(Service):
                 ]
                 attributes[name] = {"size": data.count(prefix), "rows": rows}
         prefix = layout.prefix_of(TIMERS, address)
-        timers = [_item(key, value, "interval") for key, value in islice(data.with_prefix(prefix), ITEMS_MAX)]
+        timers = [Timer.decode(key, value) for key, value in islice(data.with_prefix(prefix), ITEMS_MAX)]
         return {
-            "version": layout.id_of(record[:VERSION_BYTES]),
+            "version": layout.id_of(record[:STAMP_BYTES]),
             "attributes": attributes,
-            "timers": sorted(timers, key=lambda timer: timer["time"]),
+            "timers": [_timer_item(timer) | {"interval": timer.interval} for timer in timers],
             "timer_count": data.count(prefix),
         }
 
+    def _outbox(self) -> Message:
+        dead = [
+            (key, DeadLetter.decode(value)) for key, value in islice(self._data.with_prefix(DEAD), ITEMS_MAX)
+        ]
+        letters = [
+            _item(key, each) | {"id": DEAD_MARK + layout.id_of(key), "error": each.error} for key, each in dead
+        ]
+        waiting = sorted(
+            [*self._waiting_timers(), *self._channels()], key=lambda item: (not item["problem"], item["time"])
+        )
+        status = outbox_status(self._data, self._replicas.clock.now())
+        return status | {"channels": waiting[:ITEMS_MAX], "letters": letters}
+
+    def _waiting_timers(self) -> list[Message]:
+        """The timers that cannot run."""
+        problems = islice(self._replicas.timers.problems.items(), ITEMS_MAX)
+        timers = [(Timer.find(key, self._data.get), problem) for key, problem in problems]
+        return [_timer_item(each) | {"timer": True, "size": 1, "problem": why} for each, why in timers if each]
+
     def _channels(self) -> list[Message]:
-        """The first message of each channel, and the first timer of each actor whose timers wait. Those with a
-        problem come first, then the oldest."""
-        data, ahead = self._data, self._runner.ahead
-        problems = {channel.prefix(): text for channel, text in self._deliveries.problems.items()}
-        problems |= ahead.problems if ahead is not None else {}
+        """The first message of each channel. Those with a problem come first, then the oldest."""
+        data, replicas = self._data, self._replicas
+        problems = {channel.prefix(): text for channel, text in replicas.deliveries.problems.items()}
+        problems |= replicas.outbox.problems
         prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
         while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
-            prefixes[key[:-VERSION_BYTES]], start = None, end_of(key[:-VERSION_BYTES])
-        firsts = [
-            (prefix not in problems, value[: layout.TIME_BYTES], prefix, key, value)
-            for prefix in prefixes
-            for key, value in _first_of(data, prefix)
-        ]
+            prefixes[key[:-STAMP_BYTES]] = None
+            start = end_of(key[:-STAMP_BYTES])
+        firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
+        firsts.sort(key=lambda first: (first[0] not in problems, layout.time_of(first[2])))
         return [
-            _item(key, value) | {"size": data.count(prefix), "problem": problems.get(prefix, "")}
-            for _, _, prefix, key, value in sorted(firsts)[:ITEMS_MAX]
+            _item(key, OutboxMessage.decode(value))
+            | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
+            for prefix, key, value in firsts[:ITEMS_MAX]
         ]
-
-    def _dead(self) -> list[Message]:
-        return [_item(key, value, "error") for key, value in islice(self._data.with_prefix(DEAD), ITEMS_MAX)]
 
     async def _change(self, name: str, *, is_retry: bool) -> bool:
         """Sends a dead letter again, or drops it, a waiting message or a timer."""
         self._host.proposals.require_leading()
-        await self._reads.barrier()
+        await self._replicas.reads.barrier()
         spaces = (DEAD,) if name.startswith(DEAD_MARK) else () if is_retry else (OUTBOX, TIMERS)
         if (key := await self._find(name.removeprefix(DEAD_MARK), spaces)) is None:
             return False
-        applied = await self._runner.change(
-            lambda ahead: ahead.send_again(key) if is_retry else ahead.remove(key)
-        )
-        if applied.index and applied.response.status is not Status.OK:
-            raise NotExecutedError("the leader has changed meanwhile")
-        return applied.response.status is Status.OK
+        return await self._replicas.leader.change(partial(self._send_again if is_retry else self._drop, key))
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
         if (stamp := layout.stamp_of(name)) is None:
@@ -141,30 +175,58 @@ class ReplicaService(Service):
         data = self._data.copy()
         for space in spaces:
             for keys, _ in data.parts(space, end_of(space)):
-                if found := [key for key in keys if key.endswith(stamp)]:
+                if found := await self._replicas.scheduler.run(
+                    Kind.QUERIES, partial(_ending_with, keys, stamp)
+                ):
                     return found[0]
-                await asyncio.sleep(0)
         return None
 
+    def _drop(self, key: bytes, pending: PendingState) -> bool:
+        if (value := pending.data.get(key)) is None:
+            return False
+        writes = Writes()
+        if key.startswith(TIMERS):
+            timer = Timer.decode(key, value)
+            timer.delete_in(writes)
+            record = pending.data.get(layout.actor_key(timer.address))
+            layout.note_change(writes, timer.address, record, pending.new_stamp())
+        else:
+            writes.keys[key] = None
+        self._write(writes)
+        return True
 
-def _first_of(data: SortedMap, prefix: bytes) -> list[tuple[bytes, bytes]]:
-    """The first message of a channel, or the earliest timer of an actor; empty if there is none."""
-    if prefix.startswith(TIMERS):
-        return sorted(data.with_prefix(prefix), key=lambda item: item[1])[:1]
-    key = data.first(prefix)
-    return [] if key is None else [(key, data.get(key) or b"")]
+    def _send_again(self, key: bytes, pending: PendingState) -> bool:
+        """Puts a dead letter at the end of its channel."""
+        if (value := pending.data.get(key)) is None:
+            return False
+        letter, channel = DeadLetter.decode(value), Channel.of(key)
+        sent = OutboxMessage(
+            pending.now, letter.message, letter.context, platform.current().random.randbytes(16)
+        )
+        writes = Writes()
+        writes.keys[key] = None
+        writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+        self._write(writes, channel)
+        return True
+
+    def _write(self, writes: Writes, *sent: Channel) -> None:
+        leader, size = self._replicas.leader, writes.size()
+        leader.make_room(size)
+        leader.write(writes, size, sent)
 
 
-def _item(key: bytes, value: bytes, detail: str = "") -> dict[str, Any]:
-    letter, owner = Letter.decode(value), layout.owner_of(key)
-    channel = Channel(owner, "", owner) if key.startswith(TIMERS) else Channel.of(key)
-    item = {
-        "id": (DEAD_MARK if key.startswith(DEAD) else "") + layout.id_of(key),
-        "time": letter.time,
-        "message": _short(letter.message),
-        **channel._asdict(),
-    }
-    return item | ({detail: letter.detail} if detail else {"timer": key.startswith(TIMERS)})
+def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:
+    return [key for key in keys if key.endswith(stamp)]
+
+
+def _item(key: bytes, stored: OutboxMessage | DeadLetter) -> Message:
+    fields = {"id": layout.id_of(key), "time": stored.time, "message": _short(stored.message)}
+    return fields | Channel.of(key)._asdict()
+
+
+def _timer_item(timer: Timer) -> Message:
+    fields = {"id": layout.id_of(timer.stamp), "time": timer.time, "message": _short(timer.message)}
+    return fields | Channel(timer.address, "", timer.address)._asdict()
 
 
 def _short(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:

@@ -1,29 +1,31 @@
-"""`SessionClient` executes the commands of one process on the replicated log, each exactly once.
+"""`SessionClient` takes the messages of one process to replicated actors, each exactly once and in order.
 
-How it works. The client opens a session before its first command; each command has the next serial number. It
-sends a command to the leader, and again to the next leader until it has a response. Members recognise the
-copies (`casty.replicated.sessions`). Commands that wait for a leader are sent again in the order of their
-serials. So are commands that an overloaded leader has refused, but only some at a time (`SendWindow`).
+How it works. The client opens a session before its first message; each message has the next serial. It sends a
+message to the leader, and again to the next leader until it has a response. The leader recognises the copies
+(`casty.replicated.sessions`). Messages that wait for a leader are sent again in the order of their serials.
 
-A command needs no task and no timer of its own: each step is a callback.
+A message needs no task and no timer of its own: each step is a callback.
 
 What must never happen:
 
-- a command takes effect after a later one of this client. So members execute the requests of a session in the
-  order of their serials only, and a new session begins when the old one has no open request;
-- a request goes to another cluster than that of its session, where its number may be another client's.
+- a message takes effect after a later one of this client. So the leader runs the messages of a session in the
+  order of their serials only, and a new session begins when the old one has ended and has no open call;
+- a message takes effect after a later query has shown that it had none. So a query waits in `settle`;
+- a request goes to another cluster than that of its session.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from collections.abc import Callable
+import contextlib
+from collections import OrderedDict, deque
 from functools import partial
 from heapq import heappop, heappush
 from math import inf
-from typing import Final, Protocol
+from typing import Final
 
+from casty.base.deadlines import OverdueError
+from casty.base.futures import resolve, settle
 from casty.base.open_requests import OpenRequests
 from casty.base.timer import Timer
 from casty.errors import (
@@ -32,457 +34,412 @@ from casty.errors import (
     DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
-    OverloadedError,
-    ReentrancyError,
     ResultLostError,
     SerializationError,
 )
-from casty.log.compatibility import UnknownMachineError
-from casty.log.requests import SESSIONS, ClientRequest
-from casty.raft.types import ClusterId, Index, Millis
-from casty.replicated.lease_table import LEASES
-from casty.replicated.sessions import LARGE_BYTES, LOST, Applied, Done, Limits, Response, Status
-from casty.values.packing import pack
-
-PAUSE_SECONDS = 0.05
-"""A call waits so long before its next attempt, unless another leader becomes known."""
-
-LAST_SHARE: Final = 0.1
-"""A command stops waiting for an overloaded leader when only this share of its timeout is left. A later attempt
-would often end as uncertain."""
+from casty.log.leader_route import PAUSE_SECONDS
+from casty.log.log_service import UnsupportedError
+from casty.network.endpoint import Endpoint
+from casty.raft.types import ClusterId
+from casty.replicated.requests import CLOSE, EARLY, EXPIRED, MESSAGE, NIL, OK, OPEN, OUTDATED, Done, Response
+from casty.replicated.route import Route
+from casty.replicated.sender import Request
 
 SENT_MAX = 1000
-"""So many commands of a session may be sent, counted from the first one without a response; others wait. A
-session must not forget a response before its client has it (`Limits.responses`)."""
+"""So many messages of a session may be sent, counted from the first one without a response; others wait. A
+session must not forget a reply before its client has it (`sessions.REPLIES_MAX`)."""
 
-IDLE_SECONDS = 1800.0
-"""A session that was not used for so long is replaced, because members may soon end it (`Limits.idle`)."""
+SENT_BYTES_MAX: Final = 16 << 20
+"""The same in bytes. The leader would refuse four times as many."""
 
-_UNKNOWN: Final = Millis(0)
-"""The time of a request that no leader has appended."""
+UNACKNOWLEDGED_BYTES_MAX: Final = 1 << 16
+"""An idle client acknowledges more bytes of replies by itself. Fewer are not worth an entry in the log."""
 
+ACKNOWLEDGE_SECONDS: Final = 5.0
 
-_OPEN: Final = ClientRequest(pack(None), _UNKNOWN, SESSIONS)
-"""Opens a session."""
-
-_EXPIRED: Final = Applied(Index(0), Response(Status.EXPIRED))
-
-_REFUSALS: Final = (
-    SerializationError,
-    MessageTooLargeError,
-    ReentrancyError,
-    UnknownMachineError,
-    DiskFullError,
-)
-"""The errors of a request that was certainly not appended, and that another attempt would get, too."""
-
-
-class Route(Protocol):
-    """The way to the leader."""
-
-    @property
-    def home(self) -> ClusterId | None:
-        """The cluster that gets the requests now."""
-        ...
-
-    def send(self, request: ClientRequest, seconds: float | None, done: Done) -> None:
-        """Sends a request once. Either raises a CastyError or calls `done`, once. `seconds` is how long the
-        client still waits."""
-
-
-class SendWindow:
-    """Counts the requests of a client, and limits them while the leader is overloaded.
-
-    After a refusal the client sends in rounds. A round begins when all requests have their answers, because a
-    request has no effect while an earlier one of its session is missing. A round has twice as many requests as
-    the leader has executed in the one before, and at least one. So the leader must refuse few requests.
-    """
-
-    def __init__(self) -> None:
-        self.is_limited = False
-        self.unanswered = 0
-        self.executed = 0
-        """In this round."""
-
-    def limit(self) -> None:
-        """Notes that the leader has refused a request because it is overloaded."""
-        if not self.is_limited:
-            self.is_limited, self.executed = True, 0
-
-    def release(self, waiting: int) -> int:
-        """How many of the waiting requests may be sent now. The limit ends when all of them may."""
-        if not self.is_limited:
-            return waiting
-        if self.unanswered:
-            return 0
-        size, self.executed = max(1, 2 * self.executed), 0
-        self.is_limited = size < waiting
-        return min(size, waiting)
+_REFUSALS: Final = (SerializationError, MessageTooLargeError, UnsupportedError, DiskFullError)
+"""The errors of a request that has had no effect, and that another attempt would get, too."""
 
 
 class _Session:
-    """A session of this node, and the numbers of its requests."""
+    """A session of this client, and the serials of its calls."""
 
-    def __init__(self, number: int, cluster_id: ClusterId | None, now: float) -> None:
-        self.number = number
+    def __init__(self, session_id: bytes, cluster_id: ClusterId | None) -> None:
+        self.id = session_id
         self.cluster_id = cluster_id
-        """Its number means nothing in another cluster."""
         self.has_ended = False
-        self.large_bytes = 0
-        """The size of the responses that members keep, although this node has them."""
-        self._used = now
-        """When it got its latest request, by the clock of the event loop."""
+        self.executed = 0
+        """The highest serial that has a response."""
+        self.doubtful = 0
+        """The highest serial that was given up, although it may have taken effect or may still do so."""
+        self.unacknowledged_bytes = 0
+        """The size of the replies that the store keeps, although this client has them."""
+        self.open: OrderedDict[int, None] = OrderedDict()
+        """The serials without a response, in order. In a dict, the first would soon be slow to find."""
         self._last = 0
-        self._open: OrderedDict[int, None] = OrderedDict()
-        """The requests without a response, in order. In a dict, the first would soon be slow to find."""
+        self._open_bytes = 0
         self._given_up: dict[int, int] = {}
-        """Requests without a response that nothing waits for, each with the one before it."""
+        """Serials without a response that nothing waits for, each with the one before it."""
 
-    def is_over(self, now: float) -> bool:
-        """Whether another session must replace it. Its open requests end first, so that they keep their
-        order."""
-        return not self._open and (self.has_ended or (self._last > 0 and now - self._used > IDLE_SECONDS))
+    @property
+    def is_over(self) -> bool:
+        """Whether another session may replace it. Its open calls end first, so that they keep their order."""
+        return self.has_ended and not self.open
 
-    def acknowledgement(self) -> ClientRequest | None:
-        """A request without effect that lets members forget large responses; None if none is needed now."""
-        if self._open or self.has_ended or self.large_bytes <= LARGE_BYTES:
-            return None
-        self.large_bytes = 0
-        return ClientRequest(pack(None), _UNKNOWN, LEASES, self.number, 0, self._last + 1)
+    def number(self, call: Call) -> bool:
+        """Gives a call its serial. Returns False if it must wait for a response to one of the others."""
+        serials, serial = self.open, self._last + 1
+        if self.has_ended:
+            return False
+        if not serials:
+            self.unacknowledged_bytes = 0
+        elif serial - next(iter(serials)) >= SENT_MAX or self._open_bytes >= SENT_BYTES_MAX:
+            return False
+        call.session = self
+        call.serial = self._last = serial
+        call.after = next(reversed(serials), 0)
+        serials[serial] = None
+        self._open_bytes += call.size
+        return True
 
-    def begin(self, command: bytes, machine: str, now: float) -> ClientRequest | None:
-        """Numbers one more request. Returns None if it must wait for a response to one of the others."""
-        requests, serial = self._open, self._last + 1
-        first_open = next(iter(requests), serial)
-        if self.has_ended or serial - first_open >= SENT_MAX:
-            return None
-        before = next(reversed(requests), 0)
-        requests[serial] = None
-        self._last, self._used = serial, now
-        if first_open == serial:
-            self.large_bytes = 0
-        return ClientRequest(command, _UNKNOWN, machine, self.number, serial, first_open, before)
+    def request_for(self, call: Call) -> Request:
+        """The request for the next attempt. It names no call that was given up meanwhile."""
+        first_open, after = next(iter(self.open)), call.after
+        while after in self._given_up:
+            after = self._given_up[after]
+        fields = call.serial, after if after >= first_open else 0, call.address, call.message, call.context
+        return Request(MESSAGE, fields, call.size, self.id, first_open)
 
-    def again(self, request: ClientRequest) -> ClientRequest:
-        """The same request, with what has changed since it was sent: others were executed or given up."""
-        first_open, before = next(iter(self._open)), request.after
-        while before in self._given_up:
-            before = self._given_up[before]
-        return request._replace(first_open=first_open, after=before if before >= first_open else 0)
-
-    def end(self, request: ClientRequest, *, is_executed: bool) -> None:
-        """The request has a response, or nothing waits for it any longer."""
-        del self._open[request.serial]
-        if not is_executed:
-            self._given_up[request.serial] = request.after
-        if self._given_up and len(self._given_up) > len(self._open):
-            # `again` needs only those after the first open one.
-            first_open = next(iter(self._open), self._last)
+    def end(self, call: Call, response: Response | None) -> None:
+        """The call has a response, or nothing waits for it any longer."""
+        del self.open[call.serial]
+        self._open_bytes -= call.size
+        if response is not None:
+            self.executed = max(self.executed, call.serial)
+            self.unacknowledged_bytes += len(response.data)
+        else:
+            self._given_up[call.serial] = call.after
+            if call.may_have_effect and call.address:
+                self.doubtful = max(self.doubtful, call.serial)
+        if self._given_up and len(self._given_up) > len(self.open):
+            # `request_for` needs only those after the first open one.
+            first_open = next(iter(self.open), self._last)
             self._given_up = {each: before for each, before in self._given_up.items() if each > first_open}
 
 
-class Command:
-    """One call, and what is known about its attempts."""
+class Call:
+    """One message, and what is known about its attempts. Without an address it is the empty request."""
 
     __slots__ = (
-        "deadline",
+        "address",
+        "after",
+        "context",
         "done",
-        "is_held",
         "is_sent",
         "is_uncertain",
+        "message",
         "reason",
-        "request",
         "seconds",
+        "serial",
         "session",
+        "size",
         "ticket",
     )
 
-    def __init__(self, request: ClientRequest, seconds: float, deadline: float, done: Done) -> None:
-        self.request = request
+    def __init__(self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> None:
+        self.address = address
+        self.message = message
+        self.context = context
+        self.size = 4 * len(address) + len(message) + len(context or b"")
         self.seconds = seconds
-        self.deadline = deadline
-        """By the clock of the event loop."""
         self.done: Done | None = done
         """None after the end of the call."""
         self.ticket = 0
-        """The order of the calls. A command keeps it when its session ends."""
+        """The order of the calls. A call keeps it when its session ends."""
         self.session: _Session | None = None
-        """None while the command waits for its serial."""
+        """None while the call waits for its serial."""
+        self.serial = 0
+        self.after = 0
         self.is_sent = False
         """An attempt has no answer yet."""
         self.is_uncertain = False
-        """An earlier attempt may have been appended."""
-        self.is_held = False
-        """The latest wait was for an overloaded leader."""
+        """An earlier attempt may have taken effect."""
         self.reason = ""
         """Why the last attempt has failed."""
 
+    @property
+    def may_have_effect(self) -> bool:
+        return self.is_sent or self.is_uncertain
+
 
 class SessionClient:
-    """The session of one process, and its open commands."""
+    """The session of one process, and its open calls."""
 
-    def __init__(self, route: Route) -> None:
-        self.on_request: Callable[[Done, ClientRequest], None] | None = None
-        """For `casty.testing`: called with each request that may be sent, and the `done` of its call."""
+    def __init__(self, endpoint: Endpoint, route: Route) -> None:
+        self._endpoint = endpoint
         self._route = route
         self._session: _Session | None = None
-        self._open: OpenRequests[Command] = OpenRequests()
+        self._open: OpenRequests[Call] = OpenRequests()
+        self._last_ticket = 0
         self._deadline = Timer(self._end_overdue)
-        self._waiting: list[tuple[int, Command]] = []
-        """A heap of the commands that wait for their serials."""
+        self._waiting: list[tuple[int, Call]] = []
+        """A heap of the calls that wait for their serials."""
         self._is_numbering = False
-        self._opening: Command | None = None
-        self._opening_home: ClusterId | None = None
-        self._paused: dict[int, Command] = {}
-        """The commands that wait for their next attempt, by ticket."""
+        self._is_opening = False
+        self._opening_problem = ""
+        self._paused: dict[int, Call] = {}
+        """The calls that wait for their next attempt, by ticket."""
         self._pause_timer = Timer(self._resume)
-        self._window = SendWindow()
+        self._reads: deque[tuple[int, asyncio.Future[None]]] = deque()
+        """Each waits until the calls up to its ticket have ended."""
         self._ended: CastyError | None = None
-        self._loop: asyncio.AbstractEventLoop
+        route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._resume))
+        endpoint.on_tick(self._acknowledge)
 
-    def start(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+    def begin(self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> Call:
+        """Sends a message after those that began before. `done` may be called before this returns.
 
-    def begin(self, command: bytes, machine: str, seconds: float, done: Done) -> Command:
-        """Executes a command after those that began before. `done` gets its response, or an error of `execute`.
-
-        The status of the response is OK or FAILED. `done` may be called before this returns.
+        It gets a response with the status OK or FAILED, or one of these errors: CommitUncertainError if the
+        message may take effect, ResultLostError if it has, and otherwise an error without effect.
         """
-        now = self._loop.time()
-        call = Command(ClientRequest(command, _UNKNOWN, machine), seconds, now + seconds, done)
-        call.ticket = self._open.open(None, call, call.deadline)
-        if call.deadline < self._deadline.when:
-            self._deadline.set(self._loop, call.deadline)
-        session = self._session
+        loop, session = self._endpoint.loop, self._session
+        call, deadline = Call(address, message, context, seconds, done), loop.time() + seconds
+        call.ticket = self._last_ticket = self._open.open(None, call, deadline)
         if self._ended is not None:
             self._finish(call, self._ended)
-        elif session is None or self._waiting or session.is_over(now) or not self._number(session, call, now):
+            return call
+        if deadline < self._deadline.when:
+            self._deadline.set(loop, deadline)
+        if session is not None and not self._waiting and session.number(call):
+            self._attempt_in_order(call)
+        else:
             heappush(self._waiting, (call.ticket, call))
             self._number_waiting()
         return call
 
-    def give_up(self, call: Command) -> None:
-        """Ends a call without an outcome. It may take effect until a later one does."""
-        if call.done is not None:
-            call.done = _ignore
-            self._finish(call, _EXPIRED)
+    async def call(self, address: str, message: bytes, context: bytes | None, seconds: float) -> Response:
+        """Like `begin`, but returns the response and raises the error."""
+        outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
+        call = self.begin(address, message, context, seconds, partial(settle, outcome))
+        try:
+            return await outcome
+        except asyncio.CancelledError:
+            self._finish(call, CommitUncertainError("the call was cancelled"))
+            raise
 
     def end(self, error: CastyError) -> None:
-        """Ends all open calls: with this error, or with CommitUncertainError if the command may take effect."""
+        """Ends all open calls, with this error or with CommitUncertainError. Then it closes the session."""
         self._ended = error = self._ended or error
         self._waiting.clear()
         for call in self._open.drain():
-            text = f"the command may have taken effect, but there was no result before the end: {error}"
-            self._finish(call, CommitUncertainError(text) if call.is_sent or call.is_uncertain else error)
-        self._paused.clear()
+            text = f"the message may have taken effect, but there was no reply before the end: {error}"
+            self._finish(call, CommitUncertainError(text) if call.may_have_effect else error)
         self._deadline.cancel()
         self._pause_timer.cancel()
+        session, self._session = self._session, None
+        if session is not None and not self._has_ended(session):
+            with contextlib.suppress(CastyError):  # otherwise it ends after an idle hour
+                self._route.send(Request(CLOSE, session=session.id), _ignore)
 
-    def acknowledge(self) -> None:
-        """Lets the members forget large responses, because the next command may come much later."""
+    def _has_ended(self, session: _Session) -> bool:
+        return session.has_ended or session.cluster_id != self._route.home
+
+    def _acknowledge(self) -> None:
+        """Lets the store forget large replies, because the next message may come much later."""
         session = self._session
-        if (
-            session is not None
-            and session.cluster_id == self._route.home
-            and (request := session.acknowledgement())
-        ):
-            self._send(request, None, _ignore)
+        if session is None or self._open or self._has_ended(session):
+            return
+        if session.unacknowledged_bytes > UNACKNOWLEDGED_BYTES_MAX:
+            self.begin("", b"", None, ACKNOWLEDGE_SECONDS, _ignore)
 
-    def follow_leader(self) -> None:
-        """Sends the paused requests, because there is a new leader."""
-        self._window.is_limited = False
-        self._resume()
+    # ----------------------------------------------------------------------------------- the order of reads
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no message of this client can take effect any more."""
+        return not self._open.waiting and not self._has_doubts()
+
+    def _has_doubts(self) -> bool:
+        session = self._session
+        return session is not None and session.doubtful > session.executed and not self._has_ended(session)
+
+    async def settle(self, seconds: float) -> None:
+        """Waits until each earlier message has taken effect, or never will (spec SESSION-9).
+
+        Raises NotExecutedError after `seconds`, and the error of `end`.
+        """
+        loop = self._endpoint.loop
+        deadline = loop.time() + seconds
+        try:
+            if self._open.waiting:
+                self._reads.append((self._last_ticket, ended := loop.create_future()))
+                await self._endpoint.deadlines.wait(ended, deadline)
+            if self._has_doubts():  # a later serial makes the leader refuse all copies of the earlier ones
+                await self.call("", b"", None, max(0.0, deadline - loop.time()))
+        except (OverdueError, CommitUncertainError):
+            text = f"an earlier message of this client has no outcome after {seconds:g} s"
+            raise self._ended or NotExecutedError(text) from None
+
+    def _release_reads(self) -> None:
+        first_open = next(iter(self._open.waiting), inf)
+        while self._reads and (self._reads[0][0] < first_open or self._reads[0][1].done()):
+            resolve(self._reads.popleft()[1], None)
 
     # --------------------------------------------------------------------------------------------- serials
 
-    def _number(self, session: _Session, call: Command, now: float) -> bool:
-        """Gives a command its serial, and sends it. Returns False if the session has no room."""
-        request = session.begin(call.request.command, call.request.machine, now)
-        if request is None:
-            return False
-        call.session, call.request = session, request
-        if self.on_request is not None and call.done is not None:
-            self.on_request(call.done, request)
-        if self._paused:
-            self._pause(call)  # the others go first
-        else:
-            self._attempt(call)
-        return True
-
     def _number_waiting(self) -> None:
-        """Numbers as many waiting commands as fit into the session. Opens a session if necessary."""
+        """Numbers as many waiting calls as fit into the session. Opens a session if necessary."""
         if self._is_numbering:
             return
-        self._is_numbering, waiting, now = True, self._waiting, self._loop.time()
+        self._is_numbering = True
+        waiting = self._waiting
         while waiting:
-            ticket, call = heappop(waiting)
-            session = self._session
-            if call.done is not None and (
-                session is None or session.is_over(now) or not self._number(session, call, now)
-            ):
-                heappush(waiting, (ticket, call))
+            call = waiting[0][1]
+            if call.done is not None and (self._session is None or not self._session.number(call)):
                 break
+            heappop(waiting)
+            if call.done is not None:
+                self._attempt_in_order(call)
         self._is_numbering = False
-        if waiting and self._opening is None and (self._session is None or self._session.is_over(now)):
-            self._opening = Command(_OPEN, inf, inf, self._opened)
-            self._attempt(self._opening)
+        if waiting and not self._is_opening and (self._session is None or self._session.is_over):
+            self._is_opening = True
+            self._endpoint.create_task(self._open_session(), eager=True)
 
-    def _opened(self, outcome: Applied | CastyError) -> None:
-        """If the session cannot be opened, the commands that wait for it get the error."""
-        self._opening = None
-        if isinstance(outcome, Applied):
-            self._session = _Session(outcome.index, self._opening_home, self._loop.time())
-            return
-        waiting, self._waiting = self._waiting, []
-        for _, call in sorted(waiting):
-            self._finish(call, outcome)
+    async def _open_session(self) -> None:
+        """Tries while calls wait. A session that is opened twice ends by itself."""
+        try:
+            while self._ended is None and any(call.done is not None for _, call in self._waiting):
+                if await self._try_to_open():
+                    break
+                await self._route.leader.pause()
+        except CastyError as error:
+            waiting, self._waiting = self._waiting, []
+            for _, call in sorted(waiting):
+                self._finish(call, error)
+        finally:
+            self._is_opening = False
+        self._number_waiting()
+
+    async def _try_to_open(self) -> bool:
+        """Raises the errors that another attempt would get, too."""
+        home = self._route.home
+        try:
+            response = await self._route.attempt(Request(OPEN))
+        except _REFUSALS:
+            raise
+        except CastyError as error:
+            self._opening_problem = str(error)
+            return False
+        self._opening_problem = ""
+        self._session = _Session(response.data, home)
+        return True
 
     # -------------------------------------------------------------------------------------------- attempts
 
-    def _attempt(self, call: Command) -> None:
-        """Sends a request to the leader once."""
-        call.is_sent = True
-        self._window.unanswered += 1
-        session = call.session
-        if session is None:
-            self._opening_home, call.is_uncertain = self._route.home, False  # a spare session is harmless
-        elif session.has_ended or session.cluster_id != self._route.home:
-            self._answer(call, _EXPIRED)
-            return
-        # The leader must not refuse a repeat by its timeout: only the response ends the uncertainty.
-        seconds = None if call.is_uncertain or session is None else call.deadline - self._loop.time()
-        self._send(call.request, seconds, partial(self._answer, call))
-
-    def _send(self, request: ClientRequest, seconds: float | None, done: Done) -> None:
-        try:
-            self._route.send(request, seconds, done)
-        except CastyError as error:
-            done(error)
-
-    def _answer(self, call: Command, outcome: Applied | CastyError) -> None:
-        """Takes the outcome of an attempt."""
-        if not call.is_sent or self._ended is not None:
-            return
-        self._note_answered(call)
-        if not isinstance(outcome, Applied):
-            self._note_error(call, outcome)
-        elif (status := outcome.response.status) is Status.EARLY:
+    def _attempt_in_order(self, call: Call) -> None:
+        if self._paused:
             self._pause(call)
-        elif status is Status.EXPIRED:
-            self._expire(call)
         else:
-            self._window.executed += 1
-            self._finish(call, outcome if status is Status.OK else _checked(outcome), outcome)
-        window = self._window
-        if window.is_limited and window.executed and not window.unanswered:
-            self._loop.call_soon(self._resume)  # the next round needs no pause
+            self._attempt(call)
 
-    def _note_answered(self, call: Command) -> None:
+    def _attempt(self, call: Call) -> None:
+        """Sends a request to the leader once."""
+        session = call.session
+        assert session is not None, "the call has its serial"
+        call.is_sent = True
+        if self._has_ended(session):
+            self._take(call, Response(EXPIRED))
+            return
+        try:
+            self._route.send(session.request_for(call), partial(self._take, call))
+        except CastyError as error:
+            self._take(call, error)
+
+    def _take(self, call: Call, outcome: Response | CastyError) -> None:
+        """Takes the outcome of an attempt."""
+        if call.done is None:
+            return
         call.is_sent = False
-        self._window.unanswered -= 1
+        if not isinstance(outcome, Response):
+            self._take_error(call, outcome)
+        elif outcome.status == EARLY:
+            self._pause(call)
+        elif outcome.status == EXPIRED:
+            self._expire(call)
+        elif outcome.status == OUTDATED:  # a later message has run, which waits for this one
+            text = "the message has taken effect or has failed, but the cluster no longer has its reply"
+            self._finish(call, ResultLostError(text), outcome)
+        else:
+            self._finish(call, outcome, outcome)
 
-    def _note_error(self, call: Command, error: CastyError) -> None:
+    def _take_error(self, call: Call, error: CastyError) -> None:
         if isinstance(error, _REFUSALS):
             if call.is_uncertain:
-                error = CommitUncertainError(f"the command may have taken effect; a repetition failed: {error}")
-            self._finish(
-                call, NotExecutedError(str(error)) if isinstance(error, UnknownMachineError) else error
-            )
+                error = CommitUncertainError(f"the message may have taken effect; a repetition failed: {error}")
+            self._finish(call, error)
             return
-        if isinstance(error, OverloadedError):
-            self._window.limit()
-        elif not isinstance(error, NotExecutedError):
-            call.is_uncertain = True
+        call.is_uncertain |= not isinstance(error, NotExecutedError)
         call.reason = str(error)
         self._pause(call)
 
-    def _expire(self, call: Command) -> None:
-        """The command waits for the next session, unless it may have taken effect in this one."""
+    def _expire(self, call: Call) -> None:
+        """The call waits for the next session, unless it may have taken effect in this one."""
         session = call.session
-        assert session is not None, "a request that opens a session has none"
+        assert session is not None, "the call has its serial"
         session.has_ended = True
-        if call.is_uncertain:
-            text = "the command may have taken effect; its session has ended, so its result is unknown"
+        if not call.address:  # the end of the session does all that the empty request is for
+            self._finish(call, Response(OK, NIL))
+        elif call.is_uncertain:
+            text = "the message may have taken effect; its session has ended, so its reply is unknown"
             self._finish(call, CommitUncertainError(text))
-            return
-        session.end(call.request, is_executed=False)
-        call.session = None
-        heappush(self._waiting, (call.ticket, call))
-        self._number_waiting()
+        else:
+            session.end(call, None)
+            call.session = None
+            heappush(self._waiting, (call.ticket, call))
+            self._number_waiting()
 
-    def _finish(self, call: Command, outcome: Applied | CastyError, executed: Applied | None = None) -> None:
-        """Ends a call. `executed` is the response, if the command has taken effect."""
+    def _finish(self, call: Call, outcome: Response | CastyError, response: Response | None = None) -> None:
+        """Ends a call. `response` is that of its session, if the message has run."""
         done, call.done = call.done, None
         if done is None:
             return
-        if call.is_sent:
-            self._note_answered(call)
         self._open.close(None, call.ticket)
         if self._paused:
             self._paused.pop(call.ticket, None)
-        if (session := call.session) is not None:
-            session.end(call.request, is_executed=executed is not None)
-            if executed is not None:
-                session.large_bytes += len(executed.response.data)
+        if call.session is not None:
+            call.session.end(call, response)
         done(outcome)
+        if self._reads:
+            self._release_reads()
         if self._waiting:
             self._number_waiting()
 
     # --------------------------------------------------------------------------------- pauses and deadlines
 
-    def _pause(self, call: Command) -> None:
-        """Lets a command wait until the leader changes, or for a moment."""
-        call.is_held = self._window.is_limited
+    def _pause(self, call: Call) -> None:
+        """Lets a call wait until the leader changes, or for a moment."""
         self._paused[call.ticket] = call
         if self._pause_timer.when == inf:
-            self._pause_timer.set(self._loop, self._loop.time() + PAUSE_SECONDS)
+            self._pause_timer.set(self._endpoint.loop, self._endpoint.loop.time() + PAUSE_SECONDS)
 
     def _resume(self) -> None:
-        """Sends paused requests again, in the order of their serials."""
-        now, paused = self._loop.time(), self._paused
+        """Sends the paused requests again, in the order of their serials."""
         self._pause_timer.cancel()
-        for call in list(paused.values()):
-            if call.is_held and not call.is_uncertain and now >= call.deadline - call.seconds * LAST_SHARE:
-                self._finish(call, self._timeout(call))
-        for ticket in sorted(paused)[: self._window.release(len(paused))]:
-            if (next_call := paused.pop(ticket, None)) is not None:
-                if next_call.session is not None:
-                    next_call.request = next_call.session.again(next_call.request)
-                self._attempt(next_call)
-        if paused:
-            self._pause_timer.set(self._loop, now + PAUSE_SECONDS)
+        for ticket in sorted(self._paused):
+            if (call := self._paused.pop(ticket, None)) is not None:
+                self._attempt(call)
 
     def _end_overdue(self) -> None:
-        for call in self._open.overdue(self._loop.time()):
-            self._finish(call, self._timeout(call))
-        self._deadline.set(self._loop, self._open.next_deadline())
-
-    def _timeout(self, call: Command) -> CastyError:
-        """The error of a command that got no response in time."""
-        why = (
-            call.reason
-            or (self._opening.reason if self._opening is not None else "")
-            or "there is no answer yet"
-        )
-        reason = f"within {call.seconds:g} s: {why}"
-        if call.is_sent or call.is_uncertain:
-            return CommitUncertainError(f"the command may have taken effect, but there was no result {reason}")
-        if call.is_held or self._window.is_limited:
-            why = call.reason or "earlier commands of this node wait; nothing was appended"
-            return OverloadedError(f"the leader has too much to do for a timeout of {call.seconds:g} s: {why}")
-        return NotExecutedError(f"no leader took the command {reason}")
-
-
-def _checked(applied: Applied) -> Applied | ResultLostError:
-    """The response to a command that has taken effect, or the error if it has no result."""
-    status, data = applied.response
-    if status is Status.OUTDATED:  # a later request was executed, which waits for this one
-        why = f"the cluster keeps only {Limits().size:,} bytes of results for this node"
-    elif data.startswith(LOST):
-        why = data.removeprefix(LOST).decode(errors="replace")
-    else:
-        return applied
-    return ResultLostError(f"the command has taken effect, but {why}")
+        loop = self._endpoint.loop
+        for call in self._open.overdue(loop.time()):
+            why = call.reason or self._opening_problem or "there is no answer yet"
+            reason = f"within {call.seconds:g} s: {why}"
+            if call.may_have_effect:
+                text = f"the message may have taken effect, but there was no reply {reason}"
+                self._finish(call, CommitUncertainError(text))
+            else:
+                self._finish(call, NotExecutedError(f"no leader took the message {reason}"))
+        self._deadline.set(loop, self._open.next_deadline())
 
 
 def _ignore(outcome: object) -> None:

@@ -1,248 +1,180 @@
-"""The session table: it lets each request of a client take effect once, however often it arrives. Pure.
+"""`Sessions`: lets each message of a client take effect once, however often it arrives (thesis §6.3). Pure.
 
-A client that gets no response sends its request again, perhaps to another leader, so the log may hold it twice
-(paper §8, thesis §6.3). Every member keeps this table, and each reaches the same decision from the log alone:
+A client that gets no response sends its request again, perhaps to another leader. Sessions are keys of the
+store, and are written in the same batch as the effects. So each leader can decide alone (spec SESSION-2):
 
     serial   1 ── 2 ── 3 ── 4 ── 5 ── 6 ── 7 ── 8
              answered  │ first_open   │ last    │
-                       └ responses ───┘         └ early if it comes after 7, which is missing
+                       └── replies ───┘         └ early if it comes after 7, which is missing
 
-A session executes its requests in the order of their serials. Each names the one that comes before it, so the
-client can leave out those that it has given up. These have no effect any more once a later one is executed.
+A session runs its messages in the order of their serials. Each names the one that comes before it, so the
+client can leave out those that it has given up. These have no effect any more once a later one has run.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
-from enum import StrEnum
-from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
-from casty.errors import CastyError
-from casty.log.requests import ClientRequest, are_counts
-from casty.raft.types import Index, Millis
-from casty.values.packing import is_array, pack, unpack
+from casty.base.containers import OrderedSet
+from casty.base.sorted_map import end_of
+from casty.raft.types import Millis
+from casty.replicated.layout import REPLIES, SESSIONS
+from casty.replicated.pending import PendingState
+from casty.replicated.requests import OUTDATED, SESSION_BYTES, Response
+from casty.values.packing import pack, unpack
+
+SESSIONS_MAX = 1024
+"""Each new leader reads them all, which takes about 2 ms."""
+
+IDLE_MILLIS: Final = 3_600_000
+"""A session ends when it was not used for so long. That is far beyond the timeout of a call."""
+
+REPLIES_MAX: Final = 1024
+REPLY_BYTES_MAX = 64 << 20
+"""A session forgets older replies, so a client that acknowledges none cannot fill the store."""
+
+REPLY_BYTES: Final = 24
+RECORD_BYTES: Final = 128
+"""The most that a batch needs for a reply besides its data, and for a session besides its owner."""
+
+type Reply = tuple[int, str, bytes]
+"""A serial, with the status and the data of its response."""
 
 
-class Status(StrEnum):
-    """How a request ended on the members that applied it."""
+class _Group(NamedTuple):
+    """The replies that one batch has stored."""
 
-    OK = "ok"
-    """The data is what the state machine returned, encoded."""
-    FAILED = "failed"
-    """The state machine raised. The data is the text."""
-    EXPIRED = "expired"
-    """There is no such session, or no longer. This entry has had no effect; an earlier one may have had one."""
-    OUTDATED = "outdated"
-    """The client had given up on the request, or its response is forgotten. This entry has had no effect."""
-    EARLY = "early"
-    """The request before it is missing. This entry has had no effect; the client repeats both."""
-
-
-class Response(NamedTuple):
-    """What a client gets for a request."""
-
-    status: Status
-    data: bytes = b""
-
-
-@dataclass(slots=True)  # created for each command, and a frozen one takes five times as long
-class Applied:
-    """What the caller of a proposal gets when its command is committed and applied."""
-
-    index: Index
-    response: Response
-    """For a request of a session; otherwise that of None."""
-    result: object = None
-    """What the state machine returned."""
-
-
-type Done = Callable[[Applied | CastyError], None]
-"""Takes the outcome of a request."""
-
-FORGET_EVERY: Final = 64
-"""A session forgets responses after so many requests, and before its responses are read. To do it after each
-request would take longer."""
-
-LARGE_BYTES: Final = 1 << 16
-"""A session with more bytes of responses forgets the unwanted ones at once."""
-
-LOST: Final = b"ResultLostError: "
-"""Begins the data of a FAILED response to a command that took effect, but whose result cannot be sent."""
-
-
-class Limits(NamedTuple):
-    """How much the table holds. A log entry carries them, so that all members have the same (SESSION-5)."""
-
-    sessions: int = 1024
-    """Beyond that, the session that was used least recently ends."""
-    idle: Millis = Millis(3_600_000)
-    """A session ends when it was not used for so long, by the time of the log."""
-    responses: int = 1024
-    """Beyond that, a session forgets its oldest response."""
-    size: int = 64 << 20
-    """The most bytes of responses that a session keeps."""
-
-    @classmethod
-    def read(cls, data: bytes) -> Limits:
-        """The limits in the request that opens a session. Raises ValueError if there are none."""
-        limits = unpack(data)
-        if not is_array(limits) or len(limits) != 4 or not are_counts(limits):
-            msg = f"the limits of sessions are {limits!r:.200}; expected four integers"
-            raise ValueError(msg)
-        sessions, idle, responses, size = limits
-        return cls(sessions, Millis(idle), responses, size)
-
-
-_UNLIMITED: Final = Limits(responses=1 << 63, size=1 << 63)
+    last: int
+    size: int
 
 
 class Session:
-    """One client: the requests that it has executed, and the responses that it may ask for again."""
+    """One client, as the pending state has it."""
 
-    __slots__ = ("first_open", "last", "limits", "responses", "size", "used")
+    __slots__ = ("first_open", "groups", "id", "last", "new_replies", "owner", "stored_bytes", "used")
 
-    def __init__(self, used: Millis) -> None:
+    def __init__(self, session_id: bytes, owner: str, last: int, used: Millis) -> None:
+        self.id = session_id
+        self.owner = owner
+        self.last = last
+        """The highest serial that has run."""
         self.used = used
-        """The time of the log when the client last sent a request."""
-        self.limits = _UNLIMITED
-        """Those at its last command. New ones do not change it before the next."""
-        self.last = 0
-        """The highest serial that was executed."""
-        self.first_open = 1
-        """The lowest serial whose response the client may still want."""
-        self.responses: list[tuple[int, Response]] = []
-        """With their serials, in this order. `forget` must be called before they are read."""
-        self.size = 0
-        """The bytes of all responses."""
+        self.first_open = 0
+        """The client waits for no lower serial, as far as this leader has heard."""
+        self.groups: deque[_Group] | None = None
+        """In order; None until they are read from the store."""
+        self.stored_bytes = 0
+        self.new_replies: list[Reply] = []
+        """Those of the next batch."""
 
-    def forget(self) -> None:
-        """Forgets the responses that the client no longer wants, and the oldest ones beyond the limits."""
-        responses, limits = self.responses, self.limits
-        unwanted = max(bisect_left(responses, self.first_open, key=_SERIAL), len(responses) - limits.responses)
-        self.size -= sum([len(response.data) for _, response in responses[:unwanted]])
-        del responses[:unwanted]
-        while self.size > limits.size:
-            self.size -= len(responses.pop(0)[1].data)
-
-    def earlier_response(self, serial: int) -> Response:
-        """The response to a request that came before."""
-        self.forget()
-        return next((response for each, response in self.responses if each == serial), _OUTDATED)
+    def replies_key(self, serial: int) -> bytes:
+        return REPLIES + self.id + serial.to_bytes(8)
 
 
 class Sessions:
-    """All sessions, the least recently used first."""
+    """All sessions of one pending state. It writes for each session and batch, not for each message."""
 
-    def __init__(self) -> None:
-        self.limits = Limits()
-        self._sessions: OrderedDict[int, Session] = OrderedDict()
-        self._next_end = Millis(0)
-        """No session ends before this time of the log, except by the limit of their number."""
+    def __init__(self, pending: PendingState, random_bytes: Callable[[int], bytes]) -> None:
+        self._pending = pending
+        self._random_bytes = random_bytes
+        found = (_decode(key, value) for key, value in pending.data.with_prefix(SESSIONS))
+        self._open = OrderedDict((each.id, each) for each in sorted(found, key=lambda each: each.used))
+        """The least recently used is first."""
+        self._changed: OrderedSet[Session] = OrderedSet()
+        self._last_read: tuple[bytes, dict[int, Response]] = (b"", {})
+        """Copies come in a row, so one group is decoded once for all of them."""
 
-    def __len__(self) -> int:
-        return len(self._sessions)
+    def open(self, owner: str) -> Session:
+        """Opens a session. At the limit, the owner with the most sessions loses its oldest (spec SESSION-4)."""
+        if len(self._open) >= SESSIONS_MAX:
+            [(largest, _)] = Counter([each.owner for each in self._open.values()]).most_common(1)
+            self.close(next(each for each in self._open.values() if each.owner == largest))
+        session = Session(self._random_bytes(SESSION_BYTES), owner, 0, self._pending.now)
+        self._open[session.id] = session
+        self._use(session)
+        return session
 
-    def __contains__(self, number: int) -> bool:
-        return number in self._sessions
+    def find(self, session_id: bytes, owner: str) -> Session | None:
+        """The open session with this id; None if there is none, or if it has another owner."""
+        session = self._open.get(session_id)
+        return session if session is not None and session.owner == owner else None
 
-    def last_serial(self, number: int) -> int | None:
-        """The highest serial that a session has executed; None if it is not open."""
-        session = self._sessions.get(number)
-        return None if session is None else session.last
+    def close(self, session: Session) -> None:
+        del self._open[session.id]
+        self._changed.discard(session)
+        self._pending.set(SESSIONS + session.id, None)
+        self._pending.delete_range(REPLIES + session.id, end_of(REPLIES + session.id))
 
-    def open(self, number: int, time: Millis, limits: Limits) -> None:
-        """Opens a session. Its number is the index of the entry, which no other session ever has."""
-        self.limits = limits
-        self._sessions[number] = Session(time)
-        self._expire(time)
+    def first_idle(self, now: Millis) -> Session | None:
+        """The session that was not used for the longest time, if that is too long."""
+        oldest = next(iter(self._open.values()), None)
+        return oldest if oldest is not None and now - oldest.used > IDLE_MILLIS else None
 
-    def earlier_response(self, request: ClientRequest, time: Millis) -> Response | None:
-        """The response to a request that must not be executed now; None for one that must be."""
-        if time >= self._next_end:
-            self._expire(time)
-        _, _, _, number, serial, first_open, after = request
-        session = self._sessions.get(number)
-        if session is None:
-            return _EXPIRED
-        self._sessions.move_to_end(number)  # the last one is the most recently used
-        session.used = time
-        if session.limits is not self.limits:
-            session.forget()
-            session.limits = self.limits
-        if first_open > session.first_open:
-            session.first_open = first_open
-        last = session.last
-        if serial <= last:
-            return session.earlier_response(serial)
-        return None if after <= last else EARLY
+    def acknowledge(self, session: Session, first_open: int) -> None:
+        """Notes that the client waits for no lower serial. The next batch of the session forgets their
+        replies."""
+        session.first_open = max(session.first_open, first_open)
 
-    def executed(self, request: ClientRequest, response: Response) -> None:
-        """Keeps the response to a request that was executed."""
-        session, serial = self._sessions[request.session], request.serial
+    def record(self, session: Session, serial: int, status: str, data: bytes) -> None:
+        """Notes the response to a message that has run."""
+        if session not in self._changed:
+            self._use(session)
         session.last = serial
-        session.responses.append((serial, response))
-        session.size += len(response.data)
-        if session.size > min(LARGE_BYTES, self.limits.size) or not serial % FORGET_EVERY:
-            session.forget()
+        session.new_replies.append((serial, status, data))
+        self._pending.reserve(len(data) + REPLY_BYTES)
 
-    def _expire(self, time: Millis) -> None:
-        sessions, limits = self._sessions, self.limits
-        while sessions:
-            oldest = next(iter(sessions))
-            self._next_end = Millis(sessions[oldest].used + limits.idle + 1)
-            if len(sessions) <= limits.sessions and time < self._next_end:
-                return
-            del sessions[oldest]
+    def stored_response(self, session: Session, serial: int) -> Response:
+        """The response to a copy of a message that has run."""
+        if session.new_replies and serial >= session.new_replies[0][0]:
+            replies = {each: Response(status, data) for each, status, data in session.new_replies}
+            return replies.get(serial, Response(OUTDATED))
+        key = self._pending.data.first(REPLIES + session.id, session.replies_key(serial))
+        if key is None:
+            return Response(OUTDATED)
+        if key != self._last_read[0]:
+            stored: Any = unpack(self._pending.data.get(key) or b"")
+            self._last_read = key, {each: Response(status, data) for each, status, data in stored}
+        return self._last_read[1].get(serial, Response(OUTDATED))
 
-    # ------------------------------------------------------------------------------------------ in snapshots
+    def write_changes(self) -> None:
+        """Writes the sessions that the next batch changes. Call it before the batch ends."""
+        for session in self._changed:
+            groups = self._forget_replies(session)
+            if session.new_replies:
+                value = pack(session.new_replies)
+                session.new_replies = []
+                self._pending.set(session.replies_key(session.last), value)
+                groups.append(_Group(session.last, len(value)))
+                session.stored_bytes += len(value)
+            self._pending.set(SESSIONS + session.id, pack((session.owner, session.last, session.used)))
+        self._changed.clear()
 
-    def dump(self) -> list[object]:
-        """The table as plain values, for a snapshot."""
-        for session in self._sessions.values():
-            session.forget()
-        return [
-            list(self.limits),
-            [
-                [
-                    number,
-                    session.used,
-                    session.last,
-                    session.first_open,
-                    [[serial, status, data] for serial, (status, data) in session.responses],
-                ]
-                for number, session in self._sessions.items()
-            ],
-        ]
+    def _use(self, session: Session) -> None:
+        session.used = self._pending.now
+        self._open.move_to_end(session.id)
+        self._changed.add(session)
+        self._pending.reserve(RECORD_BYTES + 4 * len(session.owner))
 
-    @classmethod
-    def load(cls, dumped: object) -> Sessions:
-        """The table of a snapshot. Raises ValueError for anything that `dump` does not return."""
-        made = cls()
-        rows: Any = dumped  # every other form raises one of these errors
-        try:
-            limits, sessions = rows
-            made.limits = Limits.read(pack(limits))
-            for number, used, last, first_open, responses in sessions:
-                session = made._sessions[int(number)] = Session(Millis(int(used)))
-                session.last, session.first_open = int(last), int(first_open)
-                for serial, status, data in responses:
-                    session.responses.append((int(serial), Response(Status(status), bytes(data))))
-                    session.size += len(data)
-        except (TypeError, ValueError) as error:
-            msg = f"its session table is invalid: {error}"
-            raise ValueError(msg) from None
-        return made
+    def _forget_replies(self, session: Session) -> deque[_Group]:
+        """Deletes the replies that are acknowledged or beyond the limits (spec SESSION-5). Returns the rest."""
+        if (groups := session.groups) is None:
+            stored = self._pending.data.with_prefix(REPLIES + session.id)
+            groups = session.groups = deque(_Group(int.from_bytes(key[-8:]), len(data)) for key, data in stored)
+            session.stored_bytes = sum(group.size for group in groups)
+        first_kept = max(session.first_open, session.last - REPLIES_MAX + 1)
+        forgotten: list[_Group] = []
+        while groups and (groups[0].last < first_kept or session.stored_bytes > REPLY_BYTES_MAX):
+            forgotten.append(groups.popleft())
+            session.stored_bytes -= forgotten[-1].size
+        if len(forgotten) == 1:  # the usual case, and cheaper than a range
+            self._pending.set(session.replies_key(forgotten[0].last), None)
+        elif forgotten:
+            self._pending.delete_range(session.replies_key(0), session.replies_key(forgotten[-1].last + 1))
+        return groups
 
 
-_SERIAL: Final = itemgetter(0)
-"""Of a response in a session."""
-
-_EXPIRED: Final = Response(Status.EXPIRED)
-_OUTDATED: Final = Response(Status.OUTDATED)
-EARLY: Final = Response(Status.EARLY)
-NOTHING: Final = Response(Status.OK, b"\xc0")
-"""The response for None."""
+def _decode(key: bytes, value: bytes) -> Session:
+    fields: Any = unpack(value)
+    return Session(key[len(SESSIONS) :], *fields)

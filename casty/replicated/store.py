@@ -1,206 +1,194 @@
-"""`$replicas`, the state machine of all replicated actors: it stores bytes and runs no user code. Pure.
+"""`Store`: one sorted map on every member. Only batches change it, and it runs no code of the user. Pure.
 
-How it works. Only the leader runs `receive`. It appends the result, a `Run`, with two conditions: the origin of
-the message is still open, and the actor still has the version that was read. Every member checks both, and then
-writes the bytes (spec REPLICA-2 to REPLICA-4). `casty.replicated.layout` says what the keys mean.
+How it works. The leader runs messages, and appends their writes as a batch. A batch names the stamp of the
+batch before it. A member applies it only if that is the stamp of its store (spec REPLICA-2, REPLICA-3).
+`casty.replicated.layout` says what the keys mean.
 
-What must never happen: a run takes effect on another state than the one that it has read, or twice. The two
-conditions alone prevent this, whatever the leader believed.
+What must never happen: writes take effect on another state than the one that the leader has read, or twice. The
+one condition prevents both, whatever the leader believed, because no stamp is used twice.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import chain, product
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain, count
 from types import NoneType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple
 
-from casty.base.sorted_map import SortedMap
-from casty.log.requests import REPLICAS, ClientRequest, are_counts
-from casty.raft.types import Millis
-from casty.replicated.sessions import EARLY, Response, Sessions, Status
-from casty.values.packing import array_of_packed, has_form, is_array, pack, pack_values, read_values, unpack
+from casty.base.sorted_map import SortedMap, end_of
+from casty.base.text import shown
+from casty.log.entries import MARK
+from casty.raft.types import Index, Millis
+from casty.values.packing import broken_rule, has_form, pack, pack_values, read_values, unpack
 
-VERSION_BYTES: Final = 16
+STAMP_BYTES: Final = 16
+TIME_BYTES: Final = 8
 
-type Write = Sequence[bytes | None]
-"""[key, value] sets a key, [key] deletes it, and [start, None, stop] deletes a range."""
-
-type Origin = Sequence[int] | Sequence[bytes]
-"""A request is [session, serial, first_open, after]. A stored message is [prefix, key]: it must be the first
-key with this prefix. The leader's own work is []."""
-
-_REQUEST_FIELDS: Final = 4
-_FORMS: Final = frozenset(
-    product([list], [bytes], [bytes, NoneType], [bytes, NoneType], [list], [str], [bytes])
-)
-"""The types of the fields of a run."""
+WRITE_BYTES: Final = 11
+"""The most that msgpack adds to a key and its value, or to a range."""
 
 
-class Run(NamedTuple):
-    """The result of one message."""
+def stamps(first_index: Index) -> Iterator[bytes]:
+    """All stamps of the leader whose term begins with this entry (spec REPLICA-4).
 
-    origin: Origin
-    actor: bytes = b""
-    """The key of the actor; empty if the run depends on none."""
-    read: bytes | None = b""
-    """The version that was read; empty if there was no such actor. None: the message was not run."""
-    record: bytes | None = None
-    """The new version, followed by the attributes if they have changed. Empty deletes the actor. None keeps
-    it."""
-    writes: Sequence[Write] = ()
-    status: Status = Status.OK
-    reply: bytes = b""
+    The entry is committed before the first stamp is used, so no other leader has the same ones. Indexes also
+    rise through a restore.
+    """
+    head = first_index.to_bytes(8)
+    return (head + number.to_bytes(8) for number in count(1))
+
+
+class Writes:
+    """The changes of a transaction or of a batch. The ranges are deleted first."""
+
+    __slots__ = ("keys", "ranges")
+
+    def __init__(self) -> None:
+        self.ranges: list[tuple[bytes, bytes]] = []
+        """Each includes its start and excludes its stop."""
+        self.keys: dict[bytes, bytes | None] = {}
+        """The new values; None deletes a key."""
+
+    def __bool__(self) -> bool:
+        return bool(self.keys or self.ranges)
+
+    def delete_prefix(self, prefix: bytes) -> None:
+        """Deletes the stored keys with this prefix. Those in `keys` stay."""
+        self.ranges.append((prefix, end_of(prefix)))
+
+    def size(self) -> int:
+        """The most bytes that they take in a batch."""
+        size = 0
+        for key, value in self.keys.items():
+            size += len(key) + len(value or b"") + WRITE_BYTES
+        for start, stop in self.ranges:
+            size += len(start) + len(stop) + WRITE_BYTES
+        return size
+
+    def apply_to(self, data: SortedMap) -> None:
+        for start, stop in self.ranges:
+            data.delete(start, stop)
+        for key, value in self.keys.items():
+            if value is None:
+                data.delete(key)
+            else:
+                data.set(key, value)
+
+
+class Batch(NamedTuple):
+    """One command for the store."""
+
+    previous: bytes
+    """The stamp of the batch before it; empty for the first one."""
+    stamp: bytes
+    time: Millis
+    writes: Writes
 
     def encode(self) -> bytes:
-        """The run as an element of a batch."""
-        return pack(self)
-
-    def write_to(self, data: SortedMap) -> None:
-        """Changes the data, without a look at the conditions."""
-        _, actor, _, record, writes, _, _ = self
-        if record:
-            is_whole = len(record) > VERSION_BYTES
-            data.set(actor, record if is_whole else record + (data.get(actor) or b"")[VERSION_BYTES:])
-        elif record is not None:
-            data.delete(actor)
-        for write in writes:
-            match write:
-                case [bytes(key), bytes(value)]:
-                    data.set(key, value)
-                case [bytes(start), None, bytes(stop)]:
-                    data.delete(start, stop)
-                case [bytes(key)]:
-                    data.delete(key)
-                case _:
-                    raise AssertionError("`decode_batch` checks the form")
-
-
-class Batch(bytes):
-    """The command of a leader. It keeps its runs, so the leader need not decode it or store the bytes twice."""
-
-    runs: Sequence[Run]
+        return MARK + pack((self.previous, self.stamp, self.time, self.writes.ranges, self.writes.keys))
 
     @classmethod
-    def of(cls, runs: Sequence[Run], encoded: list[bytes]) -> Self:
-        batch = cls(array_of_packed(encoded))
-        batch.runs = runs
-        return batch
+    def decode(cls, data: bytes) -> Batch:
+        """Raises ValueError if the data has another form (spec REPLICA-2)."""
+        try:
+            fields = unpack(data[len(MARK) :])
+        except Exception as error:
+            raise ValueError(f"the batch is no msgpack value: {broken_rule(error)[1]}") from None
+        if has_form(fields, _BATCH):
+            previous, stamp, time, ranges, keys = fields
+            has_stamps = len(previous) in (0, STAMP_BYTES) and len(stamp) == STAMP_BYTES
+            if has_stamps and 0 <= time < 1 << 63 and all(map(_is_range, ranges)) and _are_keys(keys):
+                writes = Writes()
+                writes.ranges += map(tuple[bytes, bytes], ranges)
+                writes.keys = keys
+                return cls(previous, stamp, time, writes)
+        raise ValueError(f"the batch is {shown(fields)}; expected two stamps, a time, ranges and keys")
 
 
-def decode_batch(command: bytes) -> Sequence[Run]:
-    """The runs in a command for `$replicas`. Raises ValueError if it has another form (spec REPLICA-2)."""
-    if isinstance(command, Batch):
-        return command.runs
-    runs = unpack(command)
-    if not is_array(runs):
-        raise ValueError(f"the command is {runs!r:.200}; expected an array of runs")
-    return [_decode_run(run) for run in runs]
+_BATCH: Final = [(bytes, bytes, int, list, dict)]
+_RANGE: Final = [(bytes, bytes)]
 
 
-def _decode_run(run: Any) -> Run:
-    if has_form(run, _FORMS):
-        origin, actor, read, record, writes, status, data = run
-        is_record = record is None or (bool(actor) and not 0 < len(record) < VERSION_BYTES)
-        if is_record and status in _STATUSES and _is_origin(origin) and all(map(_is_write, writes)):
-            return Run(origin, actor, read, record, writes, _STATUSES[status], data)
-    raise ValueError(f"a run is {run!r:.200}; expected origin, actor, read, record, writes, status and reply")
+def _is_range(value: object) -> bool:
+    return has_form(value, _RANGE) and value[0] < value[1]
 
 
-def _is_origin(origin: list[Any]) -> bool:
-    if len(origin) == _REQUEST_FIELDS:
-        return are_counts(origin)
-    return not origin or list(map(type, origin)) == [bytes, bytes]
+def _are_keys(keys: dict[object, object]) -> bool:
+    has_values = {bytes, NoneType}.issuperset(map(type, keys.values()))
+    return has_values and {bytes}.issuperset(map(type, keys)) and b"" not in keys
 
 
-def _is_write(write: object) -> bool:
-    match write:
-        case [bytes()] | [bytes(), bytes()]:
-            return bool(write[0])
-        case [bytes(start), None, bytes(stop)]:
-            return start < stop
-        case _:
-            return False
-
-
-def version_of(record: bytes | None) -> bytes:
-    """The version in the record of an actor; empty if there is none."""
-    return record[:VERSION_BYTES] if record is not None else b""
-
-
-class Outcome(NamedTuple):
-    """What a batch has done."""
-
-    responses: list[Response]
-    has_conflict: bool
-    """A message was run, but the run has no effect."""
-
-
-class ActorStore:
-    """The committed state of all replicated actors."""
+class Store:
+    """The applied state of all replicated actors, sessions and leases."""
 
     def __init__(self) -> None:
         self.data = SortedMap()
-        self.observers: dict[bytes, Callable[[], None]] = {}
-        """By the key of an actor: what is called when its version changes."""
-        self.on_effect: Callable[[Run], None] | None = None
-        """For `casty.testing`: called with each run that takes effect."""
+        self.stamp = b""
+        """That of the last batch that has taken effect; empty if there was none."""
+        self.time = Millis(0)
+        """The highest time of those batches (spec REQUEST-3)."""
+        self._subscribers: list[Callable[[Writes | None], None]] = []
 
-    def apply(self, runs: Sequence[Run], sessions: Sessions, time: Millis) -> Outcome:
-        """Applies the runs whose conditions hold, in order."""
-        data, has_conflict = self.data, False
-        responses: list[Response] = []
-        for run in runs:
-            origin: Any = run.origin
-            request = ClientRequest(b"", time, REPLICAS, *origin) if len(origin) == _REQUEST_FIELDS else None
-            if request is not None:
-                response = sessions.earlier_response(request, time)
-            else:
-                response = EARLY if origin and data.first(origin[0]) != origin[1] else None
-            if response is None and run.read != version_of(data.get(run.actor)):
-                response = EARLY
-            if response is None:
-                response = Response(run.status, run.reply)
-                if request is not None:
-                    sessions.executed(request, response)
-                self._write(run)
-            elif run.read is not None:
-                has_conflict = True
-            responses.append(response)
-        return Outcome(responses, has_conflict)
+    def subscribe(self, changed: Callable[[Writes | None], None]) -> None:
+        """Calls the function after each batch with its writes, and after each restored snapshot with None."""
+        self._subscribers.append(changed)
 
-    def _write(self, run: Run) -> None:
-        run.write_to(self.data)
-        if run.record is not None and (observer := self.observers.pop(run.actor, None)) is not None:
-            observer()
-        if self.on_effect is not None:
-            self.on_effect(run)
+    def apply(self, data: bytes, decoded: Batch | None = None) -> bool:
+        """See `BatchStore`."""
+        batch = decoded or Batch.decode(data)
+        if batch.previous != self.stamp:
+            return False
+        batch.writes.apply_to(self.data)
+        self.stamp = batch.stamp
+        self.time = max(self.time, batch.time)
+        for changed in self._subscribers:
+            changed(batch.writes)
+        return True
 
-    def notify_all(self) -> None:
-        """Calls all observers, because a snapshot has replaced the state."""
-        observers, self.observers = self.observers, {}
-        for observer in observers.values():
-            observer()
-
-    def snapshot(self) -> Iterator[bytes]:
-        """The state of this moment, for any thread (spec REPLICA-5)."""
+    def snapshot(self) -> Iterator[bytes] | None:
+        """See `BatchStore`, and spec REPLICA-5."""
+        if not self.stamp:
+            return None
+        head = pack_values([self.stamp, self.time.to_bytes(TIME_BYTES)])
         parts = self.data.copy().parts()
-        return (pack_values(list(chain.from_iterable(zip(*part, strict=True)))) for part in parts)
+        return chain(
+            [head], (pack_values(list(chain.from_iterable(zip(*part, strict=True)))) for part in parts)
+        )
 
-    def restore(self, chunks: Iterator[bytes]) -> None:
-        """Replaces the state in one step at the end, so any thread may call it. Raises ValueError."""
-        data, rest, last = SortedMap(), list[Any](), b""
-        for values in read_values(chunks):
-            rest += values
-            items, rest = (rest[:-1], rest[-1:]) if len(rest) % 2 else (rest, [])
+    def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
+        """See `BatchStore`."""
+        data, head, last = SortedMap(), list[bytes](), b""
+        for items in _pairs(chunks):
+            if not head:
+                head, items = items[:2], items[2:]
             keys = [last, *items[::2]]
-            if not {bytes}.issuperset(map(type, items)) or not all(map(bytes.__lt__, keys, keys[1:])):
-                raise ValueError(f"the state of {REPLICAS} holds no bins in the order of their keys")
+            if not all(map(bytes.__lt__, keys, keys[1:])):
+                raise ValueError("the keys of the store are not in their order")
             data.extend(keys[1:], items[1::2])
             last = keys[-1]
-        if rest:
-            raise ValueError(f"the state of {REPLICAS} ends with a key")
+        if head and list(map(len, head)) != [STAMP_BYTES, TIME_BYTES]:
+            raise ValueError(f"the state of the store begins with {shown(head)}; expected a stamp and a time")
+        stamp, time = head or (b"", b"")
+        return partial(self._replace, data, stamp, Millis(int.from_bytes(time)))
+
+    def _replace(self, data: SortedMap, stamp: bytes, time: Millis) -> None:
         self.data = data
+        self.stamp = stamp
+        self.time = time
+        for changed in self._subscribers:
+            changed(None)
 
 
-_STATUSES: Final = {"ok": Status.OK, "failed": Status.FAILED}
+def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:
+    """The bins in a stream, an even number at a time. Raises ValueError."""
+    rest: list[Any] = []
+    for values in read_values(chunks):
+        if not {bytes}.issuperset(map(type, values)):
+            raise ValueError("the state of the store holds another value than a bin")
+        rest += values
+        even = len(rest) - len(rest) % 2
+        yield rest[:even]
+        del rest[:even]
+    if rest:
+        raise ValueError("the state of the store ends with a key")

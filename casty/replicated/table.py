@@ -11,8 +11,7 @@ from uuid import UUID
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
-from casty.replicated.layout import deletion
-from casty.replicated.store import Write
+from casty.replicated.store import Writes
 from casty.values.packing import pack, unpack
 
 
@@ -148,15 +147,15 @@ class Table[K, V](MutableMapping[K, V]):
         return table
 
     @staticmethod
-    def writes_of(table: Table[Any, Any], prefix: bytes, encode: Callable[[object], bytes]) -> Iterator[Write]:
-        """The writes that save a table under this prefix. Not for users."""
+    def save(table: Table[Any, Any], prefix: bytes, encode: Callable[[object], bytes], writes: Writes) -> None:
+        """Adds the writes that save a table under this prefix. Not for users."""
         if table._is_cleared and table._rows is not None and table._rows.data.first(prefix) is not None:
-            yield deletion(prefix)
+            writes.delete_prefix(prefix)
         for place in sorted(table._deleted):
-            yield [prefix + place]
+            writes.keys[prefix + place] = None
         for place, (key, value) in table._touched.items():
             if (row := pack([encode(key), encode(value)])) != table._stored(place):
-                yield [prefix + place, row]
+                writes.keys[prefix + place] = row
 
 
 def split_row(row: bytes) -> list[bytes]:

@@ -15,19 +15,32 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from itertools import count, islice
-from typing import Any, Final, NoReturn, get_origin
+from typing import Any, Final, NamedTuple, NoReturn, get_origin
 
 from casty.actor import ActorRef, Receiver, Timer
 from casty.base import platform
 from casty.base.arguments import checked_seconds
-from casty.base.sorted_map import SortedMap
 from casty.errors import SerializationError
 from casty.raft.types import Millis
 from casty.replicated import layout
 from casty.replicated.actor import Recipient, ReplicatedActor, ReplicatedContext
-from casty.replicated.actor_class import EntityType, ShapeError
-from casty.replicated.layout import EVERY, IDLE, KEPT, ONCE, ROWS, TIMERS, Attributes, Channel, Letter
-from casty.replicated.store import VERSION_BYTES, Write
+from casty.replicated.actor_class import ActorClass, ShapeError
+from casty.replicated.layout import (
+    EVERY,
+    IDLE,
+    KEPT,
+    LAST_TOKEN,
+    ONCE,
+    REPEATING,
+    ROWS,
+    TIMERS,
+    Attributes,
+    Channel,
+    OutboxMessage,
+    TimerKind,
+)
+from casty.replicated.pending import View
+from casty.replicated.store import STAMP_BYTES, Writes
 from casty.replicated.table import Rows, Table, split_row
 from casty.runtime.no_await import WAITS
 from casty.runtime.registry import check_name
@@ -36,6 +49,8 @@ from casty.values.value_codec import ValueCodec
 
 DUE_KEYS_MAX: Final = 100
 """`stop` deletes so many due keys, so that it fits an entry. The leader deletes the others at their times."""
+
+_IDLE: Final = IDLE.encode()
 
 current: Final[ContextVar[Transaction | None]] = ContextVar("casty_transaction", default=None)
 """The transaction whose code runs now."""
@@ -54,11 +69,19 @@ class UnreadableError(Exception):
         self.row = row
 
 
+class Owner(NamedTuple):
+    """The client or node that has sent a message, as its certificate shows it (spec SESSION-1)."""
+
+    name: str
+    """Its role and its name; empty without TLS."""
+    is_member: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """What all transactions of one node share."""
 
-    entity_types: Mapping[str, EntityType]
+    classes: Mapping[str, ActorClass]
     states: ValueCodec
     """For what all members must be able to read later."""
     messages: ValueCodec
@@ -97,6 +120,7 @@ class StoredTimer:
     """A `Timer` that can be a part of the state."""
 
     key: bytes
+    """`layout.Timer.handle`."""
 
     def cancel(self) -> None:
         """Sends no further message."""
@@ -115,62 +139,67 @@ def _running(what: str) -> Transaction:
 
 
 class Transaction(ReplicatedContext[Any]):
-    """Reads `data`, which must not change meanwhile. Without `stamps` it is that of a query."""
+    """Reads the view, which must not change meanwhile. `sender` is None unless a client has sent the
+    message."""
 
-    def __init__(
-        self,
-        environment: Environment,
-        data: SortedMap,
-        address: str,
-        now: Millis,
-        stamps: Iterator[bytes] | None,
-    ) -> None:
+    def __init__(self, environment: Environment, view: View, address: str, sender: Owner | None = None) -> None:
         self.address = address
-        self.actor_key = layout.actor_key(address)
-        self.record = data.get(self.actor_key)
+        self.sender = sender
         self.name, _, self.key = address.partition("/")
-        self.time, self.is_new = now / 1000, self.record is None
-        self.stamps = stamps
+        self.time = view.now / 1000
+        self.actor_key = layout.actor_key(address)
+        self.record = view.data.get(self.actor_key)
+        self.is_new = self.record is None
+        self.stamps = view.stamps
+        """None in a query."""
+        self.writes = Writes()
+        """Those of the timers so far. `save` adds all others."""
         self.answer: bytes | None = None
-        self.sent: list[tuple[Channel, Letter]] = []
+        self.sent: list[tuple[Channel, OutboxMessage]] = []
         self.unreadable: UnreadableError | None = None
         """It fails the message, even if `receive` has caught it."""
         self._environment = environment
-        self._data = data
-        self._now = now
+        self._view = view
+        self._data = view.data
         self._is_stopped = False
-        self._timers: dict[bytes, Letter | None] = {}
-        """The changed ones, by key."""
         self._tables: dict[int, Table[Any, Any]] = {}
         """The stored ones that were loaded, by number."""
         self._stored: Attributes = {}
         self._kept: Attributes = {}
         self._others: Mapping[str, object] = {}
 
+    def forbid_writes(self) -> None:
+        """Makes this the transaction of a query."""
+        self.stamps = None
+
+    def begin_with(self, writes: Writes) -> None:
+        """Lets the transaction see and include these changes of its timers."""
+        self.writes.keys |= writes.keys
+
     # ---------------------------------------------------------------------------------------------- loading
 
-    def load(self, entity_type: EntityType) -> ReplicatedActor[Any]:
+    def load(self, actor_class: ActorClass) -> ReplicatedActor[Any]:
         """A new object with the stored state. Raises UnreadableError, and the errors of the constructor."""
         if self.record is None:
-            return entity_type.create(entity_type.initial())
+            return actor_class.create(actor_class.initial())
         stored = self._stored = layout.attributes_of(self.record)
         try:
-            if stored.keys() == entity_type.attributes:
-                return entity_type.create({name: self._attribute(name) for name in stored})
-            values, self._others, unread = entity_type.fit(stored, self._attribute)
+            if stored.keys() == actor_class.attributes:
+                return actor_class.create({name: self._attribute(name) for name in stored})
+            values, self._others, unread = actor_class.fit(stored, self._attribute)
             self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
-            return entity_type.create(values)
+            return actor_class.create(values)
         except (SerializationError, ShapeError) as error:
             text = f"the state of {self.address} cannot be read: {error}"
             raise UnreadableError("UnreadableState", text) from error
 
-    def check(self, entity_type: EntityType) -> None:
+    def check(self, actor_class: ActorClass) -> None:
         """Loads the actor, and reads each row of its tables without keeping it.
 
         Raises like `load`, and like `save` if the attributes cannot be saved.
         """
-        actor = self.load(entity_type)
-        used = set(map(id, entity_type.values_of(actor).values()))
+        actor = self.load(actor_class)
+        used = set(map(id, actor_class.values_of(actor).values()))
         for number, table in self._tables.items():
             if id(table) in used:
                 for _, row in self._data.with_prefix(layout.table_prefix(self.address, number)):
@@ -178,7 +207,7 @@ class Transaction(ReplicatedContext[Any]):
                         self._decode_row(part)
         if self.unreadable is not None:
             raise self.unreadable
-        self._encode(entity_type, actor)
+        self._encode(actor_class, actor)
 
     def _attribute(self, name: str) -> object:
         stored = self._stored[name]
@@ -209,10 +238,10 @@ class Transaction(ReplicatedContext[Any]):
         head, _, key = name.partition("/")
         if head.startswith("$"):
             raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
-        kind, entity_type = get_origin(actor) or actor, self._environment.entity_types.get(head)
-        if entity_type is not None and kind is not None and not issubclass(entity_type.kind, kind):
-            raise TypeError(f"actor {name!r} is a {entity_type.kind.__qualname__}, not a {kind.__qualname__}")
-        if entity_type is not None or (kind is not None and issubclass(kind, ReplicatedActor)):
+        kind, actor_class = get_origin(actor) or actor, self._environment.classes.get(head)
+        if actor_class is not None and kind is not None and not issubclass(actor_class.kind, kind):
+            raise TypeError(f"actor {name!r} is a {actor_class.kind.__qualname__}, not a {kind.__qualname__}")
+        if actor_class is not None or (kind is not None and issubclass(kind, ReplicatedActor)):
             return OutboxRef(layout.address_of(head, key), is_replicated=True)
         return OutboxRef(name)
 
@@ -238,12 +267,24 @@ class Transaction(ReplicatedContext[Any]):
         if isinstance(ref, OutboxRef) and ref.is_replicated and not layout.is_address(ref.address):
             raise ValueError(f"no replicated actor can have the name {ref.address!r}")
         delivery_id = platform.current().random.randbytes(16)
-        letter = Letter(self._now, self._encoded(ref, message), self._environment.encode_context(), delivery_id)
-        self.sent.append((Channel(ref.address, ref.node_id or "", self.address), letter))
+        context = self._environment.encode_context()
+        sent = OutboxMessage(self._view.now, self._encoded(ref, message), context, delivery_id)
+        self.sent.append((Channel(ref.address, ref.node_id or "", self.address), sent))
+
+    def new_token(self) -> int:
+        """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""
+        self._require_stamps("take a lease")
+        token = max(int.from_bytes(self._get(LAST_TOKEN) or b"") + 1, self._view.commit_index)
+        self.writes.keys[LAST_TOKEN] = token.to_bytes(8)
+        return token
+
+    def _get(self, key: bytes) -> bytes | None:
+        keys = self.writes.keys
+        return keys[key] if key in keys else self._data.get(key)
 
     def _encoded(self, ref: ActorRef[Any], message: object) -> bytes:
         """A stored message that its receiver cannot take would hold up all later ones, so it fails here."""
-        receiver = self._environment.entity_types.get(ref.address.partition("/")[0])
+        receiver = self._environment.classes.get(ref.address.partition("/")[0])
         if receiver is None or ref.node_id is not None:
             return self._environment.messages.encode(message)
         if refusal := receiver.refusal(message):
@@ -271,101 +312,97 @@ class Transaction(ReplicatedContext[Any]):
     def send_when_idle(self, seconds: float, msg: Any) -> Timer:
         return self._start_timer(IDLE, checked_seconds("seconds", seconds, least=0.001), msg)
 
-    def _start_timer(self, kind: bytes, seconds: float, message: object) -> Timer:
-        key = layout.prefix_of(TIMERS, self.address) + kind + next(self._require_stamps("start a timer"))
-        interval, data = math.ceil(seconds * 1000), self._encoded(self.self_ref, message)
-        context = self._environment.encode_context()
-        self._timers[key] = Letter(Millis(self._now + interval), data, context, 0 if kind == ONCE else interval)
-        return StoredTimer(key)
+    def _start_timer(self, kind: TimerKind, seconds: float, message: object) -> Timer:
+        stamp, delay = next(self._require_stamps("start a timer")), math.ceil(seconds * 1000)
+        timer = layout.Timer(
+            self.address,
+            Millis(self._view.now + delay),
+            stamp,
+            self._encoded(self.self_ref, message),
+            self._environment.encode_context(),
+            kind,
+            0 if kind == ONCE else delay,
+        )
+        timer.write_to(self.writes)
+        return StoredTimer(timer.handle)
 
-    def timer(self, key: bytes) -> Letter | None:
-        """The timer of this actor with that key; None if it is over."""
-        if not key.startswith(layout.prefix_of(TIMERS, self.address)):
+    def timer(self, handle: bytes) -> layout.Timer | None:
+        """The timer of this actor with that handle; None if it is over."""
+        if not handle.startswith((layout.prefix_of(TIMERS, self.address), self._repeating)):
             raise RuntimeError(f"the timer belongs to another actor than {self.address}")
-        if key in self._timers:
-            return self._timers[key]
-        stored = self._data.get(key)
-        return None if stored is None else Letter.decode(stored)
+        return layout.Timer.find(handle, self._get)
 
-    def cancel_timer(self, key: bytes) -> None:
-        if self.timer(key) is not None:
-            self._timers[key] = None
+    def cancel_timer(self, handle: bytes) -> None:
+        if (timer := self.timer(handle)) is not None:
+            timer.delete_in(self.writes)
 
-    def fire_timer(self, key: bytes, timer: Letter) -> None:
-        """Ends a timer whose message is handled now, or sets its next time."""
-        interval = timer.detail
-        due = interval and timer.time + interval * (1 + (self._now - timer.time) // interval)
-        self._timers[key] = timer._replace(time=due) if interval else None
-
-    def timer_writes(self) -> Iterator[Write]:
-        """The writes for the timers that have changed."""
-        for key, timer in self._timers.items():
-            if (stored := self._data.get(key)) is not None:
-                yield [layout.due_key(key, layout.time_of(stored))]
-            if timer is not None:
-                yield [key, timer.encode()]
-                yield [layout.due_key(key, timer.time), b""]
-            elif stored is not None:
-                yield [key]
+    @property
+    def _repeating(self) -> bytes:
+        return layout.prefix_of(REPEATING, self.address)
 
     # ----------------------------------------------------------------------------------------------- saving
 
-    def save(self, entity_type: EntityType, actor: ReplicatedActor[Any]) -> tuple[bytes | None, list[Write]]:
-        """The record and the writes of a `Run`. Raises SerializationError and TypeError."""
-        stamps, timers = self._require_stamps("save"), layout.prefix_of(TIMERS, self.address)
-        record: bytes | None
+    def save(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> Writes:
+        """All writes of the message. Raises SerializationError and TypeError."""
+        stamps = self._require_stamps("save")
         if self._is_stopped:
-            record, writes = (
-                b"",
-                [layout.deletion(layout.prefix_of(ROWS, self.address)), layout.deletion(timers)],
-            )
-            for key, timer in islice(self._data.with_prefix(timers), DUE_KEYS_MAX):
-                writes.append([layout.due_key(key, layout.time_of(timer))])
+            self._delete_actor()
         else:
-            attributes, writes = self._encode(entity_type, actor)
-            if self._data.first(idle := timers + IDLE) is not None:
-                for key, _ in self._data.with_prefix(idle):
-                    if (letter := self.timer(key)) is not None:
-                        self._timers[key] = letter._replace(time=self._now + letter.detail)
-            if self._timers:
-                writes += self.timer_writes()
-            if self.record is None or attributes != self.record[VERSION_BYTES:]:
-                record = next(stamps) + attributes
-            else:
-                record = next(stamps) if writes else None
-        for channel, letter in self.sent:
-            writes.append([channel.prefix() + next(stamps), letter.encode()])
-        return record, writes
+            attributes = self._encode(actor_class, actor)
+            self._restart_idle_timers()
+            if self.writes or self.record is None or attributes != self.record[STAMP_BYTES:]:
+                self.writes.keys[self.actor_key] = next(stamps) + attributes
+        for channel, sent in self.sent:
+            self.writes.keys[channel.prefix() + next(stamps)] = sent.encode()
+        return self.writes
 
-    def _encode(self, entity_type: EntityType, actor: ReplicatedActor[Any]) -> tuple[bytes, list[Write]]:
-        values = entity_type.values_of(actor)
-        entity_type.check_names(values)
+    def _delete_actor(self) -> None:
+        writes = self.writes = Writes()
+        timers = layout.prefix_of(TIMERS, self.address)
+        writes.keys[self.actor_key] = None
+        for prefix in (layout.prefix_of(ROWS, self.address), timers, self._repeating):
+            writes.delete_prefix(prefix)
+        for key, _ in islice(self._data.with_prefix(timers), DUE_KEYS_MAX):
+            writes.keys[layout.due_key(key)] = None
+
+    def _restart_idle_timers(self) -> None:
+        if self._data.first(idle := self._repeating + _IDLE) is not None:
+            for handle, _ in self._data.with_prefix(idle):
+                if (timer := self.timer(handle)) is not None:
+                    timer.move_in(self.writes, self._view.now + timer.interval)
+
+    def _encode(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> bytes:
+        """The attributes as the record holds them. It also adds the writes of the tables."""
+        values = actor_class.values_of(actor)
+        actor_class.check_names(values)
         if self._others:
             values = values | {name + KEPT: value for name, value in self._others.items()}
         attributes: Attributes = {}
         tables: dict[str, Table[Any, Any]] = {}
         for name, value in values.items():
             if type(value) is Table:
-                tables[name], attributes[name] = value, 0
+                tables[name] = value
+                attributes[name] = 0  # so that the attributes keep their order
             else:
-                attributes[name] = entity_type.encode(name, value)
-        writes = self._table_writes(entity_type, tables, attributes) if tables or self._tables else []
-        return pack(attributes | self._kept if self._kept else attributes), writes
+                attributes[name] = actor_class.encode(name, value)
+        if tables or self._tables:
+            self._save_tables(actor_class, tables, attributes)
+        return pack(attributes | self._kept if self._kept else attributes)
 
-    def _table_writes(
-        self, entity_type: EntityType, tables: Mapping[str, Table[Any, Any]], attributes: Attributes
-    ) -> list[Write]:
+    def _save_tables(
+        self, actor_class: ActorClass, tables: Mapping[str, Table[Any, Any]], attributes: Attributes
+    ) -> None:
         """Also puts the number of each table into `attributes`."""
         used = set(map(id, tables.values()))
         if len(used) < len(tables):
-            raise TypeError(f"two attributes of {entity_type.kind.__qualname__} hold the same Table")
+            raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
         numbers = {id(table): number for number, table in self._tables.items()}
-        gone = [number for identity, number in numbers.items() if identity not in used]
-        writes = [layout.deletion(layout.table_prefix(self.address, number)) for number in gone]
+        for identity, number in numbers.items():
+            if identity not in used:
+                self.writes.delete_prefix(layout.table_prefix(self.address, number))
         free = (number for number in count() if number not in self._stored.values())
         for name, table in tables.items():
             is_loaded = id(table) in numbers
             number = attributes[name] = numbers[id(table)] if is_loaded else next(free)
-            prefix, encode = layout.table_prefix(self.address, number), partial(entity_type.encode, name)
-            writes += Table.writes_of(table if is_loaded else Table(table), prefix, encode)
-        return writes
+            prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
+            Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)

@@ -35,6 +35,7 @@ from casty.runtime.groups import Groups
 from casty.runtime.host import Host
 from casty.runtime.local_ref import CheckedRef, LocalRef, TracedRef, make_room
 from casty.runtime.mailbox import BoundedMailbox, maker_of
+from casty.runtime.meter import Meter
 from casty.runtime.supervised_cell import SupervisedCell
 from casty.runtime.tracing import Tracing
 
@@ -67,7 +68,7 @@ class Registry(Host["Cell"]):
         """For actors that have no strategy of their own."""
         self._cells: dict[str, Cell] = {}
         self.groups = Groups(self)
-        self.elsewhere: Callable[[str, Envelope], bool] = lambda address, envelope: False
+        self._fallback: Callable[[str, Envelope], bool] = lambda address, envelope: False
         """Takes messages from other nodes for actors that are not here, and returns whether it did."""
 
     # Spawn and stop.
@@ -183,6 +184,15 @@ class Registry(Host["Cell"]):
         cell = self._cells.get(name)
         return None if cell is None or cell.state is not LIVE or name.startswith("@") else cell
 
+    def measure(self) -> None:
+        """Begins to fill `meter`, which costs time."""
+        self.meter = self.meter or Meter()
+
+    def set_fallback(self, take: Callable[[str, Envelope], bool]) -> None:
+        """Sets the function that gets the messages for which there is no actor. It returns whether it takes
+        one."""
+        self._fallback = take
+
     def deliver(self, address: str, envelope: Envelope, *, eager: bool = True) -> None:
         """Delivers a message from another node, without waiting. With `eager`, an ask runs an idle actor at
         once.
@@ -192,7 +202,7 @@ class Registry(Host["Cell"]):
         try:
             cell = self._cells.get(address)
             if cell is None:
-                if self.elsewhere(address, envelope):
+                if self._fallback(address, envelope):
                     return
                 raise ActorNotFoundError(f"there is no actor {address}{self.on_node()}")
             message, asker = envelope

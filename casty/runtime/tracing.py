@@ -34,7 +34,7 @@ _tokens: ContextVar[tuple[Token[Any], ...]] = ContextVar("casty.tokens", default
 
 
 class Instrumentation(ABC):
-    """An interceptor of Casty's own. It brings its variables with it, and also surrounds `execute`."""
+    """An interceptor of Casty's own. It brings its variables with it."""
 
     variables: tuple[ContextVar[Any], ...]
     """They travel with each message, like those of the option `context`. Not for users."""
@@ -43,10 +43,6 @@ class Instrumentation(ABC):
     def __call__(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[None]:
         """See `Interceptor`."""
 
-    @abstractmethod
-    def around_execute(self, operation: str, machine: str, kind: type | None) -> AbstractContextManager[None]:
-        """Surrounds `execute` with a command of that class, or `execute_many`. Not for users."""
-
 
 class Tracing:
     """What one system knows about it."""
@@ -54,7 +50,6 @@ class Tracing:
     def __init__(self, variables: tuple[ContextVar[Any], ...], interceptor: Interceptor | None) -> None:
         self.variables = variables
         self._interceptor = interceptor
-        self.instrumentation = interceptor if isinstance(interceptor, Instrumentation) else None
         self.sender: Values = ()
         """The values of the message that was taken from a mailbox last. Valid until its `receive` begins."""
 

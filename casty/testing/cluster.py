@@ -32,10 +32,10 @@ class Cluster:
     """A cluster for tests. Use it in `casty.testing.run`, or take the fixture `cluster` of pytest.
 
     ```python
-    system = await cluster.start(3, lambda system: system.replicate("orders", Orders()))
-    await system.execute(Put("x", 1), to="orders")
+    system = await cluster.start(3, lambda system: system.replicate("orders", Orders))
+    await system.ref("orders", Orders).ask(Put("x", 1))
     await cluster.kill(await cluster.leader())
-    await system.execute(Put("x", 2), to="orders")
+    await system.ref("orders", Orders).ask(Put("x", 2))
     ```
 
     The nodes are called n1, n2 and so on. Each has its own event loop, threads and disk. The disk keeps its

@@ -19,8 +19,7 @@ from casty.errors import (
     OverloadedError,
     SystemStoppedError,
 )
-from casty.log.snapshot_data import read_contents
-from casty.replicated.lease_table import LEASES
+from casty.log.snapshot_data import SnapshotData
 from casty.testing.cluster import Cluster, Setup
 from casty.testing.recorder import Recorder
 from casty.testing.sim.computers import TraceHandler
@@ -55,9 +54,9 @@ def run_with_faults(
 
     ```python
     async def pay(system: DistributedActorSystem, random: Random) -> None:
-        await system.execute(Transfer("ann", "bob", random.randint(1, 9)), to="bank")
+        await system.ref("bank", Bank).ask(Transfer("ann", "bob", random.randint(1, 9)))
 
-    run_with_faults(lambda system: system.replicate("bank", Bank()), pay)
+    run_with_faults(lambda system: system.replicate("bank", Bank), pay)
     ```
 
     `setup` is that of `Cluster.start`. Some callers repeat `operation` for `seconds` of virtual time. It gets a
@@ -161,7 +160,7 @@ class _Trial:
         for number, (_, states) in enumerate(others, 2):
             for name in sorted(expected.keys() & states.keys()):
                 if not are_equal(expected[name], states[name]):
-                    text = f"state machine {name!r} has {_difference(expected[name], states[name])}"
+                    text = f"{name} has {_difference(expected[name], states[name])}"
                     raise AssertionError(
                         f"n1 and n{number} have other snapshots after the same commands: {text}"
                     )
@@ -171,9 +170,11 @@ async def _states(system: DistributedActorSystem) -> tuple[int, dict[str, bytes]
     """The index of a member's last command, and the snapshots of the user's state machines and actors."""
     await system.read_barrier()
     index = system.last_applied
-    data = (await parts_of(system).raft_host.applier.machines.snapshot()).whole()
-    places = read_contents(lambda at, size: data[at : at + size], len(data)).states
-    return index, {name: data[at : at + size] for name, (at, size) in places.items() if name != LEASES}
+    parts, states = parts_of(system), dict[str, bytes]()
+    states["the store"] = b"".join(parts.replicas.store.snapshot() or ())
+    if (callbacks := parts.raft_host.applier.callbacks).has_snapshots:
+        states["the apply callback"] = SnapshotData(None, await callbacks.create()).whole()
+    return index, states
 
 
 def _difference(one: bytes, other: bytes) -> str:

@@ -1,92 +1,70 @@
-"""`Recorder`: reports the commands and reads of any program to a `History`, without the program's help."""
+"""`Recorder`: reports the messages of any program to a `History`, without the program's help.
+
+Each batch stores the replies of the messages that it has run. So the store shows which have taken effect.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Iterator
+from functools import partial
 from typing import Any, cast
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
-from casty.log.requests import REPLICAS, ClientRequest
-from casty.replicated.sessions import Applied, Done
-from casty.replicated.store import Run
+from casty.replicated import session_client
+from casty.replicated.layout import REPLIES
+from casty.replicated.requests import SESSION_BYTES, Done, Response
+from casty.replicated.store import Store, Writes
 from casty.testing.history import Call, History
-
-
-@dataclass(frozen=True, slots=True)
-class _Recorded:
-    """Reports the outcome of a call."""
-
-    history: History
-    call: Call
-    done: Done
-
-    def __call__(self, outcome: Applied | CastyError) -> None:
-        self.history.end(self.call, None if isinstance(outcome, Applied) else outcome)
-        self.done(outcome)
+from casty.values.packing import unpack
 
 
 class Recorder:
-    """Equal commands are told apart by their sessions and serials. Those of Casty itself are left out."""
+    """Equal messages are told apart by their sessions and serials. Those of Casty itself are left out."""
 
     def __init__(self) -> None:
         self.history = History()
-        self._calls: dict[tuple[int, int], Call] = {}
+        self._sent: dict[session_client.Call, Call] = {}
+        """The calls that may still get a serial, or another one."""
+        self._calls: dict[tuple[bytes, int], Call] = {}
         """By session and serial. A call has several if its session ends."""
-        self._places: dict[str, tuple[int, int]] = {}
-        """The entry that each member applies, and how many of its runs have taken effect."""
 
     def attach(self, system: DistributedActorSystem, *, is_member: bool) -> None:
         """Records what this node does from now on."""
         parts, name = parts_of(system), str(system.node_id)
-        session, barriers = cast("tuple[Any, Any]", (parts.log_client.session, parts.barriers))
+        session: Any = parts.replica_client.session
         begin = session.begin
 
-        def recorded(command: bytes, machine: str, seconds: float, done: Done) -> object:
-            if not _is_casty(machine):
-                # On a member, a call that a state machine has begun waits for it, and others may overtake it.
-                text = f"{command!r:.100} from {name} to {machine!r}"
-                done = _Recorded(self.history, self.history.begin(None if is_member else name, text), done)
-            return begin(command, machine, seconds, done)
+        def recorded(address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> object:
+            if not address or address.startswith("$"):
+                return begin(address, message, context, seconds, done)
+            call = self.history.begin(session, f"{message!r:.100} from {name} to {address}")
+            sent = begin(address, message, context, seconds, partial(self._end, call, done))
+            self._sent[sent] = call
+            return sent
 
-        session.begin, session.on_request = recorded, self._note_request
+        session.begin = recorded
         if is_member:
-            barriers.wait = self._checked(barriers.wait, system)
-            machines = parts.raft_host.applier.machines
-            machines.on_command = lambda index, request: self._note_command(index, request, name)
-            machines.actors.on_effect = lambda run: self._note_run(run, name)
+            parts.replicas.store.subscribe(partial(self._note_batch, parts.replicas.store, name))
 
-    def _checked(
-        self, read: Callable[..., Awaitable[object]], system: DistributedActorSystem
-    ) -> Callable[..., Awaitable[object]]:
-        """The same read, with a check of how much this member has applied when it returns."""
+    def _end(self, call: Call, done: Done, outcome: Response | CastyError) -> None:
+        self.history.end(call, None if isinstance(outcome, Response) else outcome)
+        done(outcome)
 
-        async def checked(*arguments: Any) -> object:
-            needed = self.history.last_index
-            result = await read(*arguments)
-            if parts_of(system).raft_host.applier.machines.is_active:
-                self.history.read(needed, system.last_applied, str(system.node_id))
-            return result
-
-        return checked
-
-    def _note_request(self, done: Done, request: ClientRequest) -> None:
-        if isinstance(done, _Recorded):
-            self._calls[request.session, request.serial] = done.call
-
-    def _note_command(self, index: int, request: ClientRequest, member: str) -> None:
-        self._places[member] = index, 0
-        if (call := self._calls.get((request.session, request.serial))) is not None:
-            self.history.apply(call, index, member)
-
-    def _note_run(self, run: Run, member: str) -> None:
-        index, place = self._places[member]
-        self._places[member] = index, place + 1
-        origin: Any = tuple(run.origin[:2])
-        if (call := self._calls.get(origin)) is not None:
-            self.history.apply(call, index, member, place)
+    def _note_batch(self, store: Store, member: str, writes: Writes | None) -> None:
+        for sent, call in list(self._sent.items()):
+            if sent.session is not None:
+                self._calls[sent.session.id, sent.serial] = call
+            if sent.done is None:
+                del self._sent[sent]
+        for place, request in enumerate(_requests_in(writes)):
+            if (found := self._calls.get(request)) is not None:
+                self.history.apply(found, int.from_bytes(store.stamp), member, place)
 
 
-def _is_casty(machine: str) -> bool:
-    return machine.startswith("$") and machine != REPLICAS
+def _requests_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:
+    """The session and the serial of each message that a batch has run."""
+    for key, value in writes.keys.items() if writes is not None else ():
+        if key.startswith(REPLIES) and value is not None:
+            for serial, _, _ in cast("list[Any]", unpack(value)):
+                yield key[len(REPLIES) :][:SESSION_BYTES], serial

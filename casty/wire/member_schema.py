@@ -1,4 +1,4 @@
-"""`Schema` says which commands a member can read: its state machines, and the types of their commands."""
+"""`Schema` says which commands a member can read: its state machines, types and classes (spec PEER-16)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base import _protocol as p
 from casty.base.text import shown
-from casty.replicated.layout import KEPT, Attributes, looks_renamed
 from casty.values.dataclass_codec import OPTIONAL, constant_defaults
 from casty.values.packing import is_array, is_map, pack, unpack
 from casty.values.records import UNSET, record_fields
@@ -18,9 +17,12 @@ from casty.values.stored import has_migrate
 BYTES_MAX: Final = 1 << 18
 """A schema that would be longer is sent without its types (spec PEER-16)."""
 
+CALLBACK: Final = ""
+STORE: Final = "$store"
+"""The names of the two state machines that a member can have."""
 
-TIMER_TYPE: Final = "casty:Timer"
-"""The name of the dataclass by which a state refers to a timer."""
+OF_VERSION_0_2: Final = frozenset({"$leases", "$replicas"})
+"""The members of that version tell these. Their commands have headers, which look like unreadable batches."""
 
 
 class Fields(NamedTuple):
@@ -36,7 +38,7 @@ class Fields(NamedTuple):
         known = (name for name in self.needed | self.others if name + OPTIONAL in fields)
         return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 
-    def lack(self, fields: Any) -> str:
+    def problem(self, fields: Any) -> str:
         """Why these fields of a command cannot be read; empty if they can."""
         if not is_map(fields):
             return "no such dataclass"
@@ -51,7 +53,7 @@ class Values(NamedTuple):
 
     values: frozenset[int | str]
 
-    def lack(self, value: object) -> str:
+    def problem(self, value: object) -> str:
         """Why this value in a command cannot be read; empty if it can."""
         is_known = type(value) not in (int, str) or value in self.values
         return "" if is_known else f"no value {shown(value)}"
@@ -62,7 +64,7 @@ class Bits(NamedTuple):
 
     bits: int
 
-    def lack(self, value: Any) -> str:
+    def problem(self, value: Any) -> str:
         """Why this combination in a command cannot be read; empty if it can."""
         if type(value) is not int:
             return "no such flags"
@@ -72,7 +74,7 @@ class Bits(NamedTuple):
 class AnyFields(NamedTuple):
     """The fields of a dataclass that converts other ones in `migrate`."""
 
-    def lack(self, fields: object) -> str:
+    def problem(self, fields: object) -> str:
         """Nothing is known to be missing."""
         return ""
 
@@ -80,7 +82,7 @@ class AnyFields(NamedTuple):
 type Shape = Fields | Values | Bits
 
 
-class ActorClass(NamedTuple):
+class ClassSchema(NamedTuple):
     """A class of replicated actors."""
 
     name: str
@@ -95,7 +97,7 @@ class ActorClass(NamedTuple):
         return [self.name, messages, sorted(self.attributes), self.migrates]
 
     @classmethod
-    def of(cls, packed: Any) -> ActorClass:
+    def of(cls, packed: Any) -> ClassSchema:
         """The class in a schema. Raises TypeError or ValueError."""
         name, messages, attributes, migrates = packed
         taken = None if messages is None else frozenset(map(str, messages))
@@ -109,47 +111,27 @@ class Schema(NamedTuple):
     """The names of its state machines."""
     types: Mapping[str, Shape] | None
     """The dataclasses and enums by name; None if the member does not say."""
-    classes: Mapping[str, ActorClass] = MappingProxyType({})
+    classes: Mapping[str, ClassSchema] = MappingProxyType({})
     """The classes of replicated actors, by the name of their actors."""
     migrating: frozenset[str] = frozenset()
     """The dataclasses that have `migrate`; empty without classes."""
 
     @property
     def has_state(self) -> bool:
-        """Whether it has a state machine of the user. If not, it keeps the commands for them until it has
-        one."""
-        return bool(self.classes) or any(not name.startswith("$") for name in self.machines)
+        """Whether it has a state of the user. If not, it keeps the values for an apply callback."""
+        return bool(self.classes) or CALLBACK in self.machines
 
     @classmethod
     def of(
-        cls, machines: Iterable[str], types: Mapping[str, type], classes: Mapping[str, ActorClass] | None = None
+        cls,
+        machines: Iterable[str],
+        types: Mapping[str, type],
+        classes: Mapping[str, ClassSchema] | None = None,
     ) -> Schema:
         """The schema of a node with these state machines, types and classes."""
         migrating = frozenset(name for name, kind in types.items() if classes and has_migrate(kind))
         shapes = {name: _shape_of(kind) for name, kind in types.items()}
         return cls(frozenset(machines), shapes, classes or {}, migrating)
-
-    def can_run(self, name: str, message: bytes, attributes: Attributes | None, row: bytes | None) -> bool:
-        """Whether the member can run this message for an actor with these attributes, and read this row.
-
-        It says yes where the schema leaves that open: a missing field may have a default.
-        """
-        actor = self.classes.get(name)
-        if actor is None or (attributes and not actor.migrates and looks_renamed(attributes, actor.attributes)):
-            return False
-        types: dict[str, Shape | AnyFields] = {TIMER_TYPE: AnyFields()}
-        for kind, shape in (self.types or {}).items():
-            lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
-            types[kind] = AnyFields() if kind in self.migrating else lenient
-        known = [
-            value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes
-        ]
-        values = [value for value in (message, row, *known) if isinstance(value, bytes)]
-        try:
-            is_taken = actor.messages is None or _type_of(message) in (None, *actor.messages)
-            return is_taken and (self.types is None or not any(lack_in(value, types) for value in values))
-        except Exception:  # a client may send any bytes
-            return False
 
     def encode(self) -> bytes:
         """The schema as other members get it (spec PEER-16)."""
@@ -174,7 +156,7 @@ class Schema(NamedTuple):
             machines, types, *more = content
             classes, migrating = more or (dict[str, object](), list[str]())
             shapes = None if types is None else {str(name): _shape(kind) for name, kind in types.items()}
-            actors = {str(name): ActorClass.of(actor) for name, actor in classes.items()}
+            actors = {str(name): ClassSchema.of(actor) for name, actor in classes.items()}
             return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)))
         except (TypeError, ValueError, AttributeError) as error:
             msg = f"the data is no list of state machines and types: {error}"
@@ -208,7 +190,7 @@ def _shape(packed: Any) -> Shape:
     return Fields(first, *rest) if rest else Values(first)
 
 
-def _type_of(message: bytes) -> str | None:
+def type_name_of(message: bytes) -> str | None:
     """The name of a message's type; None for the built-in types that are extension values."""
     value = unpack(message)
     if not isinstance(value, tuple):
@@ -221,7 +203,7 @@ def _listed(names: Iterable[str]) -> str:
     return ", ".join(map(shown, sorted(names)))
 
 
-def lack_in(command: bytes, types: Mapping[str, Shape | AnyFields]) -> tuple[str, str] | None:
+def first_unreadable(command: bytes, types: Mapping[str, Shape | AnyFields]) -> tuple[str, str] | None:
     """The first type in a command that a member with these types cannot read, and why; None if it can."""
     values: list[Any] = [unpack(command)]
     while values:
@@ -238,7 +220,7 @@ def lack_in(command: bytes, types: Mapping[str, Shape | AnyFields]) -> tuple[str
                 shape = types.get(name)
                 if isinstance(shape, Fields) and is_map(content):
                     content = shape.unmarked(content)
-                if why := shape.lack(content) if shape is not None else "no such type":
+                if why := shape.problem(content) if shape is not None else "no such type":
                     return name, why
             values.append(content)
     return None

@@ -52,6 +52,10 @@ class Undecodable(NamedTuple):
     error: SerializationError
 
 
+REQUESTS_VERSION: Final = 2
+"""That of the frames REQUESTS and RESPONSES. Casty 0.2 had other ones, and tells no version."""
+
+
 class Hello(NamedTuple):
     """Identifies a node. It is the first frame in each direction (HELLO-1)."""
 
@@ -84,6 +88,8 @@ class Hello(NamedTuple):
     """The member's limit for frames in bytes, if it is lower than the usual one."""
     light: bool = False
     """The connection is that of a light client. The node that accepts it repeats this (CLIENT-3)."""
+    requests: int | None = None
+    """With `light`: the version of the frames REQUESTS and RESPONSES."""
 
 
 class Peer(NamedTuple):
@@ -111,11 +117,14 @@ class Peers(NamedTuple):
     client_of: ClusterId | None = None
     """As in the hello, if the node has learned it later."""
     clock: int | None = None
-    results: bytes | None = None
     impaired: bool | None = None
-    """The member's clock, its agreement with the checks of results, and whether it is impaired (PEER-21)."""
+    """The member's clock, and whether it is impaired (PEER-21)."""
     room: int | None = None
     """The free bytes of the member's disk beyond its reserve (REQUEST-9)."""
+    shortfall: int | None = None
+    """The bytes that its reserve lacks, if the room is 0."""
+    margin: int | None = None
+    """The bytes of its reserve that are not for the next snapshot."""
 
 
 class LookupRequest(NamedTuple):
@@ -150,13 +159,13 @@ class SenderContext(NamedTuple):
 
 
 class Requests(NamedTuple):
-    """Commands of a client for the leader (SESSION-8)."""
+    """Requests of a client for replicated actors (SESSION-8)."""
 
     requests: bytes
 
 
 class Responses(NamedTuple):
-    """The outcomes of such commands."""
+    """The outcomes of such requests."""
 
     responses: bytes
 
@@ -348,7 +357,7 @@ class MessageCodec:
         version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
             :11
         ]
-        ancestors, volatile, client_of, clock, frame_max, light = fields[11:]
+        ancestors, volatile, client_of, clock, frame_max, light, requests = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
         return Hello(
@@ -370,6 +379,7 @@ class MessageCodec:
             clock,
             frame_max,
             bool(light),
+            requests,
         )
 
     def _value(self, data: bytes) -> object:
@@ -469,6 +479,7 @@ def _hello_payload(hello: Hello) -> bytes:
             clock=hello.clock,
             frame_max=hello.frame_max,
             light=hello.light or None,
+            requests=hello.requests,
         )
     )
 

@@ -48,10 +48,10 @@ SETTERS: dict[str, Call] = {"set_apply_callback": _set_apply, "set_snapshot_call
 ACTORS: dict[str, Call] = {
     "spawn": lambda system: system.spawn(Echo),
     "lookup": lambda system: system.lookup("nobody", timeout=0.01),
-    "stop": lambda system: system.stop(system.ref("n1", "here")),
-    "ask": lambda system: system.ref("n1", "here").ask("x"),
-    "ask elsewhere": lambda system: system.ref("other", "there").ask("x"),
-    "send elsewhere": lambda system: system.ref("other", "there").send("x"),
+    "stop": lambda system: system.stop(system.ref("here", node="n1")),
+    "ask": lambda system: system.ref("here", node="n1").ask("x"),
+    "ask elsewhere": lambda system: system.ref("there", node="other").ask("x"),
+    "send elsewhere": lambda system: system.ref("there", node="other").send("x"),
     "shutdown": lambda system: system.shutdown(),
 }
 
@@ -73,13 +73,13 @@ async def test_before_the_start_actors_can_be_spawned_asked_and_found_and_callba
     for setter in SETTERS.values():
         await setter(system)
     await system.spawn(Echo, name="here")
-    assert await system.ref("n1", "here").ask("hi") == "hi"
+    assert await system.ref("here", node="n1").ask("hi") == "hi"
     assert (await system.lookup("here")).name == "here"
     with pytest.raises(ActorNotFoundError, match="has not started"):
         await system.lookup("there", timeout=None)
     with pytest.raises(NodeUnreachableError, match="other is not connected"):
-        await system.ref("other", "there").ask("hi")
-    await system.ref("other", "there").send("hi")
+        await system.ref("there", node="other").ask("hi")
+    await system.ref("there", node="other").send("hi")
     assert system.dead_letter_count == 1
     assert (system.is_leader, system.leader_id, system.commit_index, system.last_applied) == (False, None, 0, 0)
     assert dict(system.peers) == {}
@@ -134,11 +134,11 @@ async def test_after_the_end_actors_are_gone() -> None:
     with pytest.raises(ActorStoppedError):
         await here.ask("x")
     with pytest.raises(ActorNotFoundError):
-        await system.ref("n1", "here").ask("x")
+        await system.ref("here", node="n1").ask("x")
     with pytest.raises(SystemStoppedError):
-        await system.ref("other", "there").ask("x")
+        await system.ref("there", node="other").ask("x")
     await here.send("x")
-    await system.ref("other", "there").send("x")
+    await system.ref("there", node="other").send("x")
     assert system.dead_letter_count == 2
     await system.stop(here)
     await asyncio.gather(system.shutdown(), system.shutdown())
@@ -304,7 +304,7 @@ async def test_loops_of_failing_asks_let_other_tasks_run() -> None:
             iterations += 1
 
         loop = asyncio.get_running_loop()
-        for ref in (here, b.ref("nowhere", "x"), b.ref("a", "here")):
+        for ref in (here, b.ref("x", node="nowhere"), b.ref("here", node="a")):
             for _ in range(10):
                 loop.call_soon(count)
                 before = iterations

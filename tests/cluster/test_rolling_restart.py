@@ -42,7 +42,7 @@ class Clients:
             if self._system.leader_id is None:
                 continue
             try:
-                is_done = await self._system.ref(self._system.leader_id, "store").ask(number)
+                is_done = await self._system.ref("store", node=self._system.leader_id).ask(number)
             except ActorNotFoundError:
                 continue
             if is_done:

@@ -94,14 +94,14 @@ async def test_the_other_nodes_notice_the_end_at_once() -> None:
     """MSG-9: the connections are closed."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
-        asking = asyncio.create_task(b.ref("a", "mute").ask(1, timeout=None))
+        asking = asyncio.create_task(b.ref("mute", node="a").ask(1, timeout=None))
         await within(mute.came.wait())
         await a.shutdown()
         with pytest.raises(ActorStoppedError, match="node a"):
             await within(asking)
         await until(lambda: not b.peers)
         with pytest.raises(NodeUnreachableError):
-            await b.ref("a", "mute").ask(1)
+            await b.ref("mute", node="a").ask(1)
 
 
 async def test_an_actor_may_shut_its_system_down() -> None:
@@ -215,7 +215,7 @@ async def test_messages_sent_before_the_end_arrive() -> None:
         async with client(a, node_id="b") as b:
             await meshed(a, b)
             for number in range(100):
-                await b.ref("a", "mute").send(number)
+                await b.ref("mute", node="a").send(number)
         await until(lambda: len(mute.asked) == 100)
 
 

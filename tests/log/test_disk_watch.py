@@ -188,7 +188,7 @@ async def test_a_refusing_cluster_does_everything_else(
             system.execute([1]),
             client.execute([1]),
             alarm.ask("ring"),
-            system.ref(follower, "alarm/a").ask("ring"),
+            system.ref("alarm/a", node=follower).ask("ring"),
             cluster.run_on(follower, lambda each: each.execute([1])),
             cluster.run_on(leader, lambda each: each.append_command([1])),
         ):

@@ -77,7 +77,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         peer.stop_reading()
         await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection = dialled(a, "peer")
-        ref = a.ref("peer", "x")
+        ref = a.ref("x", node="peer")
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
         await until(lambda: connection.out.is_busy)
         assert connection.out.backlog < 3 << 20
@@ -111,7 +111,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
         peer = await listener.greeted()
         await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         peer.stop_reading()
-        ref = a.ref("peer", "x")
+        ref = a.ref("x", node="peer")
         await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))
         assert len(letters) == 2
         assert letters[0].reason == "node peer reads too slowly: it has read nothing for 0.3 s"
@@ -151,7 +151,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
     """MSG-10: the senders after it continue, and a cancelled ask leaves no open request."""
     async with clogged() as clog:
         a, peer = clog.node, clog.peer
-        ref = a.ref("peer", "x")
+        ref = a.ref("x", node="peer")
         calls = [ref.send("first"), ref.send("second"), ref.ask("third"), ref.send("fourth")]
         tasks = [asyncio.create_task(call) for call in calls]
         await asyncio.sleep(0)
@@ -168,7 +168,7 @@ async def test_a_sender_that_is_cancelled_while_it_waits_has_sent_nothing() -> N
 async def test_many_small_messages_wait_and_none_is_lost() -> None:
     """MSG-10."""
     async with clogged() as clog:
-        ref = clog.node.ref("peer", "x")
+        ref = clog.node.ref("x", node="peer")
         sending = [asyncio.create_task(ref.send(number)) for number in range(5000)]
         await asyncio.sleep(0)
         assert clog.connection.out.backlog < 16 << 20
@@ -185,7 +185,7 @@ async def test_a_new_sender_does_not_overtake_those_that_wait_for_a_connection()
         Listener() as listener,
         peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address),
     ):
-        ref = a.ref("peer", "x")
+        ref = a.ref("x", node="peer")
         waiting = [asyncio.create_task(ref.send(number)) for number in range(3)]
         await until(lambda: len(a._parts.remote.reach_waiters) == 3)
         look_again = a._parts.remote._look_again

@@ -42,7 +42,7 @@ async def test_an_outdated_peer_list_does_not_disturb_an_open_connection() -> No
 
 async def _echo(here: DistributedActorSystem, there: DistributedActorSystem) -> Any:
     await there.spawn(Echo, name="echo")
-    return await here.ref(there._parts.node.identity.node_id, "echo").ask("hi")
+    return await here.ref("echo", node=there._parts.node.identity.node_id).ask("hi")
 
 
 async def test_malformed_addresses_in_gossip_are_ignored() -> None:

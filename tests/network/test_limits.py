@@ -56,7 +56,7 @@ async def test_a_message_of_the_limit_leaves_and_one_byte_more_does_not() -> Non
     """frame_bytes_max at the sender: MessageTooLargeError, and nothing is sent."""
     async with pair(max_frame_size=LIMIT) as (a, b):
         await a.spawn(Echo, name="echo")
-        ref = b.ref("a", "echo")
+        ref = b.ref("echo", node="a")
         with pytest.raises(MessageTooLargeError) as refused:
             await ref.ask(bytes(LIMIT - 8))
         over = int(str(refused.value).split(" of ")[1].split(" bytes")[0].replace(",", "")) - LIMIT + 8

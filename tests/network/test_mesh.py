@@ -120,7 +120,7 @@ async def test_two_names_for_one_node_give_one_connection() -> None:
             await until(lambda: all(who == "a" for who in b._parts.mesh.address_book._seeds.values()))
             await until(lambda: b._parts.mesh.address_book.next_due() is None)
             await a.spawn(Echo, name="echo")
-            assert await b.ref("a", "echo").ask(1) == 1
+            assert await b.ref("echo", node="a").ask(1) == 1
             assert len(b._parts.mesh.routes.dialled) == 1
             await until(lambda: len(a._parts.mesh.routes.accepted) == 1)
 

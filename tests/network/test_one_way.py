@@ -71,7 +71,7 @@ async def test_asks_messages_and_lookups_reach_a_node_that_cannot_be_dialled() -
     """PEER-13."""
     async with one_way() as (a, b):
         await b.spawn(Echo, name="echo")
-        assert await a.ref("b", "echo").ask(1) == 1
+        assert await a.ref("echo", node="b").ask(1) == 1
         assert await (await a.lookup("echo")).ask(2) == 2
         with pytest.raises(ActorNotFoundError, match="here or on b"):
             await a.lookup("nobody", timeout=0.05)
@@ -98,7 +98,7 @@ async def test_no_message_overtakes_another_when_the_node_can_be_dialled_after_a
             await asyncio.gather(pipe(reader, back), pipe(there, writer))
 
         async with await asyncio.start_server(forward, "127.0.0.1", port):
-            ref, sent = a.ref("b", "keeper"), 0
+            ref, sent = a.ref("keeper", node="b"), 0
             while ("b", "actor") not in a._parts.mesh.routes.dialled or sent < 100:
                 await ref.send(sent)
                 sent += 1
@@ -125,7 +125,7 @@ async def test_a_node_behind_a_dead_address_is_reached_by_its_own_connection() -
     async with client(node_id="a") as a:
         with dropping("127.0.0.1", port):
             async with peer_of(a, address=f"127.0.0.1:{port}") as peer:
-                asking = asyncio.create_task(a.ref("peer", "x").ask(1, timeout=None))
+                asking = asyncio.create_task(a.ref("x", node="peer").ask(1, timeout=None))
                 asked = await peer.next()
                 assert (asked.type, asked.name) == (p.ASK_REQ, "x")
                 peer.say(p.ASK_RES, "", {"id": asked.payload["id"], "value": 5})
@@ -171,7 +171,7 @@ async def test_a_newer_connection_replaces_the_one_in_use() -> None:
     async with client(node_id="a") as a, peer_of(a, address=nowhere()) as older:
         await until(lambda: (NodeId("peer"), "actor") in a._parts.mesh.routes.reverse)
         async with peer_of(a, boot_id=older.boot_id, address=nowhere()) as newer:
-            await a.ref("peer", "x").send(7)
+            await a.ref("x", node="peer").send(7)
             said = await newer.next()
             assert (said.type, said.name, said.payload) == (p.ACTOR_MSG, "x", 7)
         await until(lambda: not a._parts.mesh.routes.reverse)
@@ -184,7 +184,7 @@ async def test_the_node_that_dialled_reads_while_its_own_frames_wait() -> None:
         async with peer_of(a, "peer", boot_id=listener.boot_id, address=listener.address):
             peer = await listener.greeted()
             peer.stop_reading()
-            sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
+            sending = asyncio.create_task(a.ref("x", node="peer").send(bytes(15 << 20)))
             await until(lambda: dialled(a, "peer").out.is_paused)
             peer.say(p.ACTOR_MSG, "keeper", 7)
             assert await keeper.until(1) == [7]
@@ -199,7 +199,7 @@ async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None
         request = await of_type(peer, p.PRE_VOTE_REQUEST)
         peer.send(frame(p.PRE_VOTE_RESPONSE, "peer", answer(request)))
         await of_type(peer, p.VOTE_REQUEST)
-        await a.ref("peer", "x").send(7)
+        await a.ref("x", node="peer").send(7)
         assert await of_type(peer, p.ACTOR_MSG) == 7
 
 

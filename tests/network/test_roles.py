@@ -177,10 +177,10 @@ async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCap
             with pytest.raises(NotPermittedError, match="needs the role administrator"):
                 await call
         with pytest.raises(casty.ActorFailedError, match="no actor @cluster"):
-            await web.ref("n1", "replier").ask([web.ref("n1", "$cluster"), {"op": "snapshot"}])
+            await web.ref("replier", node="n1").ask([web.ref("$cluster", node="n1"), {"op": "snapshot"}])
         await web.spawn(Echo, name="$cluster")
         with pytest.raises(casty.ActorNotFoundError, match="which is no member"):
-            await n1.ref("web", "$cluster").ask({"op": "status"})
+            await n1.ref("$cluster", node="web").ask({"op": "status"})
         for each in (first, second):
             await until(lambda: "n1" in each.peers)  # noqa: B023
             await each.spawn_on("n1", Echo)

@@ -34,31 +34,31 @@ async def test_each_failure_of_an_ask_has_its_exception_at_once() -> None:
         with pytest.raises(
             ActorFailedError, match=r"RuntimeError: no, never on node a \(actor Clumsy, message str\)"
         ) as failed:
-            await b.ref("a", "Clumsy").ask("no, never", timeout=None)
+            await b.ref("Clumsy", node="a").ask("no, never", timeout=None)
         assert (failed.value.error_type, failed.value.node_id) == ("RuntimeError", "a")
         with pytest.raises(ActorStoppedError, match="node a"):
-            await b.ref("a", "Quitter").ask(1, timeout=None)
+            await b.ref("Quitter", node="a").ask(1, timeout=None)
         with pytest.raises(ActorNotFoundError, match=r"^there is no actor Nobody on node a \(message int\)$"):
-            await b.ref("a", "Nobody").ask(1, timeout=None)
+            await b.ref("Nobody", node="a").ask(1, timeout=None)
         with pytest.raises(
             ActorFailedError, match="UnhandledMessage: actor Counter takes Add or Total, not str"
         ):
-            await b.ref("a", "Counter").ask("what", timeout=None)
+            await b.ref("Counter", node="a").ask("what", timeout=None)
         with pytest.raises(ResultLostError, match="cannot send a value of type object"):
-            await b.ref("a", "Odd").ask("object", timeout=None)
+            await b.ref("Odd", node="a").ask("object", timeout=None)
         with pytest.raises(ResultLostError, match="limit is 16,777,216"):
-            await b.ref("a", "Odd").ask(17 << 20, timeout=None)
-        assert await b.ref("a", "Odd").ask(3) == bytes(3)
+            await b.ref("Odd", node="a").ask(17 << 20, timeout=None)
+        assert await b.ref("Odd", node="a").ask(3) == bytes(3)
         with pytest.raises(SerializationError, match=r"\[1\]"):
-            await b.ref("a", "Echo").ask([1, object()], timeout=None)
+            await b.ref("Echo", node="a").ask([1, object()], timeout=None)
         with pytest.raises(MessageTooLargeError, match="ASK_REQ frame of 16,777,2"):
-            await b.ref("a", "Echo").ask(bytes(16 << 20), timeout=None)
+            await b.ref("Echo", node="a").ask(bytes(16 << 20), timeout=None)
         with pytest.raises(MessageTooLargeError):
-            await b.ref("a", "Echo").send(bytes(16 << 20))
+            await b.ref("Echo", node="a").send(bytes(16 << 20))
         with pytest.raises(
             NodeUnreachableError, match=r"node x is not connected; actor Echo was not asked \(message int\)"
         ):
-            await b.ref("x", "Echo").ask(1)
+            await b.ref("Echo", node="x").ask(1)
         assert len(a._parts.remote.asks) == len(b._parts.remote.asks) == 0
 
 
@@ -73,10 +73,10 @@ async def test_the_text_of_an_exception_may_contain_anything(caplog: pytest.LogC
     async with pair(max_frame_size=64 << 10) as (a, b):
         await a.spawn(Rude, name="rude")
         with pytest.raises(ActorFailedError, match=r"ValueError: \\udcffx") as failed:
-            await b.ref("a", "rude").ask(1)
+            await b.ref("rude", node="a").ask(1)
         assert len(failed.value.message) < 11_000
         with pytest.raises(ActorFailedError):
-            await b.ref("a", "rude").ask(2)
+            await b.ref("rude", node="a").ask(2)
 
 
 async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None:
@@ -84,7 +84,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
         await a.spawn(Echo, name="echo")
-        ref = b.ref("a", "mute")
+        ref = b.ref("mute", node="a")
         with pytest.raises(
             AskTimeoutError,
             match=r"^actor mute on node a gave no answer to int in 0\.5 s: sent; node a was last",
@@ -98,7 +98,7 @@ async def test_an_ask_ends_at_its_timeout_and_a_late_answer_is_ignored() -> None
         for ctx in mute.asked:
             ctx.reply("late")
         assert await second == "late"
-        assert await b.ref("a", "echo").ask(3) == 3
+        assert await b.ref("echo", node="a").ask(3) == 3
         assert a.late_reply_count == 1
 
 
@@ -106,7 +106,7 @@ async def test_a_cancelled_ask_leaves_no_open_request() -> None:
     """Rule 8: the message may still be handled."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
-        asking = asyncio.create_task(b.ref("a", "mute").ask(1))
+        asking = asyncio.create_task(b.ref("mute", node="a").ask(1))
         await within(mute.came.wait())
         asking.cancel()
         with pytest.raises(asyncio.CancelledError):
@@ -120,7 +120,7 @@ async def test_asks_fail_with_their_connection_and_are_not_repeated() -> None:
     """MSG-9: the outcome is unknown, and the text says so."""
     async with pair() as (a, b):
         mute = await spawned(a, Mute(), "mute")
-        asking = [asyncio.create_task(b.ref("a", "mute").ask(n, timeout=None)) for n in range(3)]
+        asking = [asyncio.create_task(b.ref("mute", node="a").ask(n, timeout=None)) for n in range(3)]
         await until(lambda: len(mute.asked) == 3)
         dialled(b, "a").abort()
         for ask in asking:
@@ -136,7 +136,7 @@ async def test_answers_without_a_request_are_ignored() -> None:
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
         await until(lambda: "peer" in a.peers)
-        asking = asyncio.create_task(a.ref("peer", "x").ask(1))
+        asking = asyncio.create_task(a.ref("x", node="peer").ask(1))
         request = await peer.next()
         number = request.payload["id"]
         async with peer_of(a, "other") as other:
@@ -182,7 +182,7 @@ async def test_a_thousand_asks_at_once_are_each_answered_once() -> None:
     """MSG-3 (conformance M-03)."""
     async with pair() as (a, b):
         await a.spawn(Echo, name="echo")
-        ref = b.ref("a", "echo")
+        ref = b.ref("echo", node="a")
         replies = await asyncio.gather(*(ref.ask(number) for number in range(1000)))
         assert replies == list(range(1000))
         assert len(b._parts.remote.asks) == 0

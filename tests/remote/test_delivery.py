@@ -114,10 +114,10 @@ async def test_what_cannot_be_delivered_is_a_dead_letter_and_never_an_error() ->
     ):
         await meshed(a, b)
         await a.spawn(Counter, name="counter")
-        await b.ref("x", "y").send(1)
-        await b.ref("a", "nobody").send(2)
-        await b.ref("a", "counter").send("not accepted")
-        await b.ref("a", "counter").send(Point(1))
+        await b.ref("y", node="x").send(1)
+        await b.ref("nobody", node="a").send(2)
+        await b.ref("counter", node="a").send("not accepted")
+        await b.ref("counter", node="a").send(Point(1))
         await until(lambda: len(there) == 3)
         assert [letter.reason for letter in here] == ["node x is not connected"]
         assert [(letter.address, letter.message) for letter in there] == [

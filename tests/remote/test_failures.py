@@ -35,7 +35,7 @@ async def test_the_remote_asker_gets_every_exception_of_an_actor(
     async with pair() as (a, b):
         for name, error in EXCEPTIONS.items():
             await a.spawn(Raising, name=name, error=error(), way=way)
-            ref = b.ref("a", name)
+            ref = b.ref(name, node="a")
             asking = [asyncio.create_task(ref.ask("raise", timeout=None)) for _ in range(2)]
             first, second = await within(asyncio.gather(*asking, return_exceptions=True))
             assert isinstance(first, ActorFailedError), (name, first)
@@ -53,7 +53,7 @@ def test_askers_get_an_answer_when_an_actor_ends_the_program(fatal: type[BaseExc
     async def main() -> None:
         async with pair() as (a, b):
             await a.spawn(Raising, name="fatal", error=fatal(), way="later")
-            asking.append(asyncio.create_task(b.ref("a", "fatal").ask("raise", timeout=None)))
+            asking.append(asyncio.create_task(b.ref("fatal", node="a").ask("raise", timeout=None)))
             await within(end.wait())
 
     running = loop.create_task(main())
@@ -87,7 +87,7 @@ async def test_a_reply_that_cannot_be_sent_names_its_actor(caplog: pytest.LogCap
     """MSG-8: the asker and the log get the actor's name; the actor continues."""
     async with pair() as (a, b):
         await a.spawn(Replying, name="r")
-        ref = b.ref("a", "r")
+        ref = b.ref("r", node="a")
         for message, why in [("object", "cannot send a value of type object"), ("sly", "OutcomeError")]:
             with pytest.raises(ResultLostError) as failed:
                 await ref.ask(message, timeout=None)
@@ -107,12 +107,12 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
         await spawned(a, Mute(), "mute")
         text = r"in 0\.02 s: sent; node a was last heard from 0\.\d s ago$"
         with pytest.raises(AskTimeoutError, match=text):
-            await b.ref("a", "mute").ask(1, timeout=0.02)
+            await b.ref("mute", node="a").ask(1, timeout=0.02)
     async with Listener() as listener, client(listener.address, node_id="a") as a:
         peer = await listener.greeted()
         peer.stop_reading()
         await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
-        connection, ref = dialled(a, "peer"), a.ref("peer", "x")
+        connection, ref = dialled(a, "peer"), a.ref("x", node="peer")
         while connection.out.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
         with pytest.raises(AskTimeoutError, match="peer"):
@@ -124,8 +124,8 @@ async def test_an_error_names_actor_message_and_node_exactly_once() -> None:
     async with pair() as (a, b):
         await spawned(a, Mute(), "mute")
         with pytest.raises(ActorNotFoundError) as absent:
-            await b.ref("a", "x").ask(1, timeout=None)
-        asking = asyncio.create_task(b.ref("a", "mute").ask(1, timeout=None))
+            await b.ref("x", node="a").ask(1, timeout=None)
+        asking = asyncio.create_task(b.ref("mute", node="a").ask(1, timeout=None))
         await until(lambda: len(b._parts.remote.asks) == 1)
         dialled(b, "a").abort()
         with pytest.raises(NodeUnreachableError) as lost:

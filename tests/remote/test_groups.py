@@ -149,7 +149,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
         actors = cast("ActorService", service.actor)
 
         async def ask(b: DistributedActorSystem, count: int) -> None:
-            there: ActorRef[Any] = b.ref("a", ACTOR)
+            there: ActorRef[Any] = b.ref(ACTOR, node="a")
             for number in range(count):
                 request = {"op": "group", "group": f"g{number}", "known": 0, "node": b.node_id}
                 asking = asyncio.create_task(there.ask(request, timeout=None))
@@ -165,7 +165,7 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             await ask(b, 110)
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):
-                await b.ref("a", ACTOR).ask(request, timeout=BOUND)
+                await b.ref(ACTOR, node="a").ask(request, timeout=BOUND)
             a.register_actor(Member)
             member = await b.spawn_on("a", Member)  # the other ops have limits of their own
             ended = await until_it_waits(member.terminated())

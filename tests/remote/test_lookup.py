@@ -142,13 +142,13 @@ async def test_before_the_start_and_after_the_end_only_this_node_is_searched() -
     with pytest.raises(ActorNotFoundError, match="has not started"):
         await system.lookup("y")
     with pytest.raises(NodeUnreachableError):
-        await system.ref("b", "y").ask(1)
+        await system.ref("y", node="b").ask(1)
     async with system:
         pass
     with pytest.raises(SystemStoppedError, match="has shut down"):
         await system.lookup("y")
     with pytest.raises(SystemStoppedError, match="has shut down"):
-        await system.ref("b", "y").ask(1)
+        await system.ref("y", node="b").ask(1)
 
 
 async def test_a_node_has_no_default_id_before_its_start() -> None:

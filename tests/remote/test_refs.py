@@ -67,7 +67,7 @@ async def test_a_ref_survives_the_restart_of_its_node_and_of_its_actor() -> None
     """[ACTOR-33]: a ref holds a node id and a name, not a connection."""
     async with client(node_id="b") as b:
         port = 0
-        ref = b.ref("a", "counter")
+        ref = b.ref("counter", node="a")
         for _ in range(2):
             async with client(b, node_id="a", port=port) as a:
                 port = a.listen.port
@@ -111,14 +111,14 @@ async def test_senders_wait_a_limited_time_for_a_node_that_cannot_be_dialled(
     async with client(node_id="a", on_dead_letter=letters.append) as a:
         refusing = f"127.0.0.1:{free_port()}"
         async with peer_of(a, address=refusing) as peer:  # what is for it goes where it came from (PEER-13)
-            await within(a.ref("peer", "x").send("refused"))
+            await within(a.ref("x", node="peer").send("refused"))
             assert (await peer.next()).payload == "refused"
         monkeypatch.setattr("casty.remote.messaging.REACH_SECONDS", 0.05)
         async with Listener() as silent, peer_of(a, "silent", address=silent.address):
             await silent.next()
-            await within(a.ref("silent", "x").send("unheard"))
+            await within(a.ref("x", node="silent").send("unheard"))
             with pytest.raises(NodeUnreachableError, match="not connected"):
-                await within(a.ref("silent", "x").ask("unheard", timeout=None))
+                await within(a.ref("x", node="silent").ask("unheard", timeout=None))
     assert [letter.message for letter in letters] == ["unheard"]
 
 
@@ -129,7 +129,7 @@ async def test_a_ref_to_an_actor_without_a_name_reaches_no_other_after_a_restart
             port = a.listen.port
             address = (await a.spawn(Counter)).address
             await meshed(a, b)
-            ref = b.ref("a", address)
+            ref = b.ref(address, node="a")
             assert await ref.ask(Total()) == 0
         async with client(b, node_id="a", port=port) as a:
             await a.spawn(Counter)
@@ -142,7 +142,7 @@ async def test_a_ref_to_this_node_finds_an_actor_spawned_later() -> None:
     """VALUE-5: it needs no connection."""
     letters: list[DeadLetter] = []
     async with client(node_id="a", on_dead_letter=letters.append) as a:
-        ref = a.ref("a", "late")
+        ref = a.ref("late", node="a")
         await ref.send(Add(1))
         with pytest.raises(ActorNotFoundError, match="no actor late on node a, which is this one"):
             await ref.ask(Total())
@@ -165,6 +165,6 @@ async def test_a_ref_of_a_system_without_a_cluster_cannot_be_sent() -> None:
 def test_refs_to_one_name_on_very_many_nodes_can_be_in_one_set() -> None:
     """ACTOR-33, VALUE-1: their hashes differ, so no receiver takes them for an attack."""
     here = client(node_id="here")
-    refs = {here.ref(f"n{number}", "counter") for number in range(200)}
+    refs = {here.ref("counter", node=f"n{number}") for number in range(200)}
     assert len(set(map(hash, refs))) == 200
     assert here._parts.node.wire.values.decode(here._parts.node.wire.values.encode(refs)) == refs

@@ -172,7 +172,7 @@ async def test_mistakes_of_the_other_side_are_reported() -> None:
         with pytest.raises(
             ActorFailedError, match=r"\$actors takes the ops watch, group, spawn, deliver and relay with their"
         ):
-            await a.ref("b", ACTOR).ask({"op": "move"}, timeout=BOUND)
+            await a.ref(ACTOR, node="b").ask({"op": "move"}, timeout=BOUND)
         service = b._parts.node.registry.find(ACTOR)
         assert service is not None
         await b.stop(service.ref)

@@ -81,7 +81,7 @@ class World:
 
     async def operate(self, op: str, **fields: object) -> Any:
         """Asks `$replicas` on the leader."""
-        return await self.client.ref(await self.cluster.leader(), "$replicas").ask({"op": op, **fields})
+        return await self.client.ref("$replicas", node=await self.cluster.leader()).ask({"op": op, **fields})
 
     async def fail_over(self) -> None:
         await self.cluster.kill(leader := await self.cluster.leader())

@@ -200,14 +200,14 @@ async def test_the_errors_of_asks_have_their_usual_meaning() -> None:
 async def test_a_member_also_answers_those_who_ask_it_as_an_ordinary_actor() -> None:
     """REPLICA-13: a node that knows nothing of replicated actors can ask them, too."""
     async with member_and_client() as (_, outside):
-        account = outside.ref("n1", "account/1")
+        account = outside.ref("account/1", node="n1")
         await account.send(Deposit(1))
         assert await account.ask(Deposit(1), timeout=BOUND) == 12
         assert await account.ask(Balance(), timeout=BOUND) == 12
         with pytest.raises(ActorFailedError, match="ValueError: a deposit of -1"):
             await account.ask(Deposit(-1), timeout=BOUND)
         with pytest.raises(ActorNotFoundError):
-            await outside.ref("n1", "other/1").ask(1, timeout=BOUND)
+            await outside.ref("other/1", node="n1").ask(1, timeout=BOUND)
 
 
 async def test_the_state_survives_a_restart(tmp_path: Path) -> None:

@@ -96,11 +96,11 @@ class Counting(Actor[Any]):
 type Given = Callable[[DistributedActorSystem, Any], Awaitable[Any]]
 
 TIMEOUTS: dict[str, Given] = {
-    "ask here": lambda system, time: system.ref("n1", "here").ask("x", timeout=time),
-    "ask elsewhere": lambda system, time: system.ref("n2", "there").ask("x", timeout=time),
+    "ask here": lambda system, time: system.ref("here", node="n1").ask("x", timeout=time),
+    "ask elsewhere": lambda system, time: system.ref("there", node="n2").ask("x", timeout=time),
     "lookup": lambda system, time: system.lookup("here", timeout=time),
     "lookup of an unknown name": lambda system, time: system.lookup("nobody", timeout=time),
-    "stop": lambda system, time: system.stop(system.ref("n1", "here"), timeout=time),
+    "stop": lambda system, time: system.stop(system.ref("here", node="n1"), timeout=time),
     "append_command": lambda system, time: system.append_command("x", timeout=time),
     "wait_ready": lambda system, time: system.wait_ready(time),
     "Probe.next": lambda system, time: Probe[Any]().next(time),
@@ -253,9 +253,9 @@ async def test_an_invalid_actor_name_is_refused() -> None:
         await system.shutdown()
     for node_id, name, kind in ((wrong, "a", TypeError), ("n1", wrong, TypeError), ("", "a", ValueError)):
         with pytest.raises(kind, match=r"must be a str, not 5|a node id is"):
-            DistributedActorSystem("127.0.0.1", 0).ref(node_id, name)
+            DistributedActorSystem("127.0.0.1", 0).ref(name, node=node_id)
     with pytest.raises(ValueError, match="the actor name '' has 0 bytes"):
-        DistributedActorSystem("127.0.0.1", 0).ref("n1", "")
+        DistributedActorSystem("127.0.0.1", 0).ref("", node="n1")
 
 
 # --------------------------------------------------------------------------------------------- command lines

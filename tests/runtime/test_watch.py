@@ -113,9 +113,9 @@ async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: N
             await there.send(message)
             assert (await within(watcher.events.get())).reason == reason
             assert (await within(others)).reason == reason
-        missing = a.ref("b", "missing")
+        missing = a.ref("missing", node="b")
         assert (await within(missing.terminated())).reason == "unknown"
-        assert (await within(a.ref("nowhere", "x").terminated())).reason == "unreachable"
+        assert (await within(a.ref("x", node="nowhere").terminated())).reason == "unreachable"
 
 
 async def test_a_shutdown_ends_actors_for_sure(virtual_time: None) -> None:
@@ -163,7 +163,7 @@ async def test_each_actor_of_a_name_has_its_own_watch(is_remote: bool, seed: int
     rng, notes = Random(seed), list[str]()
     async with pair() as (a, b):
         home, watcher = b if is_remote else a, Busy(notes)
-        ref, worker = await a.spawn(lambda: watcher), a.ref(str(home.node_id), "worker")
+        ref, worker = await a.spawn(lambda: watcher), a.ref("worker", node=str(home.node_id))
         await ref.send(go := asyncio.Event())
         watched = dict[int, None]()
         for number in range(30):
@@ -214,8 +214,8 @@ async def test_a_remote_watch_begins_before_the_next_ask(virtual_time: None) -> 
         await a.spawn(lambda: probe)
         for name in ("other", "fragile"):
             await b.spawn(Fragile, name=name)
-        probe.watch(a.ref("b", "other"))  # a single ask leaves at once; the next ones leave together
-        probe.watch(there := a.ref("b", "fragile"))
+        probe.watch(a.ref("other", node="b"))  # a single ask leaves at once; the next ones leave together
+        probe.watch(there := a.ref("fragile", node="b"))
         with pytest.raises(ActorFailedError):
             await there.ask("fail")
         assert (await probe.expect_terminated(there)).reason == "failed"

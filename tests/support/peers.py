@@ -255,7 +255,7 @@ async def clogged() -> AsyncIterator[Clog]:
         peer = await listener.greeted()
         await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         peer.stop_reading()
-        sending = asyncio.create_task(a.ref("peer", "x").send(bytes(15 << 20)))
+        sending = asyncio.create_task(a.ref("x", node="peer").send(bytes(15 << 20)))
         connection = dialled(a, "peer")
         await until(lambda: connection.out.is_paused)
         yield Clog(a, peer, connection, sending)

@@ -119,8 +119,8 @@ async def looking_up(system: ActorSystem) -> None:
 
 
 def referring(system: DistributedActorSystem) -> None:
-    assert_type(system.ref("n2", "counter"), ActorRef[Any])
-    assert_type(system.ref("n2", "counter", Counter), ActorRef[Increment | GetCount])
+    assert_type(system.ref("counter", node="n2"), ActorRef[Any])
+    assert_type(system.ref("counter", Counter, node="n2"), ActorRef[Increment | GetCount])
 
 
 async def grouping(system: DistributedActorSystem) -> None:

@@ -61,7 +61,7 @@ async def looking_up(system: ActorSystem) -> None:
 
 
 async def referring(system: DistributedActorSystem) -> None:
-    counter = system.ref("n2", "counter", Counter)
+    counter = system.ref("counter", Counter, node="n2")
     await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 

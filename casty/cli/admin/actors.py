@@ -13,10 +13,11 @@ from casty.cli.admin.values import value_text
 from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
-from casty.log.requests import REPLICAS
+from casty.log.log_service import checked
 from casty.monitoring.report import counted, outbox_summary
 from casty.replicated.layout import KEPT, address_of
-from casty.replicated.reads import Message, checked
+from casty.replicated.requests import ACTOR
+from casty.replicated.service import Message
 
 LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. A later time is shown as this one."""
@@ -62,7 +63,7 @@ async def _ask(system: DistributedActorSystem, request: Message, seconds: float)
     leader = parts_of(system).leader
 
     async def attempt() -> Message:
-        return checked(await leader.ask(REPLICAS, request))
+        return checked(await leader.ask(ACTOR, request))
 
     return await leader.retry(attempt, seconds)
 
@@ -75,7 +76,7 @@ async def _change(system: DistributedActorSystem, op: str, name: str, seconds: f
         nonlocal unanswered
         unanswered += 1
         try:
-            is_found = bool(checked(await leader.ask(REPLICAS, {"op": op, "id": name}))["found"])
+            is_found = bool(checked(await leader.ask(ACTOR, {"op": op, "id": name}))["found"])
         except NotExecutedError:
             unanswered -= 1
             raise

@@ -69,14 +69,12 @@ class _NoBackupError(Exception):
 def _sources(report: Report) -> list[str]:
     """The members to ask, in order: those without a flaw first, and of those the leader.
 
-    Each waits until it has applied all that is committed. Members whose results differed from the leader's
-    are only asked if there is no other: then the leader was the wrong one.
+    Each waits until it has applied all that is committed.
     """
     unfit = {*GONE, State.TWICE, State.CUT_OFF, State.IMPAIRED}
     fit = [name for name, member in report.members.items() if unfit.isdisjoint(report.flaws(member))]
     reached = [name for name in fit if name not in report.relays and report.leader is not None]
-    agreeing = [name for name in reached if State.DIFFERS not in report.flaws(report.members[name])]
-    return sorted(agreeing or reached, key=lambda name: (name in report.troubles, name != report.leader))
+    return sorted(reached, key=lambda name: (name in report.troubles, name != report.leader))
 
 
 async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Snapshot:

@@ -22,9 +22,9 @@ from casty.cli.node.settings import Settings, settings_from
 from casty.cluster.admin import ACTOR, ANSWER_SECONDS
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
+from casty.log.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Report, Status, several_clusters
 from casty.network.tls import Certificates
-from casty.replicated.session_client import PAUSE_SECONDS
 
 FIND_ATTEMPTS = 5
 """How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""

@@ -9,12 +9,11 @@ from typing import Any, cast
 
 from casty.base import _protocol as p
 from casty.base.text import printable
-from casty.replicated.layout import id_of
+from casty.replicated.layout import TIMER_TYPE, id_of
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.extensions import DECODERS
 from casty.values.packing import is_array, is_map, unpack
 from casty.values.records import UNSET
-from casty.wire.member_schema import TIMER_TYPE
 
 
 def value_text(stored: bytes | int) -> str:

@@ -173,7 +173,7 @@ class _Show:
         """Makes the running nodes drop the log entries that the killed one would need."""
         for who, node in self._nodes.items():
             if node.is_running:
-                await self._system.ref(who, "$raft").ask({"op": "snapshot"}, timeout=5.0)
+                await self._system.ref("$raft", node=who).ask({"op": "snapshot"}, timeout=5.0)
         self._view.event("the log was compacted into snapshots; the dead node's next entry is gone")
 
     async def _lose_machine(self, new: str) -> None:
@@ -226,11 +226,11 @@ class _Show:
         )
 
     async def _statements(self, who: str) -> list[Statement]:
-        return [await self._system.ref(who, "auditor").ask(name) for name in ACCOUNTS]
+        return [await self._system.ref("auditor", node=who).ask(name) for name in ACCOUNTS]
 
     async def _under_way(self, who: str) -> int:
         """The timers and the messages between accounts that a node stores."""
-        outbox = (await self._system.ref(who, "$cluster").ask({"op": "status"}))["outbox"]
+        outbox = (await self._system.ref("$cluster", node=who).ask({"op": "status"}))["outbox"]
         return int(outbox["timers"] + outbox["waiting"])
 
     # ------------------------------------------------------------------------------------ node status
@@ -249,7 +249,7 @@ class _Show:
             await asyncio.sleep(PERIOD)
 
     async def _ask(self, who: str, request: dict[str, Any]) -> dict[str, Any]:
-        answer: dict[str, Any] = await self._system.ref(who, "$raft").ask(request, timeout=1.0)
+        answer: dict[str, Any] = await self._system.ref("$raft", node=who).ask(request, timeout=1.0)
         return answer
 
     def _row(self, who: str) -> Row:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import Any, cast
+from typing import Any
 
 from casty.actor import Actor, Context
+from casty.base import platform
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
@@ -14,14 +15,13 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
     ApplyError,
     CommitUncertainError,
-    DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
-    OverloadedError,
     SerializationError,
     StorageError,
     SystemStoppedError,
 )
+from casty.log.callbacks import LogPosition
 from casty.raft.types import Index, ServerId, Term
 from casty.remote.service import Service
 
@@ -31,7 +31,6 @@ CAPABILITIES = (
     "prevote",
     "checkquorum",
     "reads",
-    "sessions",
     "replicas",
     "skip",
     "members",
@@ -68,7 +67,7 @@ SLEEP_MAX = 3600
 
 
 class Probe(Actor[dict[str, Any]]):
-    """An actor that other nodes can spawn here. It joins groups and ends as it is told."""
+    """An actor that `$probes` spawns for other nodes. It joins groups and ends as it is told."""
 
     def __init__(self, value: Any = None) -> None:
         self._value = value
@@ -90,12 +89,32 @@ class Probe(Actor[dict[str, Any]]):
         ctx.reply(answer)
 
 
+class Probes(Actor[dict[str, Any]]):
+    """Spawns a probe, and replies with its address."""
+
+    async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
+        match msg:
+            case {"op": "spawn", "name": str() | None as name}:
+                ctx.reply((await ctx.system.spawn(Probe, name=name, value=msg.get("value"))).address)
+            case _:
+                error = f"$probes takes the op spawn with a name or nil, not {shown(msg)}"
+                raise ValueError(error)
+
+    def on_error(self, exc: Exception) -> bool:
+        return True
+
+
+type Result = tuple[Scalar | BadRequestError, LogPosition]
+
+
 class Replica:
     """The replicated store on one node."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.state = KeyValue()
         self._system = system
+        self._results: dict[bytes, Result | None] = {}
+        """By the ids of the commands that this node appends now (KV-4); None until one is applied."""
         system.set_apply_callback(self._apply)
         system.set_snapshot_callbacks(lambda: self.state.copy().snapshot, self._restore)
 
@@ -105,18 +124,22 @@ class Replica:
 
         Raises BadRequestError if the state does not allow the request, and the errors of `append_command`.
         """
-        host = parts_of(self._system).raft_host
         if request["op"] == "get":
             return await self._read(request["key"])
-        applied = await host.proposals.append(request, SECONDS, has_header=False)
-        if applied is None:
-            return None
-        result = cast("Scalar | dict[str, str]", applied.result)
-        if isinstance(result, dict):
+        command_id = platform.current().random.randbytes(ID_BYTES)
+        self._results[command_id] = None
+        try:
+            if not await self._system.append_command(request | {"id": command_id}, timeout=SECONDS):
+                return None
+        finally:
+            result = self._results.pop(command_id)
+        assert result is not None, "the command is applied here"
+        value, at = result
+        if isinstance(value, BadRequestError):
             raise BadRequestError(
                 f"the present value of {shown(request['key'])} does not allow this {request['op']}"
             )
-        return result, applied.index, self._term_at(applied.index)
+        return value, Index(at.index), Term(at.term)
 
     async def _read(self, key: str) -> tuple[Scalar, Index, Term | None] | None:
         """Reads without an entry in the log, if this node leads."""
@@ -136,14 +159,23 @@ class Replica:
     async def _restore(self, data: bytes) -> None:
         await run_in_thread(self.state.restore, data)
 
-    def _apply(self, command: object) -> Scalar | dict[str, str]:
+    def _apply(self, command: object, at: LogPosition) -> None:
         """Applies a command. It is checked again, because another implementation may have appended it
         (KV-4)."""
+        value: Scalar | BadRequestError
         try:
-            return self.state.apply(checked(command))
-        except BadRequestError:  # a session stores this, so it must be the same on every node (KV-8)
-            return {"code": "bad_request", "text": ""}
+            value = self.state.apply(checked(command))
+        except BadRequestError as error:
+            value = error
+        match command:
+            case {"id": bytes(command_id)} if command_id in self._results:
+                self._results[command_id] = value, at
+            case _:
+                pass
 
+
+ID_BYTES = 8
+"""Random ids of this size do not repeat among the commands that wait at one time."""
 
 SECONDS = 5.0
 """How long a request may take."""
@@ -167,7 +199,7 @@ class KV(Service):
             return self._no("bad_request", definite=True, text=str(error))
         except CommitUncertainError as error:
             return self._no("uncertain", definite=False, text=str(error))
-        except (OverloadedError, DiskFullError) as error:
+        except NotExecutedError as error:
             return self._no("overloaded", definite=True, text=str(error))
         except (SerializationError, MessageTooLargeError) as error:
             return self._no("bad_request", definite=True, text=str(error))
@@ -210,10 +242,10 @@ class Introspection(Actor[dict[str, Any]]):
                 raise ValueError(error)
 
     async def _catch_up(self) -> None:
-        """Waits until all committed entries are applied, or a state machine that they need is missing."""
+        """Waits until all committed entries are applied, or a callback that they need is missing."""
         applier = parts_of(self._system).raft_host.applier
         applied = applier.applied(Index(self._system.commit_index))
-        while not applied.done() and applier.lack is None:
+        while not applied.done() and applier.missing is None:
             await asyncio.wait([applied], timeout=0.02)
         if not applied.cancel():
             applied.result()  # raises the error that has ended the state machine
@@ -271,6 +303,6 @@ async def offer(system: DistributedActorSystem) -> Replica:
     await system.spawn(Echo, name="$echo")
     await system.spawn(Sleep, name="$sleep")
     await system.spawn(KV, name="$kv", system=system, replica=replica)
-    system.register_actor(Probe, "probe")
+    await system.spawn(Probes, name="$probes")
     await system.spawn(Introspection, name="$raft", system=system, replica=replica)
     return replica

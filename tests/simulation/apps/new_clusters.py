@@ -51,7 +51,7 @@ async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
     if not (sources := _sources(await look_at_one_cluster(system))):
         raise ChangeRefusedError("no member can give a backup")
     request = {"op": "snapshot", "backup": None, "offset": 0}
-    part = await system.ref(sources[0], ACTOR).ask(request, timeout=10.0)
+    part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
     if part["reason"] or len(part["data"]) < part["size"]:
         raise ChangeRefusedError(part["reason"])
     return _snapshot_of(part), part["data"]

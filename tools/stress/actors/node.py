@@ -217,7 +217,7 @@ class Owner:
         self._number = number
         self._rng = rng
         self._strategy = STRATEGIES[number % len(STRATEGIES)]
-        self._worker: ActorRef[Command] = system.ref(node, f"worker-{number}")
+        self._worker: ActorRef[Command] = system.ref(f"worker-{number}", node=node)
         self._state: State | None = None
         """None if it is not known, because the connection was lost."""
         self._failures: int | None = None
@@ -263,7 +263,7 @@ class Owner:
         if self._state is None or self._rng.random() < 0.5:
             return Add()
         node = self._rng.choice([str(self._system.node_id), *map(str, self._system.peers)])
-        other = self._system.ref(node, f"worker-{self._rng.randrange(WORKERS)}")
+        other = self._system.ref(f"worker-{self._rng.randrange(WORKERS)}", node=node)
         hooks = ["", "on_stop", "on_start"]
         choices: list[Command] = [Fail(self._rng.choice(hooks)), FailChild(), Poke(), Sleep()]
         return self._rng.choice([*choices, Nested(other)] if other != self._worker else choices)
@@ -315,7 +315,7 @@ class Owner:
         if event.reason == "unreachable":
             return
         try:
-            await self._system.ref(self._node, "spawner").ask(self._number, timeout=self._limit)
+            await self._system.ref("spawner", node=self._node).ask(self._number, timeout=self._limit)
         except CastyError as error:
             if isinstance(error, ActorFailedError) and event.reason == "failed":
                 self._violate(f"it cannot be spawned again: {error}")

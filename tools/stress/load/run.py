@@ -115,7 +115,7 @@ class Cluster:
         """The answer of the node, or None."""
         seconds = FIGURES_SECONDS if op == "figures" else ASK_SECONDS
         try:
-            return await self._client.ref(name, "store").ask({"op": op, **request}, timeout=seconds)
+            return await self._client.ref("store", node=name).ask({"op": op, **request}, timeout=seconds)
         except CastyError:
             return None
 

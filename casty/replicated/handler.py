@@ -1,0 +1,118 @@
+"""`RequestHandler`: takes the frames of requests on a member, and gives each to the part that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from casty.base.containers import OrderedSet
+from casty.errors import CastyError, NotExecutedError, OverloadedError, SerializationError
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+from casty.network.roles import MEMBER
+from casty.network.x509 import Caller as Certified
+from casty.replicated.callers import REQUEST_BYTES, Caller, OpenFrame
+from casty.replicated.clock import LogClock
+from casty.replicated.leader import Leader, LeaderObserver
+from casty.replicated.messages import Messages
+from casty.replicated.reads import Reads
+from casty.replicated.requests import FORWARD, OBSERVE, QUERY, RENEW, Answer, RequestFrame
+from casty.replicated.scheduler import Kind, Scheduler
+from casty.replicated.transaction import Owner
+from casty.values.packing import pack
+from casty.wire.messages import Requests, Responses
+
+
+class RequestHandler(MeshObserver, LeaderObserver):
+    """Has a `Caller` for each connection that has sent requests."""
+
+    def __init__(
+        self,
+        node: Node,
+        mesh: Mesh,
+        clock: LogClock,
+        scheduler: Scheduler,
+        leader: Leader,
+        messages: Messages,
+        reads: Reads,
+    ) -> None:
+        self._node = node
+        self._mesh = mesh
+        self._clock = clock
+        self._scheduler = scheduler
+        self._leader = leader
+        self._messages = messages
+        self._reads = reads
+        self._callers: dict[Connection, Caller] = {}
+        self._writers: OrderedSet[Caller] = OrderedSet()
+        """The callers whose requests may wait for the pending state, also after the end of their connection."""
+        self._own: Caller | None = None
+        leader.subscribe(self)
+        node.on_tick(self._tick)
+
+    def take(self, connection: Connection, message: Requests) -> None:
+        """Takes the frame of another process. Raises ProtocolError if it has another form."""
+        requests = RequestFrame.decode(message.requests)
+        if (caller := self._callers.get(connection)) is None:
+            send = partial(self._send, connection)
+            caller = Caller(self._node, self._scheduler, _owner_of(connection.caller), send, connection.out)
+            self._callers[connection] = caller
+        self._take(caller, requests, len(message.requests))
+
+    def take_own(self, requests: RequestFrame, size: int, respond: Callable[[list[Answer]], None]) -> None:
+        """Takes a frame of this node itself, of `size` bytes. `respond` is always the same."""
+        if self._own is None:
+            certificates = self._mesh.certificates
+            owner = _owner_of(None if certificates is None else certificates.own)
+            self._own = Caller(self._node, self._scheduler, owner, respond, None)
+        self._take(self._own, requests, size)
+
+    def _send(self, connection: Connection, answers: list[Answer]) -> None:
+        connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
+
+    def _take(self, caller: Caller, requests: RequestFrame, size: int) -> None:
+        error = self._refusal(caller, requests.kind)
+        frame = OpenFrame(caller, requests, size + REQUEST_BYTES * (1 + len(requests.items)), self._clock.now())
+        caller.hold(frame.size)
+        if error is not None:
+            frame.refuse(error)
+        elif requests.kind in (QUERY, FORWARD, OBSERVE):
+            self._node.create_task(self._reads.take(frame), eager=True)
+        elif requests.kind == RENEW:
+            self._writers.add(caller)
+            caller.queue(Kind.RENEWALS, self._messages.renew).add(frame)
+        else:
+            self._writers.add(caller)
+            self._messages.note_arrival(frame)
+            caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
+
+    def _refusal(self, caller: Caller, kind: str) -> CastyError | None:
+        if kind == FORWARD and not caller.owner.is_member:
+            self._node.refused["role"] += 1
+            return SerializationError(f"a request of the kind {FORWARD} needs the role {MEMBER}")
+        if caller.is_overloaded:
+            self._node.refused["overloaded"] += 1
+            return OverloadedError("too many requests of this client wait")
+        return None if kind in (QUERY, FORWARD, OBSERVE) else self._leader.refusal()
+
+    def writes_refused(self, error: CastyError) -> None:
+        writers, self._writers = self._writers, OrderedSet()
+        for caller in writers:
+            caller.refuse((Kind.CLIENTS, Kind.RENEWALS), error)
+
+    def _tick(self) -> None:
+        for caller in [caller for caller in self._writers if not caller.has_requests]:
+            self._writers.discard(caller)
+
+    def connection_ended(self, connection: Connection) -> None:
+        """The messages of the connection still run, and so does the end of its session."""
+        if (caller := self._callers.pop(connection, None)) is not None:
+            caller.refuse((Kind.QUERIES, Kind.OBSERVERS), NotExecutedError("the connection has ended"))
+
+
+def _owner_of(certified: Certified | None) -> Owner:
+    """A renewed certificate has the same name and role, so it keeps its sessions and leases."""
+    if certified is None:
+        return Owner("", is_member=True)
+    return Owner(f"{certified.role}:{certified.name}", is_member=certified.role is MEMBER)

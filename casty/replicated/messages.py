@@ -1,0 +1,189 @@
+"""`Messages`: on the leader, it runs the requests of clients that write, one after the other (spec
+SESSION-2)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from casty.base.text import shown
+from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError
+from casty.network.node import Node
+from casty.replicated import layout
+from casty.replicated.callers import Caller, OpenFrame
+from casty.replicated.deploys import Deploys
+from casty.replicated.executor import Executor
+from casty.replicated.layout import OUTBOX, Channel
+from casty.replicated.leader import NO_GROWTH_SHARE, Leader
+from casty.replicated.lease_actor import PREFIX, is_take, renewal
+from casty.replicated.requests import (
+    DISK_FULL,
+    EARLY,
+    EXPIRED,
+    MESSAGE,
+    NIL,
+    OK,
+    OPEN,
+    OUTDATED,
+    OVERLOADED,
+    Response,
+    failure,
+    refusal,
+)
+from casty.replicated.sessions import RECORD_BYTES, Session
+from casty.replicated.store import Writes
+from casty.replicated.timers import Timers
+from casty.replicated.transaction import UnreadableError
+
+OUTBOX_MAX = 10_000
+"""If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
+
+WHOLE_MARGIN: Final = 1.0
+"""New sessions and leases may use it, so that a new client can delete, and a singleton can move."""
+
+
+class Messages:
+    """Decides for each request whether it is new, a copy, early or expired, and runs a new one."""
+
+    def __init__(
+        self, node: Node, leader: Leader, executor: Executor, timers: Timers, deploys: Deploys
+    ) -> None:
+        self._node = node
+        self._leader = leader
+        self._executor = executor
+        self._timers = timers
+        self._deploys = deploys
+
+    def note_arrival(self, frame: OpenFrame) -> None:
+        """Takes the acknowledgement of a frame at once. So messages that were given up in the queue do not
+        run."""
+        requests = frame.requests
+        if self._leader.is_ready and (session := self._session_of(frame)) is not None:
+            self._leader.sessions.acknowledge(session, requests.first_open)
+
+    def run(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """See `callers.Run`."""
+        try:
+            if frame.requests.kind == MESSAGE:
+                return self._run_message(frame, item)
+            self._leader.make_room(RECORD_BYTES)
+            data = self._open(frame.caller) if frame.requests.kind == OPEN else self._close(frame)
+            self._leader.answer(frame.caller, (item[0], OK, data))
+        except CastyError as error:
+            self._refuse(frame.caller, item[0], error)
+        return True
+
+    def renew(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Renews a lease (spec LEASE-4). See `callers.Run`."""
+        number, address, token = item
+        leader, caller = self._leader, frame.caller
+        if not address.startswith(PREFIX) or not layout.is_address(address):
+            self._refuse(caller, number, SerializationError(f"{shown(address)} is not the address of a lease"))
+            return True
+        status, data, writes, _ = self._executor.run(
+            leader.pending, address, renewal(token), None, caller.owner
+        )
+        size = writes.size()
+        leader.make_room(size, is_limited=False)
+        leader.write(writes, size)
+        leader.answer(caller, (number, status, data))
+        return True
+
+    def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
+        self._node.refused["disk_full"] += isinstance(error, DiskFullError)
+        caller.respond_soon(refusal(number, error))
+
+    # ---------------------------------------------------------------------------------------------- sessions
+
+    def _session_of(self, frame: OpenFrame) -> Session | None:
+        return self._leader.sessions.find(frame.requests.session, frame.caller.owner.name)
+
+    def _open(self, caller: Caller) -> bytes:
+        if (error := self._leader.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
+            raise error
+        return self._leader.sessions.open(caller.owner.name).id
+
+    def _close(self, frame: OpenFrame) -> bytes:
+        if (session := self._session_of(frame)) is not None:
+            self._leader.sessions.close(session)
+        return b""
+
+    # ---------------------------------------------------------------------------------------------- messages
+
+    def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Raises the error of a refusal that uses no serial."""
+        number, serial, after, address, message, context = item
+        leader, caller, session = self._leader, frame.caller, self._session_of(frame)
+        if session is None or serial <= session.last:
+            response = (
+                Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)
+            )
+            leader.make_room(0)
+            leader.answer(caller, (number, *response))
+            return True
+        if frame.requests.first_open > session.first_open:
+            leader.sessions.acknowledge(session, frame.requests.first_open)
+        if address and not layout.is_address(address):
+            raise SerializationError(f"the message is for {shown(address)}; expected the name of an actor")
+        if serial < session.first_open:
+            caller.respond_soon((number, OUTDATED, b""))
+            return True
+        if after > session.last and after >= session.first_open:
+            caller.respond_soon((number, EARLY, b""))
+            return True
+        if frame.arrived >= self._timers.next_time and self._timers.run_due(address, frame.arrived):
+            return False
+        status, data = self._transact(caller, address, message, context)
+        leader.sessions.record(session, serial, status, data)
+        leader.answer(caller, (number, status, data))
+        return True
+
+    def _transact(self, caller: Caller, address: str, message: bytes, context: bytes | None) -> Response:
+        """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
+        leader = self._leader
+        if not address:  # the empty request only uses its serial
+            leader.make_room(len(NIL))
+            return Response(OK, NIL)
+        try:
+            status, data, writes, sent = self._executor.run(
+                leader.pending, address, message, context, caller.owner
+            )
+        except UnreadableError as error:
+            if self._deploys.hand_over_for(address, message, error):
+                raise NotExecutedError(f"the leader hands over to another version: {error}") from None
+            return self._fail(failure(error.kind, str(error)))
+        if status != OK:
+            return self._fail(Response(status, data))
+        size = writes.size()
+        if failed := leader.too_large(size + len(data)) or (sent and self._outbox_failure(sent)):
+            return self._fail(failed)
+        if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
+            if not isinstance(refused, DiskFullError):
+                raise refused
+            failed = self._fail(failure(DISK_FULL, str(refused)))
+            self._node.refused["disk_full"] += 1
+            return failed
+        leader.make_room(size + len(data))
+        leader.write(writes, size, sent)
+        return Response(OK, data)
+
+    def _admission(
+        self, address: str, message: bytes, writes: Writes, size: int, reply: bytes
+    ) -> NotExecutedError | None:
+        if not address.startswith(PREFIX):
+            return self._leader.admission(writes, size, reply)
+        return self._leader.way_out_refusal(size, WHOLE_MARGIN) if is_take(message) else None
+
+    def _fail(self, response: Response) -> Response:
+        """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""
+        if (error := self._leader.disk_refusal(len(response.data), NO_GROWTH_SHARE)) is not None:
+            raise error
+        self._leader.make_room(len(response.data))
+        return response
+
+    def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
+        for receiver, node in {channel[:2]: None for channel in sent}:
+            size = self._leader.pending.data.count(layout.prefix_of(OUTBOX, f"{receiver}\0{node}"))
+            if size >= OUTBOX_MAX:
+                return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
+        return None

@@ -1,0 +1,105 @@
+"""`Route`: takes the requests of one node or light client to the member that runs them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from casty.base.deadlines import OverdueError
+from casty.base.futures import settle
+from casty.errors import CommitUncertainError, NotExecutedError
+from casty.log.host import RaftHost
+from casty.log.leader_route import LeaderRoute
+from casty.log.log_service import UnsupportedError
+from casty.network.endpoint import Endpoint
+from casty.raft.types import ClusterId, NodeId
+from casty.replicated.handler import RequestHandler
+from casty.replicated.requests import OBSERVE, QUERY, Done, RequestFrame, Response
+from casty.replicated.sender import OpenCalls, Request, RequestSender
+from casty.wire.member_schema import STORE
+
+
+class Route:
+    """Sends all requests to the leader."""
+
+    def __init__(self, endpoint: Endpoint, leader: LeaderRoute, sender: RequestSender) -> None:
+        self.leader = leader
+        self._endpoint = endpoint
+        self._sender = sender
+        leader.on_leader(self._follow_leader)
+
+    @property
+    def home(self) -> ClusterId | None:
+        """The cluster that gets the requests now."""
+        return self.leader.home
+
+    def send(self, request: Request, done: Done) -> None:
+        """Sends a request once. Either raises a CastyError, or calls `done` once, perhaps at once."""
+        self._sender.send(self.leader.connection(), request, done)
+
+    def _follow_leader(self, leader: NodeId) -> None:
+        """Gives up the requests to a former leader, because it may never answer."""
+        self._sender.abandon(lambda connection: connection.node_id != leader, "no longer leads")
+
+    def attempt(self, request: Request) -> asyncio.Future[Response]:
+        """Like `send`, with a future."""
+        outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
+        self.send(request, partial(settle, outcome))
+        return outcome
+
+    async def repeat(self, request: Request, seconds: float, deadline: float) -> Response:
+        """Sends a request until it has a response. It must be safe to repeat.
+
+        Raises NotExecutedError at the deadline of a call with a timeout of `seconds`, and the errors that
+        another attempt would get, too.
+        """
+        reason = "there is no answer yet"
+        while True:  # `retry` would need a timer for each call
+            try:
+                return await self._endpoint.deadlines.wait(self.attempt(request), deadline)
+            except (NotExecutedError, CommitUncertainError) as error:
+                reason = str(error)
+            except OverdueError:
+                break
+            await self.leader.pause()
+            if self._endpoint.loop.time() >= deadline:
+                break
+        raise NotExecutedError(f"no leader has answered within {seconds:g} s: {reason}")
+
+
+class NodeRoute(Route):
+    """The requests of a node. It runs them itself if it leads, and its reads if `can_read` says so."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        leader: LeaderRoute,
+        sender: RequestSender,
+        host: RaftHost,
+        handler: RequestHandler,
+        can_read: Callable[[], bool],
+    ) -> None:
+        super().__init__(endpoint, leader, sender)
+        self._host = host
+        self._handler = handler
+        self._can_read = can_read
+        self._own = OpenCalls(self._deliver)
+
+    def send(self, request: Request, done: Done) -> None:
+        if self._host.proposals.leads or (request.kind in (QUERY, OBSERVE) and self._can_read()):
+            self._own.add(request, done)
+            return
+        connection = self.leader.connection()
+        if connection.server is not None and connection.has_listed:
+            schema = self._host.compatibility.schema_of(connection.server)
+            if schema is None or STORE not in schema.machines:  # it would drop the frame
+                raise UnsupportedError(f"there is no store on the leader, {connection.node_id}")
+        self._sender.send(connection, request, done)
+
+    def _deliver(self, frame: RequestFrame, size: int) -> None:
+        self._handler.take_own(frame, size, self._own.take)
+
+    def end(self) -> None:
+        """Ends the requests that wait on this node itself."""
+        self._own.abandon("Raft has ended on this node")
