@@ -1,6 +1,7 @@
-"""Typed actors on one or many machines, with Raft for replicated state. All public names are exported here.
+"""Typed actors on one or many machines, with Raft for replicated state.
 
-For example: `from casty import Actor, ActorSystem, Context, DistributedActorSystem`.
+For example: `from casty import Actor, ActorSystem, Context, DistributedActorSystem`. The events of a cluster
+are in `casty.events`, and the types that only annotations need are in `casty.types`.
 """
 
 from __future__ import annotations
@@ -11,34 +12,19 @@ if TYPE_CHECKING:
         Actor,
         ActorRef,
         Context,
-        Envelope,
         Escalate,
-        Group,
         Interceptor,
         Mailbox,
         Request,
         Restart,
         Resume,
         Stop,
-        Supervision,
         Terminated,
         Timer,
     )
-    from casty.client.blocking import BlockingClient, BlockingRef, connect_blocking
+    from casty.client.blocking import connect_blocking
     from casty.client.client import Client, connect
-    from casty.cluster.admin import Member
-    from casty.cluster.events import (
-        ClusterEvent,
-        LeaderChanged,
-        MembersChanged,
-        NodeDown,
-        NodeLeaving,
-        NodeUp,
-        ReadinessChanged,
-    )
-    from casty.cluster.probe import NodeHealth
     from casty.cluster.system import DistributedActorSystem
-    from casty.dead_letters import DeadLetter
     from casty.errors import (
         ActorFailedError,
         ActorNotFoundError,
@@ -70,10 +56,8 @@ if TYPE_CHECKING:
         UnknownTypeError,
         UnusableStorageError,
     )
-    from casty.log.callbacks import LogPosition
     from casty.network.tls import TLS
     from casty.replicated.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
-    from casty.replicated.leases import Lease
     from casty.replicated.table import Table
     from casty.system import ActorSystem
 
@@ -91,44 +75,28 @@ __all__ = [
     "ActorUnavailableError",
     "ApplyError",
     "AskTimeoutError",
-    "BlockingClient",
-    "BlockingRef",
     "CastyError",
     "ChangeRefusedError",
     "Client",
-    "ClusterEvent",
     "CommitUncertainError",
     "Context",
-    "DeadLetter",
     "DiskFullError",
     "DistributedActorSystem",
-    "Envelope",
     "Escalate",
-    "Group",
     "HandshakeError",
     "Interceptor",
-    "LeaderChanged",
-    "Lease",
     "LeaseLostError",
-    "LogPosition",
     "Mailbox",
     "MailboxFullError",
-    "Member",
-    "MembersChanged",
     "MessageTooLargeError",
     "NameTakenError",
-    "NodeDown",
-    "NodeHealth",
-    "NodeLeaving",
     "NodeUnreachableError",
-    "NodeUp",
     "NotExecutedError",
     "NotPermittedError",
     "NotSentError",
     "OverloadedError",
     "ProtocolError",
     "Query",
-    "ReadinessChanged",
     "Recipient",
     "ReentrancyError",
     "ReplicatedActor",
@@ -141,7 +109,6 @@ __all__ = [
     "SerializationError",
     "Stop",
     "StorageError",
-    "Supervision",
     "SystemStoppedError",
     "Table",
     "Terminated",
@@ -157,15 +124,10 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
     _MODULES = (
         "errors",
         "actor",
-        "dead_letters",
         "system",
-        "log.callbacks",
         "replicated.actor",
         "replicated.table",
         "network.tls",
-        "cluster.events",
-        "cluster.admin",
-        "replicated.leases",
         "cluster.system",
         "client.client",
         "client.blocking",

@@ -22,7 +22,6 @@ from casty import (
     ActorSystem,
     Context,
     DistributedActorSystem,
-    LogPosition,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -32,6 +31,7 @@ from casty import (
 from casty.cluster.system import parts_of
 from casty.otel import Spans
 from casty.testing import Cluster
+from casty.types import LogPosition
 from tests.project.test_docs import blocks, namespace
 from tests.support import DOCS
 

@@ -1,70 +1,28 @@
-"""The events of a cluster: what changes there, as one node sees it. `Events` delivers them to readers."""
+"""`Events` finds what changes in the cluster, as one node sees it, and delivers that to readers."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from dataclasses import dataclass
 from typing import NamedTuple
 
 from casty.base.logs import logger_of
 from casty.errors import CastyError
+from casty.events import (
+    ClusterEvent,
+    LeaderChanged,
+    MembersChanged,
+    NodeDown,
+    NodeLeaving,
+    NodeUp,
+    ReadinessChanged,
+)
 from casty.log.host import RaftHost
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
 from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class NodeUp:
-    """This node has a connection with another one. It can send messages to it."""
-
-    node_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class NodeLeaving:
-    """That node is shutting down. Its actors finish their work, and then the connection ends."""
-
-    node_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class NodeDown:
-    """The last connection with that node was lost. The node may still live."""
-
-    node_id: str
-
-
-@dataclass(frozen=True, slots=True)
-class LeaderChanged:
-    """This node knows another leader; None if it knows none."""
-
-    node_id: str | None
-
-
-@dataclass(frozen=True, slots=True)
-class MembersChanged:
-    """The cluster has other members. All are node ids."""
-
-    voters: tuple[str, ...]
-    learners: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ReadinessChanged:
-    """Whether this node has become ready since it knows its present leader, as `wait_ready()` defines it.
-
-    It is not ready while it knows no leader. A node that is no member is never ready.
-    """
-
-    is_ready: bool
-
-
-type ClusterEvent = NodeUp | NodeLeaving | NodeDown | LeaderChanged | MembersChanged | ReadinessChanged
-"""What `DistributedActorSystem.events` yields."""
 
 
 class View(NamedTuple):

@@ -25,8 +25,8 @@ from casty.base.arguments import (
 )
 from casty.cluster.admin import Member, members_of
 from casty.cluster.arguments import checked_duration, checked_keys, checked_replicated, own_name
-from casty.cluster.events import ClusterEvent
 from casty.cluster.parts import Parts
+from casty.events import ClusterEvent
 from casty.log.callbacks import ApplyCallback, CreateSnapshot, RestoreSnapshot
 from casty.network.address import Address
 from casty.network.options import checked_node_id

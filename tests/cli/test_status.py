@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, LogPosition, StateMachine
+from casty import DistributedActorSystem, StateMachine
 from casty.cli.admin.status import look, shown
 from casty.monitoring.report import State
 from casty.network.twins import FORGET_SECONDS
@@ -17,6 +17,7 @@ from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS
+from casty.types import LogPosition
 
 
 class Notes(StateMachine[str, Any]):

@@ -13,7 +13,6 @@ from casty import (
     ActorRef,
     Context,
     DistributedActorSystem,
-    LogPosition,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -21,6 +20,7 @@ from casty import (
     StateMachine,
 )
 from casty.testing import Cluster
+from casty.types import LogPosition
 
 request_id: ContextVar[str] = ContextVar("request_id", default="none")
 

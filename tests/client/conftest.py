@@ -8,6 +8,7 @@ import pytest
 
 import casty
 from casty.testing import Cluster
+from casty.types import DeadLetter
 from tests.client.actors import request_id, seeds_of, setup
 
 
@@ -23,14 +24,12 @@ def follower(cluster: Cluster, system: casty.DistributedActorSystem) -> str:
 
 
 @pytest.fixture
-def letters() -> list[casty.DeadLetter]:
+def letters() -> list[DeadLetter]:
     return []
 
 
 @pytest.fixture
-async def client(
-    cluster: Cluster, follower: str, letters: list[casty.DeadLetter]
-) -> AsyncIterator[casty.Client]:
+async def client(cluster: Cluster, follower: str, letters: list[DeadLetter]) -> AsyncIterator[casty.Client]:
     """Its only seed is a follower."""
     async with casty.connect(
         [seeds_of(cluster)[follower]], name="web", on_dead_letter=letters.append

@@ -14,7 +14,7 @@ from queue import SimpleQueue
 import pytest
 
 import casty
-from casty import BlockingClient
+from casty.types import BlockingClient, DeadLetter
 from tests.client.actors import Add, Counter, Do, Get, Notebook, request_id
 from tests.client.member import members
 from tests.cluster.harness import until
@@ -102,7 +102,7 @@ async def test_it_works_in_a_running_event_loop(client: BlockingClient) -> None:
 def test_a_hook_cannot_wait_for_its_own_client(seed: str) -> None:
     errors: SimpleQueue[str] = SimpleQueue()
 
-    def hook(letter: casty.DeadLetter) -> None:
+    def hook(letter: DeadLetter) -> None:
         with pytest.raises(RuntimeError) as raised:
             hooked.wait_ready()
         errors.put(str(raised.value))

@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 
 import casty
-from casty import Actor, ActorRef, Client, DeadLetter, DistributedActorSystem, ReplicatedActor
+from casty import Actor, ActorRef, Client, DistributedActorSystem, ReplicatedActor
 from casty.cluster.system import parts_of
 from casty.testing import Cluster
+from casty.types import DeadLetter
 from tests.client.actors import Add, Counter, Do, Get, Notebook, Read, request_id
 from tests.support import for_each
 

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, Client, Context, DeadLetter, Lease, LeaseLostError, SystemStoppedError
+from casty import Actor, Client, Context, LeaseLostError, SystemStoppedError
 from casty.remote.lookup import Search
 from casty.testing import Cluster
+from casty.types import DeadLetter, Lease
 
 
 async def test_a_lease_ends_with_its_cluster(cluster: Cluster) -> None:

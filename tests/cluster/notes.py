@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from casty import DistributedActorSystem, LogPosition, StateMachine
+from casty import DistributedActorSystem, StateMachine
+from casty.types import LogPosition
 
 
 class Notes(StateMachine[Any, Any]):

@@ -4,17 +4,9 @@ from __future__ import annotations
 
 import asyncio
 
-from casty import (
-    Actor,
-    Context,
-    LeaderChanged,
-    MembersChanged,
-    NodeDown,
-    NodeLeaving,
-    NodeUp,
-    ReadinessChanged,
-)
+from casty import Actor, Context
 from casty.cluster.events import View, changes
+from casty.events import LeaderChanged, MembersChanged, NodeDown, NodeLeaving, NodeUp, ReadinessChanged
 from tests.cluster.harness import BOUND, client, cluster, leader_of, others, pair, within
 from tests.support import until_it_waits
 

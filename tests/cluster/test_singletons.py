@@ -12,15 +12,14 @@ from casty import (
     ActorNotFoundError,
     ActorStoppedError,
     Context,
-    DeadLetter,
     DistributedActorSystem,
-    Lease,
     NameTakenError,
     Restart,
     StorageError,
     SystemStoppedError,
 )
 from casty.testing import Cluster, Probe
+from casty.types import DeadLetter, Lease
 from tests.cluster.harness import BOUND, client, cluster, meshed, node, others, until, within
 from tests.support import logged
 

@@ -11,11 +11,12 @@ from zlib import crc32
 
 import pytest
 
-from casty import DiskStateMachine, DistributedActorSystem, LogPosition, StorageError
+from casty import DiskStateMachine, DistributedActorSystem, StorageError
 from casty.log import snapshot_data
 from casty.log.machines import StateMachines
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Snapshot, Term
 from casty.storage.files import FileStorage
+from casty.types import LogPosition
 from tests.cluster.harness import BOUND, node, set_core_options, until, within
 from tests.log.saving import restore
 

@@ -17,12 +17,12 @@ from casty import (
     CommandRefusedError,
     DiskStateMachine,
     DistributedActorSystem,
-    LogPosition,
     NotExecutedError,
     StorageError,
 )
 from casty.log.machines import StateMachines
 from casty.testing import Cluster
+from casty.types import LogPosition
 from tests.cluster.harness import BOUND, client, free_port, node, within
 from tests.cluster.notes import Members, Notes
 

@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 
-from casty import LogPosition, StateMachine
+from casty import StateMachine
 from casty.log.machines import StateMachines
 from casty.log.requests import with_header
 from casty.raft.types import Index, Millis, Term
 from casty.replicated.sessions import Limits
+from casty.types import LogPosition
 from tests.log.saving import restore, saved
 
 

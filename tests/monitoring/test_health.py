@@ -6,11 +6,12 @@ import asyncio
 
 import pytest
 
-from casty import DistributedActorSystem, LogPosition, NodeHealth, StateMachine
+from casty import DistributedActorSystem, StateMachine
 from casty.cluster.system import parts_of
 from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster, run
+from casty.types import LogPosition, NodeHealth
 from tests.monitoring.test_metrics import scrape
 
 

@@ -17,12 +17,13 @@ import pytest
 from playwright.async_api import expect
 from prometheus_client.parser import text_string_to_metric_families
 
-from casty import Actor, Context, NodeHealth, SystemStoppedError
+from casty import Actor, Context, SystemStoppedError
 from casty.cli.node import notify
 from casty.cluster.parts import Parts
 from casty.monitoring import http
 from casty.monitoring.metrics import Sample, of_node
 from casty.network.address import Address, parse_address
+from casty.types import NodeHealth
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
 from tests.processes import nodes as processes
 from tests.support.browser import page_at

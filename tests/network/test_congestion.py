@@ -6,11 +6,12 @@ import asyncio
 
 import pytest
 
-from casty import AskTimeoutError, DeadLetter, NodeUnreachableError
+from casty import AskTimeoutError, NodeUnreachableError
 from casty.base import _protocol as p
 from casty.network import connection as connection_module
 from casty.network import mesh as mesh_module
 from casty.network import send_queue
+from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
 from tests.support.peers import Listener, clogged, peer_of

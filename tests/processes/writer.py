@@ -10,7 +10,8 @@ import asyncio
 import os
 import sys
 
-from casty import Actor, Context, DistributedActorSystem, Lease
+from casty import Actor, Context, DistributedActorSystem
+from casty.types import Lease
 
 PAUSE_SECONDS = 0.02
 

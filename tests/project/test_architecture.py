@@ -14,13 +14,15 @@ from typing import NamedTuple, TypeAliasType
 import pytest
 
 import casty
+import casty.events
 import casty.testing
+import casty.types
 from tests.support import ROOT, syntax_tree
 
 # From the bottom up. A name stands for a module, or for all modules in a folder that are not named themselves.
 # It imports only from itself and from lower layers. So two names of one layer do not know each other.
 LAYERS = (
-    {"casty.errors"},
+    {"casty.errors", "casty.events"},
     {"casty.base"},
     {"casty.raft"},
     {"casty.storage", "casty.values"},
@@ -36,7 +38,7 @@ LAYERS = (
     {"casty.cluster"},
     {"casty.monitoring"},
     {"casty.client", "casty.metrics"},
-    {"casty"},
+    {"casty", "casty.types"},
     {"casty.otel"},
     {"casty.cli.exit_status", "casty.cli.console"},
     {"casty.cli.child", "casty.cli.node"},
@@ -253,7 +255,7 @@ def test_each_module_says_what_question_it_answers() -> None:
 
 def _public() -> Iterator[tuple[str, object]]:
     """Each exported class and function, and the public methods and properties that the library gives them."""
-    for package in (casty, casty.testing):
+    for package in (casty, casty.events, casty.types, casty.testing):
         for name in package.__all__:
             exported = getattr(package, name)
             if not isinstance(exported, TypeAliasType):  # it cannot have a docstring

@@ -22,7 +22,9 @@ from uuid import UUID
 
 import pytest
 
+import casty.events
 import casty.testing
+import casty.types
 from casty import ActorSystem, DistributedActorSystem
 from casty.log.skips import name_of
 from casty.raft.events import Proposed
@@ -50,8 +52,8 @@ def namespace(code: str, **more: object) -> dict[str, Any]:
     """What a block defines, given the public names and the imports any program has."""
     module = sys.modules["casty_docs"] = ModuleType("casty_docs")  # where messages say they come from
     names: dict[str, Any] = vars(module)
-    names |= {name: getattr(casty, name) for name in casty.__all__}
-    names |= {name: getattr(casty.testing, name) for name in casty.testing.__all__}
+    for package in (casty, casty.events, casty.types, casty.testing):
+        names |= {name: getattr(package, name) for name in package.__all__}
     names |= {
         "Any": Any,
         "Random": Random,

@@ -8,9 +8,10 @@ from typing import Any
 import msgpack
 import pytest
 
-from casty import DeadLetter, Mailbox, MailboxFullError
+from casty import Mailbox, MailboxFullError
 from casty.base import _protocol as p
 from casty.network import connection as connection_module
+from casty.types import DeadLetter
 from tests.cluster.actors import Counter, Echo, Keeper, Point, spawned
 from tests.cluster.harness import client, meshed, pair, until, within
 from tests.support import logged

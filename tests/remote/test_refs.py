@@ -12,10 +12,10 @@ from casty import (
     ActorRef,
     ActorSystem,
     Context,
-    DeadLetter,
     NodeUnreachableError,
     SerializationError,
 )
+from casty.types import DeadLetter
 from tests.cluster.actors import Add, Counter, Echo, Host, Introduce, Keeper, Total, spawned
 from tests.cluster.harness import BOUND, client, free_port, meshed, pair, until, within
 from tests.support.peers import Listener, peer_of

@@ -16,7 +16,6 @@ from casty import (
     ApplyError,
     CommitUncertainError,
     DistributedActorSystem,
-    LogPosition,
     MessageTooLargeError,
     NotExecutedError,
     ReentrancyError,
@@ -30,6 +29,7 @@ from casty.base._protocol import FRAME_BYTES_MAX
 from casty.raft.types import NodeId
 from casty.replicated import log_client
 from casty.replicated.sessions import Limits
+from casty.types import LogPosition
 from tests.cluster.harness import (
     BOUND,
     client,

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, LeaseLostError, LogPosition, MessageTooLargeError, NotExecutedError
+from casty import DistributedActorSystem, LeaseLostError, MessageTooLargeError, NotExecutedError
 from casty.testing import Cluster
+from casty.types import LogPosition
 from tests.cluster.notes import Members, Notes
 
 

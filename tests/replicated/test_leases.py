@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, Lease, LeaseLostError, StorageError, SystemStoppedError
+from casty import DistributedActorSystem, LeaseLostError, StorageError, SystemStoppedError
 from casty.base.platform import Platform
 from casty.replicated import leases
 from casty.replicated.lease_times import LeaseDeadlines
+from casty.types import Lease
 from tests.cluster.harness import BOUND, client, cluster, leader_of, node, others, until, within
 
 NAME = "reports"

@@ -15,7 +15,6 @@ from casty import (
     ActorFailedError,
     ActorNotFoundError,
     ActorRef,
-    DeadLetter,
     DistributedActorSystem,
     NodeUnreachableError,
     Query,
@@ -25,6 +24,7 @@ from casty import (
     SerializationError,
 )
 from casty.replicated.log_client import LogClient
+from casty.types import DeadLetter
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
 

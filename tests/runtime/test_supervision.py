@@ -21,9 +21,9 @@ from casty import (
     Restart,
     Resume,
     Stop,
-    Supervision,
 )
 from casty.dead_letters import DeadLetter
+from casty.types import Supervision
 from tests.support import logged, seeds
 from tests.support.actors import Noted, spawn_child
 

@@ -10,16 +10,9 @@ from contextvars import ContextVar
 
 import pytest
 
-from casty import (
-    Actor,
-    Context,
-    DistributedActorSystem,
-    HandshakeError,
-    LogPosition,
-    StateMachine,
-    SystemStoppedError,
-)
+from casty import Actor, Context, DistributedActorSystem, HandshakeError, StateMachine, SystemStoppedError
 from casty.testing import Cluster, Probe, run
+from casty.types import LogPosition
 from tests.support import ROOT
 
 request = ContextVar("request", default=0)

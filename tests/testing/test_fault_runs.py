@@ -9,17 +9,11 @@ from random import Random
 
 import pytest
 
-from casty import (
-    DistributedActorSystem,
-    LogPosition,
-    NotExecutedError,
-    Query,
-    ReplicatedActor,
-    ReplicatedContext,
-)
+from casty import DistributedActorSystem, NotExecutedError, Query, ReplicatedActor, ReplicatedContext
 from casty.raft.types import Index
 from casty.replicated.sessions import Applied, Done, Response, Status
 from casty.testing import run_with_faults
+from casty.types import LogPosition
 from casty.values.packing import pack
 from tests.support import seeds
 from tests.testing.test_cluster import Total, prepare

@@ -13,16 +13,10 @@ from casty import (
     Actor,
     ActorRef,
     ActorSystem,
-    BlockingClient,
-    BlockingRef,
     BlockingReplicatedRef,
     Client,
     Context,
-    DeadLetter,
     DistributedActorSystem,
-    Group,
-    Lease,
-    LogPosition,
     Mailbox,
     Recipient,
     ReplicatedActor,
@@ -37,6 +31,7 @@ from casty import (
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
+from casty.types import BlockingClient, BlockingRef, DeadLetter, Group, Lease, LogPosition
 from tests.typing.messages import (
     AliasCounter,
     Cache,

@@ -9,11 +9,9 @@ from casty import (
     Actor,
     ActorRef,
     ActorSystem,
-    BlockingClient,
     Client,
     Context,
     DistributedActorSystem,
-    LogPosition,
     Mailbox,
     ReplicatedActor,
     ReplicatedContext,
@@ -23,6 +21,7 @@ from casty import (
     connect_blocking,
 )
 from casty.testing import Probe
+from casty.types import BlockingClient, LogPosition
 from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
 
 

@@ -18,7 +18,7 @@ from importlib import import_module
 from itertools import pairwise
 from typing import Any, NewType, TypeAliasType, cast
 
-MODULES = ("casty", "casty.testing", "casty.metrics", "casty.otel")
+MODULES = ("casty", "casty.events", "casty.types", "casty.testing", "casty.metrics", "casty.otel")
 PUBLIC: dict[str, Any] = {
     f"{module}.{name}": getattr(import_module(module), name)
     for module in MODULES

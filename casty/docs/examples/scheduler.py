@@ -2,7 +2,8 @@
 
 from dataclasses import dataclass
 
-from casty import Actor, Context, DistributedActorSystem, Lease, ReplicatedActor, ReplicatedContext, Request
+from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext, Request
+from casty.types import Lease
 
 
 @dataclass(frozen=True)

@@ -14,11 +14,10 @@ from casty import (
     CommandRefusedError,
     Context,
     DiskStateMachine,
-    Lease,
-    LogPosition,
     ResultLostError,
     StateMachine,
 )
+from casty.types import Lease, LogPosition
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node

@@ -8,13 +8,14 @@ from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from casty import CastyError, Client, DeadLetter, DistributedActorSystem, connect
+from casty import CastyError, Client, DistributedActorSystem, connect
 from casty.cluster.system import parts_of
 from casty.log.requests import REPLICAS, ClientRequest
 from casty.replicated.store import Run
 from casty.testing.history import NO_EFFECT, Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
+from casty.types import DeadLetter
 from tests.simulation.apps import mail, tellers, work
 from tests.simulation.apps.accounts import Order, add_accounts
 from tests.simulation.apps.application import (

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any
 from casty import (
     ActorFailedError,
     CastyError,
-    DeadLetter,
     MailboxFullError,
     NodeUnreachableError,
     NotExecutedError,
     ReplicatedRef,
 )
 from casty.cluster.system import parts_of
+from casty.types import DeadLetter
 from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, PAYMENTS, UNLUCKY, Account, Order, Statement
 from tests.simulation.apps.books import RUN_ID
 

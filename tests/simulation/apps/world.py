@@ -13,13 +13,14 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from random import Random
 from typing import Any, NoReturn
 
-from casty import CastyError, DistributedActorSystem, Lease, LogPosition, StorageError, UnusableStorageError
+from casty import CastyError, DistributedActorSystem, StorageError, UnusableStorageError
 from casty.testing.history import History
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers
 from casty.testing.sim.faults import RESTART_SECONDS, Faults
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process
+from casty.types import Lease, LogPosition
 from tests.simulation.apps.books import Books
 from tests.simulation.apps.mail import Letter
 from tests.simulation.apps.node import PORT, Node

@@ -14,10 +14,11 @@ from random import Random
 
 import pytest
 
-from casty import Actor, Context, DistributedActorSystem, Lease
+from casty import Actor, Context, DistributedActorSystem
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.network import Network, Quality
 from casty.testing.sim.process import Host, Process
+from casty.types import Lease
 from tests.support import SEEDS_FACTOR, seeds
 
 NODES = ("10.0.0.1", "10.0.0.2", "10.0.0.3")

@@ -12,18 +12,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final
 
-from casty import (
-    Actor,
-    ActorRef,
-    Context,
-    DistributedActorSystem,
-    Escalate,
-    Restart,
-    Resume,
-    Stop,
-    Supervision,
-    Terminated,
-)
+from casty import Actor, ActorRef, Context, DistributedActorSystem, Escalate, Restart, Resume, Stop, Terminated
 from casty.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -32,6 +21,7 @@ from casty.errors import (
     CastyError,
     NodeUnreachableError,
 )
+from casty.types import Supervision
 from stress.measures import resident_bytes
 
 NAMES: Final = ("n1", "n2", "n3")

@@ -13,9 +13,10 @@ from random import Random
 from typing import Any, Final
 from zlib import crc32
 
-from casty import DistributedActorSystem, LogPosition, StateMachine
+from casty import DistributedActorSystem, StateMachine
 from casty.cli.node.kv import KeyValue
 from casty.errors import CommitUncertainError, NotExecutedError, OverloadedError, SystemStoppedError
+from casty.types import LogPosition
 from conformance.history.operation import Operation, request_of, to_line
 from conformance.history.plan import Plan
 

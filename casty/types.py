@@ -1,0 +1,22 @@
+"""The types of values that Casty makes and gives to you. You need them only for annotations."""
+
+from casty.actor import Envelope, Group, Supervision
+from casty.client.blocking import BlockingClient, BlockingRef
+from casty.cluster.admin import Member
+from casty.cluster.probe import NodeHealth
+from casty.dead_letters import DeadLetter
+from casty.log.callbacks import LogPosition
+from casty.replicated.leases import Lease
+
+__all__ = [
+    "BlockingClient",
+    "BlockingRef",
+    "DeadLetter",
+    "Envelope",
+    "Group",
+    "Lease",
+    "LogPosition",
+    "Member",
+    "NodeHealth",
+    "Supervision",
+]
