@@ -22,7 +22,6 @@ from casty.actor import (
 from casty.base.arguments import (
     checked_callable,
     checked_count,
-    checked_flag,
     checked_text,
     checked_timeout,
     shown_value,
@@ -49,7 +48,6 @@ class ActorSystem(Spawner):
       limit, senders wait. None means no limit.
     - `shutdown_timeout` is how many seconds actors have for their queued messages before they are cancelled.
       None means no limit.
-    - `copy_messages` copies messages and replies, as a network does, so that tests find shared objects.
     - `on_dead_letter` is called with each `DeadLetter`.
     - `supervision` says what happens to actors that fail and have no strategy of their own.
     - `context` lists context variables that travel with each message, also to other nodes: `receive`, and
@@ -66,7 +64,6 @@ class ActorSystem(Spawner):
         *,
         mailbox_size: int | None = None,
         shutdown_timeout: float | None = 10.0,
-        copy_messages: bool = False,
         on_dead_letter: Callable[[DeadLetter], object] | None = None,
         supervision: Supervision | None = None,
         context: Iterable[ContextVar[Any]] = (),
@@ -81,7 +78,7 @@ class ActorSystem(Spawner):
         self._registry = Registry(
             self,
             mailbox=Mailbox(mailbox_size),
-            copy=self._copy if checked_flag("copy_messages", copy_messages) else None,
+            copy=self._copier(),
             admitted=self._admitted if type(self)._admitted is not ActorSystem._admitted else None,
             dead_letters=DeadLetters(on_dead_letter),
             tracing=tracing_of(context, interceptor),
@@ -257,12 +254,9 @@ class ActorSystem(Spawner):
     def _admitted(self, kind: Any) -> None:
         """Called before an actor of this class starts, so that other nodes may send its message types."""
 
-    def _copy(self, message: Any) -> Any:
-        """A copy of the message, as if it had been encoded and decoded."""
-        # Imported here, because only tests copy messages.
-        from casty.values.value_codec import copy_value
-
-        return copy_value(message, keep=ActorRef)
+    def _copier(self) -> Callable[[Any], Any] | None:
+        """The function that copies each message and reply; None if they are passed by reference."""
+        return None
 
 
 def registry_of(system: ActorSystem) -> Registry:

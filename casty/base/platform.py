@@ -10,8 +10,10 @@ from __future__ import annotations
 import os
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
+from copy import copy
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random, SystemRandom
@@ -36,6 +38,8 @@ class Platform:
     """Whether a thread looks for code that blocks the event loop."""
     random: Random = SystemRandom()
     """For ids, which must be unique, and for random choices that no seed may repeat."""
+    seed: int | None = None
+    """Makes election timeouts and pauses between attempts repeatable (spec LAUNCH-1)."""
 
     def time(self) -> float:
         """Seconds since 1970. Only for values that people or applications see: it may jump."""
@@ -77,6 +81,18 @@ active: ContextVar[Platform] = ContextVar("casty_platform", default=Platform()) 
 def current() -> Platform:
     """The platform that the caller runs on."""
     return active.get()
+
+
+@contextmanager
+def seeded(seed: int | None) -> Generator[None]:
+    """The nodes that are made in this block have this seed."""
+    platform = copy(current())
+    platform.seed = seed
+    token = active.set(platform)
+    try:
+        yield
+    finally:
+        active.reset(token)
 
 
 def absolute(path: str | os.PathLike[str], what: str = "") -> Path:

@@ -83,7 +83,6 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
       Otherwise `change_members` does that. Without directories the cluster always does it.
     - `scrub_rate` is how many bytes a second of the stored data are verified; None means never.
-    - `random_seed` makes election timeouts and pauses between attempts repeatable, but never identities.
     - `skip_entries` names log entries that no member can read and that are not applied. The StorageError of
       each entry gives its name, such as `"4711:3:9a0b1c2d"`. Give all members the same names.
 
@@ -122,7 +121,6 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         kept_entries: int = 5000,
         replace_lost_disks: bool = False,
         scrub_rate: int | None = 1 << 20,
-        random_seed: int | None = None,
         skip_entries: Iterable[str] = (),
         **local_options: Any,
     ) -> None:
@@ -146,7 +144,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             kept_entries=kept_entries,
             replace_lost_disks=replace_lost_disks,
             scrub_rate=scrub_rate,
-            random_seed=random_seed,
+            random_seed=platform.current().seed,
             skip_entries=tuple(checked_texts("skip_entries", skip_entries, "names")),
         )
         trusted = (

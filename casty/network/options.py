@@ -86,8 +86,6 @@ class NodeOptions:
             checked_count("snapshot_every", self.snapshot_every, least=1)
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
-        if self.random_seed is not None:
-            checked_count("random_seed", self.random_seed, least=None)
         _ = self.raft  # the core checks how its options fit together
 
     @cached_property

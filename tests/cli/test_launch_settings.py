@@ -276,7 +276,6 @@ KEYWORDS: dict[str, Any] = {
     "snapshot_every": 7,
     "kept_entries": 0,
     "replace_lost_disks": True,
-    "random_seed": 0,
     "skip_entries": ("5:1:9a0b1c2d", "6:1:9a0b1c2d"),
 }
 

@@ -9,6 +9,7 @@ from random import Random
 import pytest
 
 from casty import DistributedActorSystem
+from casty.base.platform import seeded
 from casty.cli.arguments import parse
 from casty.cli.node import run as launch
 from casty.network import address_book as book
@@ -42,7 +43,9 @@ async def test_a_cluster_id_never_repeats_for_any_seed() -> None:
     """FORM-6."""
 
     async def cluster_id() -> bytes:
-        async with node(size=1, node_id="n1", random_seed=7) as alone:
+        with seeded(7):
+            alone = node(size=1, node_id="n1")
+        async with alone:
             Recorder(alone)
             await alone.wait_ready()
             assert alone._parts.raft_host.raft is not None
@@ -95,7 +98,9 @@ async def test_pauses_between_attempts_depend_on_the_seed(monkeypatch: pytest.Mo
     monkeypatch.setattr(book, "BACKOFF_MAX", 1_000_000)
     async with Listener() as absent:
         await absent.deafen()
-        async with node(absent.address, node_id="n1", random_seed=7) as alone:
+        with seeded(7):
+            alone = node(absent.address, node_id="n1")
+        async with alone:
             await until(
                 lambda: (alone._parts.mesh.address_book.next_due() or 0) > alone._parts.node.loop.time() + 1000
             )

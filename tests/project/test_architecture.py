@@ -38,7 +38,8 @@ LAYERS = (
     {"casty.cluster"},
     {"casty.monitoring"},
     {"casty.client", "casty.metrics"},
-    {"casty", "casty.types"},
+    {"casty.types"},
+    {"casty"},
     {"casty.otel"},
     {"casty.cli.exit_status", "casty.cli.console"},
     {"casty.cli.child", "casty.cli.node"},
@@ -73,7 +74,6 @@ PURE = (
     "casty.replicated.layout",
     "casty.replicated.store",
     "casty.replicated.clock",
-    "casty.log.requests",
     "casty.replicated.sessions",
     "casty.storage.records",
     "casty.storage.record_codec",
@@ -160,10 +160,7 @@ def test_imports_point_to_lower_layers() -> None:
     """architecture.md, Layout."""
     edges = {(name, found.of) for name in MODULES for found in _imports(name) if found.of in MODULES}
     upwards = {(by, of) for by, of in edges if _part(of) != _part(by) and _part(of)[0] >= _part(by)[0]}
-    of_old_engine = {
-        edge for edge in upwards if [_part(end)[1] for end in edge] == ["casty.log", "casty.replicated"]
-    }
-    assert upwards - of_old_engine == set(UPWARDS)
+    assert upwards == set(UPWARDS)
 
 
 def test_the_library_and_the_suite_import_nothing_else_of_the_project() -> None:

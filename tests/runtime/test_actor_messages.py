@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -65,6 +66,9 @@ async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply(
 class Copying(ActorSystem):
     """Copies only lists, so that there is something that cannot be copied."""
 
+    def _copier(self) -> Callable[[Any], Any]:
+        return self._copy
+
     def _copy(self, message: Any) -> Any:
         if not isinstance(message, list):
             raise SerializationError(f"{message!r} is not a list")
@@ -92,7 +96,7 @@ async def test_messages_are_passed_by_reference() -> None:
 
 async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None:
     """[ACTOR-7]"""
-    async with Copying(copy_messages=True) as system:
+    async with Copying() as system:
         renewer = await system.spawn(Keeper)
         numbers = [1]
         await renewer.send(numbers)
@@ -105,7 +109,7 @@ async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None
 
 async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
     """[ACTOR-7]"""
-    async with Copying(copy_messages=True) as system:
+    async with Copying() as system:
         renewer: Any = await system.spawn(Keeper)
         with pytest.raises(SerializationError, match="'text' is not a list"):
             await renewer.send("text")
@@ -118,7 +122,7 @@ async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """[ACTOR-7]"""
-    async with Copying(copy_messages=True) as system:
+    async with Copying() as system:
         renewer = await system.spawn(Keeper)
         with pytest.raises(ResultLostError, match="'not a list' is not a list"):
             await renewer.ask([0])

@@ -209,8 +209,6 @@ def test_a_node_has_no_such_times(option: str, wrong: Any) -> None:
         ({"snapshot_every": True}, "snapshot_every must be a whole number, not True"),
         ({"max_frame_size": 1e6}, "max_frame_size must be a whole number, not 1000000"),
         ({"max_frame_size": None}, "max_frame_size must be a whole number, not None"),
-        ({"random_seed": "7"}, "random_seed must be a whole number, not '7'"),
-        ({"random_seed": True}, "random_seed must be a whole number, not True"),
         ({"port": True}, "port must be a whole number, not True"),
         ({"port": "80"}, "port must be a whole number, not '80'"),
         ({"port": 10**400}, r"port must be 0 to 65535, not a number of 1,\d+ bits"),
@@ -228,7 +226,6 @@ def test_a_node_has_no_such_times(option: str, wrong: Any) -> None:
         ({"advertise": ("h", 1)}, r"advertise must be a str, not \('h', 1\)"),
         ({"cluster": None}, "cluster must be a str, not None"),
         ({"member": "no"}, "member must be True or False, not 'no'"),
-        ({"copy_messages": 1}, "copy_messages must be True or False, not 1"),
         ({"on_dead_letter": "print"}, "on_dead_letter must be a function or another callable, not 'print'"),
     ],
 )

@@ -239,7 +239,6 @@ async def systems() -> None:
     async with ActorSystem(
         mailbox_size=100,
         shutdown_timeout=None,
-        copy_messages=True,
         on_dead_letter=letters.append,
         context=[request_id],
         interceptor=intercepted,

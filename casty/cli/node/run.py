@@ -15,6 +15,7 @@ from typing import Any
 from casty import __version__
 from casty.base import _protocol as p
 from casty.base.logs import logger_of
+from casty.base.platform import seeded
 from casty.cli.console import complain
 from casty.cli.exit_status import EXIT_APPLICATION, EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
 from casty.cli.node import event_loop, signals
@@ -101,14 +102,14 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         snapshot_every=settings.snapshot_every or None,
         kept_entries=settings.kept_entries,
         replace_lost_disks=settings.replace_lost_disks,
-        random_seed=settings.random_seed,
         skip_entries=settings.skip_entries,
         tls=settings.tls,
     )
     if taken := sorted(create.keywords.keys() & options.keys()):
         raise ValueError(f"{OPTIONS} has {taken[0]!r}, which is a setting of the node: see casty node --help")
     try:
-        return create(**options)
+        with seeded(settings.random_seed):
+            return create(**options)
     except TypeError as error:
         raise ValueError(f"{OPTIONS}: {error}") from None
 
