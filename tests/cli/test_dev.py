@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from casty.cli.arguments import parse
 from casty.cli.child import STOP_SECONDS
 from casty.cli.dev.cluster import LocalCluster
 from casty.cli.main import main
@@ -167,8 +166,7 @@ def test_dev_reports_a_slow_start(shop: Path, monkeypatch: pytest.MonkeyPatch) -
 
     async def first_line() -> str:
         lines = asyncio.Queue[str]()
-        arguments = parse(["dev", "shop:setup", "--port=0", "--http=0"])
-        cluster = LocalCluster(arguments, shop.parent, lambda _, line: lines.put_nowait(line))
+        cluster = LocalCluster("shop:setup", shop.parent, lambda _, line: lines.put_nowait(line))
         starting = asyncio.create_task(cluster.start(cluster.nodes))
         try:
             return await asyncio.wait_for(lines.get(), 60)

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from casty import Actor, Context, Query, ReplicatedActor, ReplicatedContext, Request, Table
+from casty import (
+    Actor,
+    Context,
+    DistributedActorSystem,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    Table,
+)
 
 ACCOUNTS = [f"account/{number}" for number in range(50)]
 OPENING_BALANCE = 1000
@@ -61,9 +70,28 @@ class Account(ReplicatedActor[Message]):
                 ctx.reply((self.balance, dict(self.arrivals)), to=msg)
 
 
-class Auditor(Actor[str]):
-    """Replies with the statement of the account with that name, as its own node stores it."""
+@dataclass(frozen=True)
+class Audit(Request[list[Statement]]):
+    """Replies with the statements of all accounts, as the auditor's own node stores them."""
 
-    async def receive(self, msg: str, ctx: Context[str]) -> None:
-        account = await ctx.system.lookup(msg, Account)
-        ctx.reply(await account.ask(GetStatement()))
+
+@dataclass(frozen=True)
+class Compact(Request[bool]):
+    """The auditor's node takes a snapshot."""
+
+
+class Auditor(Actor[Audit | Compact]):
+    def __init__(self, node: DistributedActorSystem) -> None:
+        self._node = node
+
+    async def receive(self, msg: Audit | Compact, ctx: Context[Audit | Compact]) -> None:
+        if isinstance(msg, Compact):
+            ctx.reply(await self._node.create_snapshot())
+        else:
+            ctx.reply([await self._node.ref(name, Account).ask(GetStatement()) for name in ACCOUNTS])
+
+
+async def setup(system: DistributedActorSystem) -> None:
+    """The application that each node of the demonstration runs."""
+    system.replicate("account", Account)
+    await system.spawn(Auditor, name="auditor", node=system)

@@ -23,9 +23,8 @@ class Load:
         self._tasks: list[asyncio.Task[None]] = []
         self._running = True
 
-    async def start(self) -> None:
-        """Raises the errors of `lookup`."""
-        accounts = [await self._system.lookup(name, Account, timeout=5.0) for name in ACCOUNTS]
+    def start(self) -> None:
+        accounts = [self._system.ref(name, Account) for name in ACCOUNTS]
 
         async def lane() -> None:
             while self._running:

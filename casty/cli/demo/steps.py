@@ -7,6 +7,8 @@ import asyncio
 import contextlib
 import hashlib
 import logging
+import shutil
+import signal
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -16,13 +18,18 @@ from typing import Any
 
 from casty.base.platform import absolute
 from casty.cli.console import complain
-from casty.cli.demo.bank import ACCOUNTS, DELAY_SECONDS, OPENING_BALANCE, Statement
+from casty.cli.demo.bank import ACCOUNTS, DELAY_SECONDS, OPENING_BALANCE, Audit, Auditor, Compact, Statement
 from casty.cli.demo.load import Load
-from casty.cli.demo.process import NodeProcess
 from casty.cli.demo.view import LiveView, Row, View, open_view
+from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
 from casty.cluster.system import DistributedActorSystem
-from casty.errors import ActorUnavailableError, AskTimeoutError, CastyError
+from casty.errors import CastyError
+
+APP = "casty.cli.demo.bank:setup"
+
+FLAGS = ("--heartbeat-interval=0.1", "--election-timeout=0.4", "--kept-entries=0")
+"""Elections are quick, and a node that was down needs a snapshot as soon as the others have taken one."""
 
 FIRST = ("n1", "n2", "n3")
 """The machines at the beginning. At the end others have taken their places."""
@@ -58,7 +65,7 @@ def run_demo(arguments: argparse.Namespace) -> int:
                 return EXIT_USAGE
         try:
             summary = asyncio.run(_run(folder, view))
-        except (DemoFailedError, CastyError, RuntimeError, TimeoutError) as error:
+        except (DemoFailedError, CastyError, CommandError, TimeoutError) as error:
             view.close()
             complain(f"\nThe demonstration failed: {error}")
             return 1
@@ -68,44 +75,57 @@ def run_demo(arguments: argparse.Namespace) -> int:
 
 
 async def _run(folder: Path, view: View) -> str:
-    nodes: dict[str, NodeProcess] = {}
+    cluster = LocalCluster(APP, folder, partial(_log, folder), flags=FLAGS)
     try:
-        first, *others = FIRST
-        await _start(nodes, [first], folder, view)
-        await _start(nodes, others, folder, view)
-        seeds = [node.listen for node in nodes.values()]
-        async with DistributedActorSystem(
-            "127.0.0.1", 0, seeds, len(FIRST), node_id="demo", member=False
-        ) as system:
-            return await _Show(system, nodes, folder, view).play()
+        first, *others = cluster.nodes
+        await _start(cluster, [first], folder, view)
+        await _start(cluster, others, folder, view)
+        seeds = cluster.seeds.split(",")
+        async with DistributedActorSystem("127.0.0.1", 0, seeds, node_id="demo", member=False) as system:
+            return await _Show(system, cluster, folder, view).play()
     finally:
-        await asyncio.gather(*(node.stop() for node in nodes.values()))
+        await cluster.stop()
 
 
-async def _start(nodes: dict[str, NodeProcess], names: Sequence[str], folder: Path, view: View) -> None:
-    """Starts new nodes at the same time. They know those that run already."""
-    seeds = [node.listen for node in nodes.values() if node.is_running]
-    new = {who: NodeProcess(who, folder, size=len(FIRST)) for who in names}
-    nodes |= new
-    await asyncio.gather(*(node.start(seeds) for node in new.values()))
-    for who, node in new.items():
-        view.event(f"node {who} started: process {node.pid}, {node.listen}")
+def _log(folder: Path, name: str, line: str) -> None:
+    with (folder / f"{name}.log").open("a", encoding="utf-8") as log:
+        print(line, file=log)
+
+
+async def _start(cluster: LocalCluster, nodes: Sequence[LocalNode], folder: Path, view: View) -> None:
+    """Starts the nodes at the same time, on free ports: another program may have taken their old ones."""
+
+    async def start(node: LocalNode) -> None:
+        verb = "started" if node.pid is None else "is back"
+        node.port = 0
+        node.http = 0
+        try:
+            await cluster.launch(node)
+        except CommandError:
+            _log(folder, node.name, "")
+            tail = (folder / f"{node.name}.log").read_text(encoding="utf-8")[-2000:]
+            raise DemoFailedError(f"node {node.name} did not start:\n{tail}") from None
+        view.event(f"node {node.name} {verb}: process {node.pid}, 127.0.0.1:{node.port}")
+
+    await asyncio.gather(*map(start, nodes))
 
 
 class _Show:
     """Runs the steps in order, and polls the nodes meanwhile."""
 
-    def __init__(
-        self, system: DistributedActorSystem, nodes: dict[str, NodeProcess], folder: Path, view: View
-    ) -> None:
+    def __init__(self, system: DistributedActorSystem, cluster: LocalCluster, folder: Path, view: View) -> None:
         self._system = system
-        self._nodes = nodes
+        self._cluster = cluster
         self._folder = folder
         self._view = view
         self._load = Load(system)
         self._statuses: dict[str, dict[str, Any]] = {}
         self._leaders: list[str] = []
         self._pause = PAUSE if isinstance(view, LiveView) else 0.0
+
+    @property
+    def _nodes(self) -> dict[str, LocalNode]:
+        return {node.name: node for node in self._cluster.nodes}
 
     async def play(self) -> str:
         looking = asyncio.create_task(self._look())
@@ -134,7 +154,7 @@ class _Show:
         self._view.event(f"a cluster of {len(FIRST)} has formed; {self._leader()} leads", "good")
 
     async def _begin_transfers(self) -> None:
-        await self._load.start()
+        self._load.start()
         self._view.event(f"{len(ACCOUNTS)} accounts are replicated actors, with {OPENING_BALANCE} coins each")
         self._view.event(
             f"a transfer takes coins from one, and a timer sends them on after {DELAY_SECONDS:g} s"
@@ -147,12 +167,11 @@ class _Show:
         if victim is None:
             raise DemoFailedError("there was no leader to kill")
         node = self._nodes[victim]
-        pid, under_way = node.pid, await self._under_way(victim)
-        await node.kill()
-        self._statuses.pop(victim, None)
+        under_way = await self._under_way(node)
+        await self._end(node, signal.SIGKILL)
         before = len(self._load.acknowledged)
         self._view.event(
-            f"leader {victim} killed (SIGKILL, process {pid}) with {under_way} transfers under way", "bad"
+            f"leader {victim} killed (SIGKILL, process {node.pid}) with {under_way} transfers under way", "bad"
         )
         await self._until(lambda: self._leader() not in (None, victim), "another leader")
         self._view.event(f"{self._leader()} leads now, in term {self._term()}", "good")
@@ -161,10 +180,9 @@ class _Show:
         self._view.event("the work went on: 300 more transfers acknowledged without it")
         if compact:
             await self._compact()
-        await node.start([other.listen for other in self._nodes.values() if other.is_running])
-        self._view.event(f"node {victim} is back: process {node.pid}, {node.listen}")
+        await _start(self._cluster, [node], self._folder, self._view)
         await self._until(lambda: self._has_caught_up(victim), f"{victim} to catch up")
-        base = self._statuses[victim]["snapshot_index"]
+        base = self._statuses[victim]["snapshot"]
         if compact and base == 0:
             raise DemoFailedError(f"{victim} caught up, but not through a snapshot")
         self._view.event(f"{victim} {how}{f' that ends at entry {base}' if compact else ''}", "good")
@@ -172,40 +190,49 @@ class _Show:
     async def _compact(self) -> None:
         """Makes the running nodes drop the log entries that the killed one would need."""
         for who, node in self._nodes.items():
-            if node.is_running:
-                await self._system.ref("$raft", node=who).ask({"op": "snapshot"}, timeout=5.0)
+            if node.runs:
+                await self._system.ref("auditor", Auditor, node=who).ask(Compact())
         self._view.event("the log was compacted into snapshots; the dead node's next entry is gone")
 
     async def _lose_machine(self, new: str) -> None:
         """Destroys a node with its disk, and puts a new one in its place."""
-        lost = next(who for who in FIRST if who != self._leader())
-        await self._nodes[lost].destroy()
-        self._statuses.pop(lost, None)
-        self._view.event(f"the machine of {lost} is lost for good: its disk is deleted", "bad")
-        await _start(self._nodes, [new], self._folder, self._view)
-        await self._system.change_members([new], [lost], timeout=STEP_SECONDS)
-        del self._nodes[lost]
-        self._view.event(f"{new} has got the log from the others, and takes the place of {lost}", "good")
+        lost = next(node for node in self._cluster.nodes if node.name != self._leader())
+        await self._end(lost, signal.SIGKILL)
+        await asyncio.to_thread(shutil.rmtree, self._folder / lost.name)
+        self._view.event(f"the machine of {lost.name} is lost for good: its disk is deleted", "bad")
+        await self._start_new([new])
+        await self._system.change_members([new], [lost.name], timeout=STEP_SECONDS)
+        self._cluster.nodes.remove(lost)
+        self._view.event(f"{new} has got the log from the others, and takes the place of {lost.name}", "good")
 
     async def _grow(self, *new: str) -> None:
-        await _start(self._nodes, new, self._folder, self._view)
+        await self._start_new(new)
         await self._system.change_members(new, timeout=STEP_SECONDS)
         self._view.event(f"the cluster has grown to {len(self._nodes)}: {', '.join(self._nodes)}", "good")
 
     async def _shrink(self) -> None:
         """Removes the machines that are left of the first ones."""
-        old = [who for who in FIRST if who in self._nodes]
-        await self._system.change_members(remove=old, timeout=STEP_SECONDS)
-        for who in old:
-            await self._nodes.pop(who).stop()
-            self._statuses.pop(who, None)
+        old = [node for node in self._cluster.nodes if node.name in FIRST]
+        await self._system.change_members(remove=[node.name for node in old], timeout=STEP_SECONDS)
+        for node in old:
+            await self._end(node, signal.SIGTERM)
+            self._cluster.nodes.remove(node)
         self._view.event(f"the cluster has shrunk to {len(self._nodes)}: {', '.join(self._nodes)}", "good")
         await self._until(lambda: self._leader() is not None, "a leader")
+
+    async def _start_new(self, names: Sequence[str]) -> None:
+        nodes = [LocalNode(name, join_only=True) for name in names]
+        self._cluster.nodes += nodes
+        await _start(self._cluster, nodes, self._folder, self._view)
+
+    async def _end(self, node: LocalNode, number: signal.Signals) -> None:
+        await self._cluster.end(node, number)
+        self._statuses.pop(node.name, None)
 
     async def _prove(self) -> str:
         """Checks that all nodes have the same accounts, and that each transfer has arrived once."""
         end = asyncio.get_running_loop().time() + STEP_SECONDS
-        while (left := sum([await self._under_way(who) for who in self._nodes])) > 0:
+        while (left := sum([await self._under_way(node) for node in self._cluster.nodes])) > 0:
             if asyncio.get_running_loop().time() > end:
                 raise DemoFailedError(f"{left} timers and messages still wait after {STEP_SECONDS:g} s")
             await asyncio.sleep(PERIOD)
@@ -226,42 +253,38 @@ class _Show:
         )
 
     async def _statements(self, who: str) -> list[Statement]:
-        return [await self._system.ref("auditor", node=who).ask(name) for name in ACCOUNTS]
+        return await self._system.ref("auditor", Auditor, node=who).ask(Audit(), timeout=STEP_SECONDS)
 
-    async def _under_way(self, who: str) -> int:
+    async def _under_way(self, node: LocalNode) -> int:
         """The timers and the messages between accounts that a node stores."""
-        outbox = (await self._system.ref("$cluster", node=who).ask({"op": "status"}))["outbox"]
+        if (outbox := (await node.status()).get("outbox")) is None:
+            raise DemoFailedError(f"{node.name} does not tell its status")
         return int(outbox["timers"] + outbox["waiting"])
 
     # ------------------------------------------------------------------------------------ node status
 
     async def _look(self) -> None:
         while True:
-            for who in [*self._nodes]:
-                with contextlib.suppress(ActorUnavailableError, AskTimeoutError):
-                    status = await self._ask(who, {"op": "status"})
-                    if who in self._nodes:  # it may have been removed meanwhile
-                        self._statuses[who] = status
+            for node in [*self._cluster.nodes]:
+                status = await node.status()
+                if "term" in status and node.runs:  # it may have been killed meanwhile
+                    self._statuses[node.name] = status
             leader = self._leader()
             if leader is not None and self._leaders[-1:] != [leader]:
                 self._leaders.append(leader)
             self._view.update([self._row(who) for who in self._nodes], len(self._load.acknowledged))
             await asyncio.sleep(PERIOD)
 
-    async def _ask(self, who: str, request: dict[str, Any]) -> dict[str, Any]:
-        answer: dict[str, Any] = await self._system.ref("$raft", node=who).ask(request, timeout=1.0)
-        return answer
-
     def _row(self, who: str) -> Row:
         node = self._nodes[who]
-        if not node.is_running and node.pid is not None:
+        if not node.runs and node.pid is not None:
             return Row(who, "killed")
         status = self._statuses.get(who)
         if status is None:
             return Row(who, "starting")
-        if status["standing"] == "fresh" and status["role"] == "follower":
+        if status["state"] == "fresh" and status["role"] == "follower":
             return Row(who, "waiting")
-        figures = (status[name] for name in ("term", "commit_index", "last_applied", "snapshot_index"))
+        figures = (status[name] for name in ("term", "commit", "applied", "snapshot"))
         return Row(who, status["role"], *figures)
 
     def _leader(self) -> str | None:
@@ -276,7 +299,7 @@ class _Show:
         if who not in self._statuses or self._leader() is None:
             return False
         mine, leader = self._statuses[who], self._statuses[self._leader() or who]
-        return bool(mine["last_applied"] > 0 and leader["commit_index"] - mine["last_applied"] <= 200)
+        return bool(mine["applied"] > 0 and leader["commit"] - mine["applied"] <= 200)
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:

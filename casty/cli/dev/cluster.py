@@ -1,15 +1,14 @@
-"""`LocalCluster`: three processes `casty node APP` on this machine, and the commands that a user types."""
+"""`LocalCluster`: processes `casty node APP` on this machine, for `casty dev` and `casty demo`."""
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import http.client
 import json
 import signal
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -18,6 +17,8 @@ from typing import Any, Final
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 
+SIZE: Final = 3
+"""The smallest cluster that survives the loss of a node."""
 HELP: Final = "type: kill [NODE], stop [NODE], start [NODE], restart [NODE], status or quit"
 READY_SECONDS: Final = 30.0
 """How long a command waits until a node has caught up, or until one leads."""
@@ -35,13 +36,19 @@ class LocalNode:
     """A port 0 becomes the real one at the first start."""
 
     name: str
-    port: int
-    http: int
+    port: int = 0
+    http: int = 0
+    join_only: bool = False
     child: Child | None = None
 
     @property
     def runs(self) -> bool:
         return self.child is not None and not self.child.ended.done()
+
+    @property
+    def pid(self) -> int | None:
+        """Of its latest process."""
+        return self.child.pid if self.child is not None else None
 
     async def status(self) -> dict[str, Any]:
         """What its HTTP port says; empty if it does not answer."""
@@ -60,14 +67,25 @@ class LocalNode:
 
 
 class LocalCluster:
-    """`show` gets the name of a process, or "dev", and a line."""
+    """Begins with three nodes that do not run yet. The caller may add others to `nodes`."""
 
-    def __init__(self, arguments: argparse.Namespace, folder: Path, show: Callable[[str, str], None]) -> None:
-        port, http = arguments.port, arguments.http
-        self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(3)]
-        self._arguments = arguments
+    def __init__(
+        self,
+        app: str,
+        folder: Path,
+        show: Callable[[str, str], None],
+        *,
+        flags: Sequence[str] = (),
+        port: int = 0,
+        http: int = 0,
+    ) -> None:
+        """`show` gets the name of a process, or "dev", and a line. Each node gets the `flags`. `port` and
+        `http` are the first of three ports; 0 takes free ones."""
+        self.nodes = [LocalNode(f"n{at + 1}", port and port + at, http and http + at) for at in range(SIZE)]
+        self._app = app
         self._folder = folder
         self._show = show
+        self._flags = flags
 
     @property
     def seeds(self) -> str:
@@ -78,13 +96,13 @@ class LocalCluster:
         match words:
             case ["kill" | "stop" as verb, *names]:
                 for node in self._named(names) or [await self.leader()]:
-                    await self._end(node, signal.SIGKILL if verb == "kill" else signal.SIGTERM)
+                    await self.end(node, signal.SIGKILL if verb == "kill" else signal.SIGTERM)
             case ["start", *names]:
                 await self.start(self._named(names) or [node for node in self.nodes if not node.runs])
             case ["restart", *names]:
                 for node in self._named(names) or sorted(self.nodes, key=lambda node: node.runs):
                     if node.runs:
-                        await self._end(node, signal.SIGTERM)
+                        await self.end(node, signal.SIGTERM)
                     await self.start([node])
             case ["status"]:
                 command = [sys.executable, "-m", "casty", "status", "--seeds", self.seeds]
@@ -107,7 +125,7 @@ class LocalCluster:
         if not nodes or any(node.runs for node in nodes):
             raise CommandError("that runs already; `restart` loads new code")
         for node in nodes:
-            await self._launch(node)
+            await self.launch(node)
         if sum(node.runs for node in self.nodes) < 2:
             self._show("dev", f"{nodes[0].name} runs, and waits for a second node")
             return
@@ -121,16 +139,19 @@ class LocalCluster:
                 await asyncio.sleep(POLL_SECONDS)
             self._show("dev", f"{node.name} is ready; its page is http://127.0.0.1:{node.http}/")
 
-    async def _launch(self, node: LocalNode) -> None:
-        command = [sys.executable, "-m", "casty", "node", self._arguments.app, f"--node-id={node.name}"]
-        command += [f"--persistence-dir={self._folder / node.name}", "--host=127.0.0.1", f"--port={node.port}"]
-        command += [f"--http={node.http}", f"--seeds={self.seeds}", f"--log-level={self._arguments.log_level}"]
-        node.child = child = await Child.start(
-            [*command, "--expected-cluster-size=3"], {}, partial(self._show, node.name)
-        )
+    async def launch(self, node: LocalNode) -> None:
+        """Starts the process, and waits until it listens. Raises CommandError."""
+        command = [sys.executable, "-m", "casty", "node", self._app, *self._flags]
+        command += [f"--node-id={node.name}", f"--persistence-dir={self._folder / node.name}"]
+        command += ["--host=127.0.0.1", f"--port={node.port}", f"--http={node.http}"]
+        command += [f"--seeds={self.seeds}", f"--expected-cluster-size={SIZE}"]
+        if node.join_only:
+            command.append("--join-only")
+        child = await Child.start(command, {}, partial(self._show, node.name))
+        node.child = child
         await asyncio.wait([child.ready], timeout=SLOW_START_SECONDS)
         if not child.ready.done():
-            self._show("dev", f"{node.name} is still starting; check that {self._arguments.app} returns")
+            self._show("dev", f"{node.name} is still starting; check that {self._app} returns")
         if (ready := await asyncio.shield(child.ready)) is None:
             raise CommandError(f"{node.name} has not started, for the reason above")
         node.port, node.http = (int(ready[name].rpartition(":")[2]) for name in ("listen", "http"))
@@ -159,7 +180,8 @@ class LocalCluster:
                 self._show("dev", f"{node.name} leads" if node is not None else "no node leads")
                 known = node
 
-    async def _end(self, node: LocalNode, number: signal.Signals) -> None:
+    async def end(self, node: LocalNode, number: signal.Signals) -> None:
+        """Sends the signal, and waits for the end. Raises CommandError."""
         if node.child is None or not node.runs:
             raise CommandError(f"{node.name} does not run")
         await node.child.end(number)

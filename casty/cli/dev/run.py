@@ -78,7 +78,10 @@ def _words(text: str) -> list[str]:
 
 class _Run:
     def __init__(self, arguments: argparse.Namespace, folder: Path) -> None:
-        self._cluster = LocalCluster(arguments, folder, self._show)
+        flags = [f"--log-level={arguments.log_level}"]
+        self._cluster = LocalCluster(
+            arguments.app, folder, self._show, flags=flags, port=arguments.port, http=arguments.http
+        )
         self._children: list[Child] = []
         self._status: asyncio.Future[int] | None = None
         self._is_ending = False
