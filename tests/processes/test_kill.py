@@ -1,6 +1,6 @@
 """Nodes fail under load, all at once or while the members change. Clients on all nodes lose and miss nothing.
 
-`python tools/stress members` does the same for as long as you like.
+`python tools/stress transfers` does the same for as long as you like.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from stress.members.plan import FIRST, Fault, Round
-from stress.members.run import run as run_plan
+from stress.transfers.plan import FIRST, Fault, Round
+from stress.transfers.run import run as run_plan
 from tests.support import SEEDS_FACTOR, run
 
 NEW = frozenset({"n1", "n2", "n4"})

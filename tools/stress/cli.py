@@ -1,9 +1,8 @@
 """Stress tests: real nodes in processes work while faults occur, and a workload checks their guarantees.
 
-    tools/dev run python tools/stress members                 60 seconds; prints its seed
-    tools/dev run python tools/stress actors --seed 7         the same faults as in each run with this seed
-    tools/dev run python tools/stress load --state 1000       1 GB of state
-    tools/dev run python tools/stress load --help             what a workload does and checks
+    tools/dev run python tools/stress transfers               60 seconds; prints its seed
+    tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
+    tools/dev run python tools/stress transfers --help        what the workload does and checks
 
 The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
 command that repeats the faults. The timing of real processes differs between runs, so you may need several.
@@ -24,15 +23,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from casty.cli.console import program
-from stress.actors import run as actors
-from stress.load import run as load
-from stress.members import run as members
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
-
-WORKLOADS = {"members": members, "actors": actors, "transfers": transfers, "load": load}
-"""Each module has `SECONDS`, `add_options(parser)` and `stress(options, folder, rounds)`."""
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -40,18 +33,18 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="tools/stress", description=__doc__, formatter_class=raw)
     workloads = parser.add_subparsers(dest="workload", required=True)
-    for name, module in WORKLOADS.items():
-        text = module.__doc__ or ""
-        own = workloads.add_parser(
-            name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
-        )
-        add = own.add_argument
-        add("--seconds", type=float, default=module.SECONDS, help="begin no round after this (%(default)s)")
-        add("--rounds", type=int, help="run this many rounds of faults, however long they take")
-        add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
-        add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
-        add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
-        module.add_options(own)
+    text = transfers.__doc__ or ""
+    own = workloads.add_parser(
+        "transfers", help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
+    )
+    add = own.add_argument
+    add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
+    add("--rounds", type=int, help="run this many rounds of faults, however long they take")
+    add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
+    add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
+    add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
+    add("--rolling", action="store_true", help="only shut each leader down, and start it again")
+    add("--memory", action="store_true", help="run nodes without disks")
     options = parser.parse_args(arguments)
     if options.keep is not None and any(options.keep.glob("*")):
         parser.error(f"--keep: expected an empty directory; {options.keep} has files")
@@ -78,9 +71,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(f"seed {options.seed}, nodes in {folder}", flush=True)
     rounds = Rounds(options.seconds, options.rounds)
     try:
-        asyncio.run(WORKLOADS[options.workload].stress(options, folder, rounds))
+        asyncio.run(transfers.stress(options, folder, rounds))
     except Exception as error:
-        print(error if isinstance(error, CheckError) else traceback.format_exc())
+        cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
+        print(cause if isinstance(cause, CheckError) else traceback.format_exc())
         print(f"see {folder}\nreplay it with: {replay_command(arguments, options.seed, rounds.begun)}")
         return 1
     if options.keep is None:

@@ -13,7 +13,6 @@ import logging
 import sys
 import time
 from importlib import import_module
-from threading import Lock
 from typing import Any, override
 
 from child import read_line
@@ -25,14 +24,10 @@ from casty.cli.console import program
 
 
 class SlowDisk(Disk):
-    """A disk that delays each sync of the log, and limits the writes of all threads together."""
+    """A disk that delays each sync of the log."""
 
-    def __init__(self, rate: float) -> None:
-        """`rate` is in bytes per second; 0 means no limit."""
+    def __init__(self) -> None:
         self.sync_delay = 0.0
-        self._rate = rate
-        self._lock = Lock()
-        self._free_at = 0.0
 
     @override
     def sync_data(self, fd: int) -> None:
@@ -40,29 +35,21 @@ class SlowDisk(Disk):
             time.sleep(self.sync_delay)
         super().sync_data(fd)
 
-    @override
-    def write(self, fd: int, data: bytes | memoryview, offset: int) -> None:
-        super().write(fd, data, offset)
-        if self._rate:
-            with self._lock:
-                done = self._free_at = max(self._free_at, time.monotonic()) + len(data) / self._rate
-            time.sleep(max(0.0, done - time.monotonic()))
 
-
-async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any], disk_rate: float) -> None:
+async def run(workload: str, parameters: dict[str, Any], options: dict[str, Any]) -> None:
     """Runs the node until its standard input ends.
 
     The workload's `serve` is a context manager. It starts and stops the node, and gives a function that returns
     the workload's part of the report.
     """
-    disk = platform.current().disk = SlowDisk(disk_rate)
+    disk = platform.current().disk = SlowDisk()
     tls = TLS(*options.pop("tls")) if "tls" in options else None
     system = DistributedActorSystem("127.0.0.1", 0, tls=tls, **options)
     async with import_module(f"stress.{workload}.node").serve(system, **parameters) as report:
         print(system.listen, flush=True)
         while line := await read_line():
             disk.sync_delay = float(line)
-            print(json.dumps({"applied": system.last_applied, **report()}), flush=True)
+            print(json.dumps(report()), flush=True)
 
 
 @program

@@ -57,13 +57,11 @@ class Nodes:
             "127.0.0.1", 0, seeds or self.addresses, node_id="client", cluster=self.folder.name, member=False
         )
 
-    async def start(
-        self, name: str, parameters: Mapping[str, object], *, disk_rate: float = 0, **options: object
-    ) -> str:
+    async def start(self, name: str, parameters: Mapping[str, object], **options: object) -> str:
         """Starts a node and returns its address.
 
         `parameters` are for the workload's `serve`, and `options` for `DistributedActorSystem`. `tls` is a list
-        of three paths. `disk_rate` limits the bytes that the node writes in a second.
+        of three paths.
         """
         defaults = {
             "seeds": self.addresses,
@@ -71,7 +69,7 @@ class Nodes:
             "cluster": self.folder.name,
             "persistence_dir": str(self.folder / name),
         }
-        settings = [self._workload, parameters, defaults | options, disk_rate]
+        settings = [self._workload, parameters, defaults | options]
         with (self.folder / f"{name}.log").open("ab") as log:
             script = str(Path(__file__).with_name("node.py"))
             node = self.running[name] = await start(script, json.dumps(settings), errors=log)

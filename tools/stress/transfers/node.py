@@ -1,126 +1,199 @@
-"""What runs in each node: accounts that count each step of a transfer, and an ordinary actor for charges."""
+"""What runs in each node: the replicated actors, an apply callback that writes a journal, and clients that
+record their operations."""
 
 from __future__ import annotations
 
 import asyncio
-import random
+import itertools
+import os
+import struct
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 from typing import Any, Final
+from zlib import crc32
 
-from casty import (
-    Actor,
-    Context,
-    DistributedActorSystem,
-    Query,
-    ReplicatedActor,
-    ReplicatedContext,
-    Request,
-    Table,
-)
+from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty.cli.node.kv import KeyValue
+from conformance.history.operation import Operation, request_of, to_line
+from conformance.history.plan import MIXES, Plan
+from stress.transfers.accounts import EXPECTED, Auditor, Payments, account_class
 
-OPENING_BALANCE: Final = 100
+CLIENTS: Final = 2
+"""On each node."""
 
-FAILING_CHARGES: Final = 0.02
-"""The share of deliveries that `Payments` refuses, so that the leader must repeat them."""
+PAUSE_SECONDS: Final = (0.0, 0.1)
+"""Between two operations of a client."""
 
-type Statement = tuple[int, dict[tuple[str, int], int]]
-"""The balance of an account, and how often each step of each transfer has happened there."""
+KEY_SECONDS: Final = 2.0
+"""So long the clients of all nodes use the same keys. The check of a key with a long history takes long."""
+
+ASK_SECONDS: Final = 10.0
+"""Longer than an election. A client gives up only while no majority is alive."""
+
+
+class Journal:
+    """The state of the apply callback: the number of its commands, and a checksum of all in their order.
+
+    Each line of the file has both and the command, or `restored`. It survives SIGKILL, because it is written at
+    once. If two nodes have the same checksum at one number, they were given the same commands up to there.
+    """
+
+    STATE: Final = struct.Struct(">QI")
+
+    def __init__(self, path: Path) -> None:
+        self.count = 0
+        self._checksum = 0
+        self._file = path.open("x", buffering=1, encoding="ascii")
+
+    def apply(self, command: str) -> None:
+        self.count += 1
+        self._checksum = crc32(command.encode(), self._checksum)
+        self._file.write(f"{self.count} {self._checksum} {command}\n")
+
+    def save(self) -> bytes:
+        return self.STATE.pack(self.count, self._checksum)
+
+    def restore(self, data: bytes) -> None:
+        self.count, self._checksum = self.STATE.unpack(data)
+        self._file.write(f"{self.count} {self._checksum} restored\n")
 
 
 @dataclass(frozen=True)
-class Transfer(Request[bool]):
-    """Moves money, sends a charge, and starts a timer of `delay` seconds. False if the money is lacking."""
-
-    number: int
-    source: int
-    target: int
-    amount: int
-    delay: float
-
-
-@dataclass(frozen=True)
-class Credit:
-    number: int
-    amount: int
-
-
-@dataclass(frozen=True)
-class Ring:
-    number: int
-    due: float
-
-
-@dataclass(frozen=True)
-class Audit(Query[Statement]):
+class Get(Query[Any]):
     pass
 
 
-type Message = Transfer | Credit | Ring | Audit
+class Key(ReplicatedActor[dict[str, Any] | Get]):
+    """One key with the operations of `$kv`, so that the suite's checker understands its history."""
+
+    def __init__(self) -> None:
+        self.state = KeyValue().snapshot()
+
+    async def receive(self, msg: dict[str, Any] | Get, ctx: ReplicatedContext[dict[str, Any] | Get]) -> None:
+        values = KeyValue()
+        values.restore(self.state)
+        if isinstance(msg, Get):
+            ctx.reply(values.get(ctx.key))
+        else:
+            ctx.reply(values.apply(msg))
+            self.state = values.snapshot()
 
 
-class Payments(Actor[int]):
-    """Appends the number of each charged transfer to a file, with the id of its delivery."""
-
-    def __init__(self, file: Path) -> None:
-        self._file = file
-
-    async def receive(self, msg: int, ctx: Context[int]) -> None:
-        if random.random() < FAILING_CHARGES:
-            raise ConnectionError("a planned failure")
-        with self._file.open("a", encoding="ascii") as file:
-            file.write(f"{msg} {ctx.delivery_id}\n")
+def id_of(operation: Operation) -> str:
+    """The same for both lines of an operation."""
+    return f"{operation.client}@{operation.called!r}"
 
 
-def account_class(version: int) -> type[ReplicatedActor[Message]]:
-    """The accounts of one version of the program. Each version has another name for the balance."""
-    balance = f"balance_{version}"
+class Clients:
+    """Clients that send one operation after the other.
 
-    class Account(ReplicatedActor[Message]):
-        def __init__(self) -> None:
-            setattr(self, balance, OPENING_BALANCE)
-            self.steps = Table[tuple[str, int], int]()
+    Each operation has a line in the file before it begins, with an unknown outcome, and another one when it has
+    ended. So the outcome stays unknown if the node is killed.
+    """
 
-        @staticmethod
-        def migrate(stored: dict[str, Any]) -> dict[str, Any]:
-            """Knows only earlier versions. So a leader must hand over if a later one has written an account."""
-            earlier = {f"balance_{each}" for each in range(version)}
-            return {balance if name in earlier else name: value for name, value in stored.items()}
+    def __init__(self, system: DistributedActorSystem, files: str, first: int) -> None:
+        """`first` is the number of the first client. No other process has clients with these numbers."""
+        self._system = system
+        self._file = Path(f"{files}.history").open("x", buffering=1, encoding="utf-8")  # noqa: SIM115
+        self._acknowledged = Path(f"{files}.acknowledged").open("x", buffering=1, encoding="ascii")  # noqa: SIM115
+        self._numbers = range(first, first + CLIENTS)
+        self.is_ending = False
+        """Set it to end them after their next operation."""
 
-        async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
-            match msg:
-                case Transfer(number, _, target, amount, delay):
-                    is_covered = amount <= getattr(self, balance)
-                    ctx.reply(is_covered)
-                    if is_covered:
-                        self._book("debit", number, -amount)
-                        await ctx.ref(f"account/{target}").send(Credit(number, amount))
-                        await ctx.ref("payments", Payments).send(number)
-                        ctx.send_after(delay, Ring(number, ctx.time + delay))
-                case Credit(number, amount):
-                    self._book("credit", number, amount)
-                case Ring(number, due):
-                    self._book("timer" if ctx.time >= due - 1e-6 else "early timer", number, 0)  # for rounding
-                case Audit():
-                    ctx.reply((getattr(self, balance), dict(self.steps)))
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._append())
+            for number in self._numbers:
+                group.create_task(self._run(number, Random(number)))
 
-        def _book(self, step: str, number: int, amount: int) -> None:
-            setattr(self, balance, getattr(self, balance) + amount)
-            self.steps[step, number] = self.steps.get((step, number), 0) + 1
+    async def _append(self) -> None:
+        """While this node leads, it appends commands for the apply callback between the batches."""
+        numbers = itertools.count()
+        while not self.is_ending:
+            command = f"{self._numbers[0]}-{next(numbers)}"
+            try:
+                if self._system.is_leader and await self._system.append_command(command):
+                    self._acknowledged.write(f"{command}\n")
+            except EXPECTED:
+                pass
+            await asyncio.sleep(max(PAUSE_SECONDS))
 
-    return Account
+    async def _run(self, number: int, rng: Random) -> None:
+        plan = Plan(rng, lambda: _choose_key(rng))
+        while not self.is_ending:
+            op, key, argument = plan.next(number)
+            operation = Operation(number, op, key, argument, time.monotonic(), None, "unknown")
+            operation.node = str(self._system.node_id)
+            self._file.write(to_line(operation))
+            await self._complete(operation)
+            self._file.write(to_line(operation))
+            plan.learn(operation)
+            await asyncio.sleep(rng.uniform(*PAUSE_SECONDS))
+
+    async def _complete(self, operation: Operation) -> None:
+        """Asks, and notes the outcome. An error that must not occur becomes its value."""
+        key = self._system.ref(f"key/{operation.key}", Key)
+        message = (
+            Get() if operation.op == "get" else request_of(operation.op, operation.key, operation.argument)
+        )
+        try:
+            operation.value = await key.ask(message, timeout=ASK_SECONDS)
+        except EXPECTED as error:
+            if error.effect != "no":
+                return
+            operation.outcome = "failed"
+        except Exception as error:
+            operation.value = repr(error)
+            return
+        else:
+            operation.outcome = "ok"
+        operation.returned = time.monotonic()
+
+
+def _choose_key(rng: Random) -> tuple[str, str]:
+    """The kind and the name of a key that all nodes use now."""
+    kind = rng.choice(tuple(MIXES))
+    return kind, f"{kind}-{time.monotonic() // KEY_SECONDS:.0f}"
+
+
+def _resident_bytes() -> int:
+    """The resident memory of this process; 0 on other systems than Linux."""
+    path = Path("/proc/self/statm")
+    return int(path.read_text(encoding="ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE") if path.exists() else 0
 
 
 @asynccontextmanager
 async def serve(
-    system: DistributedActorSystem, version: int, charges: str
+    system: DistributedActorSystem, files: str, first_client: int, version: int
 ) -> AsyncIterator[Callable[[], dict[str, Any]]]:
-    """Runs a member with this version of the accounts. `charges` is the file of its `Payments`."""
+    """Runs the node and its clients. `files` is the path of their files, without a suffix."""
+    journal = Journal(Path(f"{files}.journal"))
+    system.set_apply_callback(journal.apply)
+    system.set_snapshot_callbacks(journal.save, journal.restore)
+    system.replicate("key", Key)
     system.replicate("account", account_class(version))
-    await system.spawn(Payments, name="payments", file=Path(charges))
+    await system.spawn(Payments, name="payments", file=Path(f"{files}.charges"))
+    await system.spawn(Auditor, name="auditor", node=system)
+    clients = Clients(system, files, first_client)
+
+    def report() -> dict[str, Any]:
+        members = system.members
+        # A node counts as connected to itself only if the configuration names its present store id.
+        own = [each.store_id.hex() for each in members if each.node_id == system.node_id and each.is_connected]
+        return {
+            "store": own[0] if own else "",
+            "members": [[each.node_id, each.role, each.store_id.hex()] for each in members],
+            "commands": journal.count,
+            "tasks": len(asyncio.all_tasks()),
+            "memory": _resident_bytes(),
+        }
+
     async with system:
-        ready = asyncio.create_task(system.wait_ready())
-        yield lambda: {"is_ready": ready.done() and not ready.exception(), "is_leader": system.is_leader}
-        ready.cancel()
+        working = asyncio.create_task(clients.run())
+        yield report
+    clients.is_ending = True
+    await working

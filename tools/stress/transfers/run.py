@@ -1,220 +1,315 @@
-"""Replicated actors move money between 1,000 accounts, while nodes fail and new versions are deployed.
+"""Replicated actors move money between 1,000 accounts, while the members change and nodes fail.
 
-A transfer sends the money to another account, starts a timer, and sends a charge to an ordinary actor. One of
-three members is killed, is paused or loses its disk; or all get a version that renames an attribute. Each four
-rounds have each of these. The test fails if
+A transfer comes from a light client. It sends the money to another account, starts a timer, and sends a charge
+to an ordinary actor. More clients run on each member, and on a node that is no member: they use registers,
+counters and texts. The leader also appends commands for the apply callback.
+
+Each node is a process with a disk, or with `--memory` without one. A round adds, removes and replaces voters
+and learners, deletes disks, and transfers the leadership. Meanwhile some nodes fail, or all: they are killed,
+suspended or cut off, frames from them or to them are late, or their disks are slow. Some rounds then deploy a
+version that renames an attribute. The test fails if
 
 - the total of the accounts changes, or a member has other balances than the transfers give;
 - an acknowledged transfer is lost, or a refused one takes effect;
 - money arrives twice, or a timer fires twice, early or never;
 - a charge never reaches the ordinary actor, or its repetitions have different ids;
-- a message fails, or transfers do not succeed again after a fault.
+- no order of the other clients' operations explains all that they saw (linearizability);
+- an acknowledged command is lost or was applied twice, or callbacks got different commands or another order;
+- a message fails, or a client does not succeed although a majority of the members is alive;
+- a change does not succeed when all nodes run again, or the members disagree about their roles;
+- before the first fault, a member is considered dead or the leader changes;
+- the memory or the number of tasks grows on the node that never fails.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import shutil
 import signal
 import time
 from collections import Counter
-from collections.abc import Iterator
-from enum import StrEnum
+from collections.abc import AsyncIterator, Awaitable, Iterable
+from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Final, NamedTuple
+from typing import Any
 
-from casty import DistributedActorSystem
-from casty.errors import AskTimeoutError, MailboxFullError, NodeUnreachableError, OverloadedError
+from casty import DistributedActorSystem, connect
+from conformance.harness.proxy import faults
+from conformance.harness.proxy.network import Network
+from conformance.history.operation import Operation
+from conformance.trace.store import Trace
 from stress.nodes import CheckError, Nodes, polls, retry
 from stress.rounds import Rounds
-from stress.transfers.checks import Books
-from stress.transfers.node import Audit, Statement, Transfer
+from stress.transfers.bank import SETTLE_SECONDS, Bank
+from stress.transfers.checks import History, Journals, Lines, growth, longest_pause, summary, suspicions
+from stress.transfers.node import CLIENTS
+from stress.transfers.plan import FIRST, NAMES, Fault, Round, draw_plan, rolling_restart
 
-SECONDS = 60
+OUTSIDER = "outsider"
+"""A node that is not a member, and has clients."""
 
-NAMES: Final = ("n1", "n2", "n3")
-ACCOUNTS: Final = 1000
-CLIENTS: Final = 20
-"""Each has one transfer in flight."""
+CALM_SECONDS = 5.0
+"""The clients work for so long before the first fault. The members take several snapshots meanwhile."""
 
-ASK_SECONDS: Final = 30.0
-SETTLE_SECONDS: Final = 120.0
-"""After the last transfer, all messages and timers must have arrived within this time."""
+RATE = 100.0
+"""Transfers a second, at most."""
 
+CHANGE_SECONDS = 10.0
+"""For one attempt to change the members."""
 
-class Fault(StrEnum):
-    KILL = "kill"
-    PAUSE = "pause"
-    REPLACE = "replace the disk of"
-    DEPLOY = "deploy, beginning with"
-
-
-class Round(NamedTuple):
-    """One fault. The times are in seconds."""
-
-    fault: Fault
-    hits_leader: bool
-    after: float
-    lasts: float
-
-    def __str__(self) -> str:
-        victim = "the leader" if self.hits_leader else "a follower"
-        return f"{self.fault} {victim} after {self.after:.2f} s, for {self.lasts:.2f} s"
-
-
-def draw_plan(seed: int, pause: float = 4.0) -> Iterator[Round]:
-    """Yields rounds without end. `pause` is the mean time before a fault, and its longest duration."""
-    rng = Random(seed)
-    while True:
-        for fault in rng.sample(list(Fault), len(Fault)):
-            yield Round(fault, rng.random() < 0.7, pause * rng.uniform(0.5, 1.5), pause * rng.random())
-
-
-class Clients:
-    """Makes transfers from a node that is no member and never fails."""
-
-    def __init__(self, system: DistributedActorSystem, seed: int, pause: float) -> None:
-        """A timer lasts at most twice `pause`, so many wait during each fault."""
-        self.books = Books()
-        self.is_stopping = False
-        self._system = system
-        self._rng = Random(f"clients {seed}")
-        self._pause = pause
-        self._latest = -1
-        """The highest number of a transfer that was answered."""
-
-    async def run(self, rate: float) -> None:
-        """One client, with at most about `rate` transfers a second. An unexpected error ends the test."""
-        rng, answers = self._rng, self.books.answers
-        while not self.is_stopping:
-            source, target = rng.sample(range(ACCOUNTS), 2)
-            each = Transfer(len(answers), source, target, rng.randint(1, 40), 2 * self._pause * rng.random())
-            answers[each] = None
-            account = await self._system.lookup(f"account/{source}", timeout=None)
-            try:
-                answers[each] = await account.ask(each, timeout=ASK_SECONDS)
-                self._latest = max(self._latest, each.number)
-            except (NodeUnreachableError, MailboxFullError, OverloadedError):
-                answers[each] = False
-            except AskTimeoutError:
-                pass
-            await asyncio.sleep(rng.uniform(0, 2 / rate))
-
-    async def progress(self) -> None:
-        """Waits until a new transfer is answered."""
-        first = len(self.books.answers)
-        async for _ in polls(lambda: "all nodes run, but no transfer succeeds"):
-            if self._latest >= first:
-                return
-
-    async def audit(self, folder: Path) -> None:
-        """Waits until the state of the leader matches the books. Raises CheckError if it does not in time."""
-
-        async def statement(number: int) -> Statement:
-            account = await self._system.lookup(f"account/{number}", timeout=None)
-            return await account.ask(Audit(), timeout=SETTLE_SECONDS)
-
-        deadline = time.monotonic() + SETTLE_SECONDS + 2 * self._pause
-        while True:
-            statements = await asyncio.gather(*map(statement, range(ACCOUNTS)))
-            if not (found := self.books.differences(statements, charges_in(folder))):
-                return
-            if time.monotonic() > deadline:
-                raise CheckError("\n".join(found[:20]))
-            await asyncio.sleep(1)
-
-
-def charges_in(folder: Path) -> list[str]:
-    """The lines that the ordinary actors of all nodes have written."""
-    return [line for file in folder.glob("*.charges") for line in file.read_text(encoding="ascii").splitlines()]
+CHECK_SECONDS = 120.0
+"""For the check of the whole history."""
 
 
 class Cluster:
-    """The three members."""
+    """Nodes behind proxies, which go through a plan round by round. Each keeps its seeds, as a machine does."""
 
-    def __init__(self, nodes: Nodes) -> None:
+    def __init__(self, nodes: Nodes, network: Network, *, has_disks: bool) -> None:
         self.version = 0
+        self.members = FIRST
+        self.history = History(nodes.folder)
+        self._journals = Journals(nodes.folder)
         self._nodes = nodes
+        self._network = network
+        self._has_disks = has_disks
+        self._proxies: dict[str, str] = {}
+        self._seeds: dict[str, list[str]] = {}
+        self._started = 0
+        self._clients: dict[str, int] = {}
+        """The first client of the latest process of each node."""
 
-    async def start(self, name: str) -> None:
-        parameters = {"version": self.version, "charges": str(self._nodes.folder / f"{name}.charges")}
-        await self._nodes.start(
-            name, parameters, replace_lost_disks=True, snapshot_every=1000, kept_entries=200
-        )
+    @property
+    def addresses(self) -> list[str]:
+        """The proxies of the running nodes."""
+        return [self._proxies[name] for name in self._nodes.running]
 
-    async def leader(self) -> str:
-        """Waits until all members are ready, and one of them leads."""
-        reports: dict[str, dict[str, object]] = {}
-        async for _ in polls(lambda: f"all nodes run, but the cluster is not ready: {reports}"):
-            reports.update({name: await self._nodes.report(name) for name in NAMES})
-            leaders = [name for name in NAMES if reports[name]["is_leader"]]
-            if len(leaders) == 1 and all(each["is_ready"] for each in reports.values()):
-                break
-        return leaders[0]
+    @property
+    def seeds(self) -> list[str]:
+        """The proxies of all nodes that can be members."""
+        return [self._proxies[name] for name in NAMES]
 
-    async def round(self, planned: Round, operator: DistributedActorSystem) -> None:
+    async def form(self) -> None:
+        """Starts the proxies and the first nodes, and waits until their clients succeed."""
+        for name in (*NAMES, OUTSIDER):
+            self._proxies[name] = await self._network.listen(name)
+        for name in (*sorted(FIRST), OUTSIDER):  # one after the other, because each needs the others' addresses
+            await self._start(name)
+        await self._progress(FIRST)
+
+    async def round(
+        self, planned: Round, operator: DistributedActorSystem, bank: Bank
+    ) -> tuple[list[Operation], float]:
+        """Returns the operations that have ended, and the longest pause in seconds while a majority was alive.
+
+        `operator` changes the members. Raises CheckError.
+        """
+        began = time.monotonic()
+        members = planned.voters | planned.learners
+        await self._end(planned.wiped)
+        for name in planned.wiped:
+            shutil.rmtree(self._nodes.folder / name, ignore_errors=True)
+        await self._start_all(members)
+
+        def change() -> Awaitable[None]:
+            return operator.change_members(
+                planned.add, planned.remove, learners=planned.learn, timeout=CHANGE_SECONDS
+            )
+
+        changes = [asyncio.ensure_future(retry(change))]
+        if planned.leader is not None:
+            transfer = retry(lambda: operator.transfer_leadership(planned.leader))
+            changes.append(asyncio.ensure_future(transfer))
         await asyncio.sleep(planned.after)
-        first = NAMES.index(await self.leader()) + (not planned.hits_leader)
-        victim, *others = NAMES[first:] + NAMES[:first]
-        match planned.fault:
-            case Fault.KILL | Fault.REPLACE:
-                await self._nodes.end([victim])
-                if planned.fault is Fault.REPLACE:
-                    shutil.rmtree(self._nodes.folder / victim)
-                await asyncio.sleep(planned.lasts)
-                await self.start(victim)
-            case Fault.PAUSE:
-                self._nodes.running[victim].signal(signal.SIGSTOP)
-                await asyncio.sleep(planned.lasts)
-                self._nodes.running[victim].signal(signal.SIGCONT)
-            case Fault.DEPLOY:
-                self.version += 1
-                await self._restart(victim)
-                for name in (victim, others[0]):  # so that old code meets accounts that new code has written
-                    await lead(operator, name)
-                    await asyncio.sleep(planned.lasts / 2)
-                for name in others:
-                    await self._restart(name)
-        await self.leader()
+        async with self._failing(planned.down, planned.fault):
+            await asyncio.sleep(planned.lasts)
+            if planned.has_majority:
+                await self._progress((self.members & members) - planned.wiped - planned.down)
+                await bank.progress()
+        if not planned.has_majority:
+            began = time.monotonic()
+        await asyncio.gather(*changes)
+        await retry(change)  # a node that had stored nothing yet came back as another server (STORE-20)
+        self.members = members
+        await self._progress(members)
+        await bank.progress()
+        done = self.history.take_ended()
+        await self._compare(planned)
+        await self._end(planned.remove)
+        if planned.deploys:
+            await self._deploy(planned, operator, bank)
+        return done + self.history.take_ended(), longest_pause(done, began)
+
+    async def _deploy(self, planned: Round, operator: DistributedActorSystem, bank: Bank) -> None:
+        """The first voter with the new version leads for a while, and then one with the old version. So old
+        code meets accounts that new code has written."""
+        self.version += 1
+        first, *others = sorted(planned.voters)
+        await self._restart(first)
+        for name in (first, *others[:1]):
+            await retry(partial(operator.transfer_leadership, name))
+            await bank.progress()
+        for name in (*others, *sorted(planned.learners)):
+            await self._restart(name)
+        await self._compare(planned)
 
     async def _restart(self, name: str) -> None:
-        await self._nodes.end([name], gracefully=True)
-        await self.start(name)
-        await self.leader()
+        await self._end(frozenset({name}), gracefully=True)
+        await self._start(name)
+        await self._progress([name])
+
+    async def _start_all(self, names: Iterable[str]) -> None:
+        await asyncio.gather(*(self._start(name) for name in sorted(names) if name not in self._nodes.running))
+
+    async def _start(self, name: str) -> None:
+        is_member = name != OUTSIDER
+        is_founder = name in FIRST and name not in self._seeds
+        first = self._clients[name] = 1 + CLIENTS * self._started
+        self._started += 1
+        address = await self._nodes.start(
+            name,
+            {"files": f"{self._nodes.folder}/{name}.{first}", "first_client": first, "version": self.version},
+            seeds=self._seeds.setdefault(name, self.addresses),
+            join_only=is_member and not is_founder,
+            member=is_member,
+            advertise=self._proxies[name],
+            persistence_dir=str(self._nodes.folder / name) if self._has_disks else None,
+            replace_lost_disks=name in FIRST,  # the other leaders leave that to the operator
+            snapshot_every=200,
+            kept_entries=50,
+        )
+        self._network.serve(name, address)
+
+    async def _end(self, names: frozenset[str], *, gracefully: bool = False) -> None:
+        for name in names:
+            self._network.serve(name, None)
+        await self._nodes.end(names, gracefully=gracefully)
+
+    @contextlib.asynccontextmanager
+    async def _failing(self, names: frozenset[str], fault: Fault) -> AsyncIterator[None]:
+        """Lets these nodes fail until the block ends."""
+        match fault:
+            case Fault.KILL | Fault.SHUT_DOWN:
+                await self._end(names, gracefully=fault is Fault.SHUT_DOWN)
+                yield
+                await self._start_all(names)
+            case Fault.PAUSE:
+                self._signal(names, signal.SIGSTOP)
+                yield
+                self._signal(names, signal.SIGCONT)
+            case Fault.SLOW_DISK:
+                for name in names:
+                    await self._nodes.report(name, sync_delay=0.1)
+                yield
+                for name in names:
+                    await self._nodes.report(name)
+            case _:
+                # TCP sends again what was lost, so it is only late.
+                late = [faults.Fault(faults.Hold(), source=name) for name in names if fault is not Fault.DEAFEN]
+                late += [faults.Fault(faults.Hold(), target=name) for name in names if fault is not Fault.MUTE]
+                for each in late:
+                    self._network.add(each)
+                yield
+                for each in late:
+                    self._network.remove(each)
+
+    def _signal(self, names: Iterable[str], number: signal.Signals) -> None:
+        for name in names:
+            self._nodes.running[name].signal(number)
+
+    async def _progress(self, names: Iterable[str]) -> None:
+        """Waits until a new operation of each client has succeeded, on these nodes and on the outsider."""
+        now = time.monotonic()
+        late = [self._clients[name] + number for name in (*names, OUTSIDER) for number in range(CLIENTS)]
+        async for _ in polls(lambda: f"a majority of the members is alive, but clients {late} do not succeed"):
+            self.history.read()
+            if self.history.violations:
+                raise CheckError("\n".join(self.history.violations))
+            late[:] = [client for client in late if self.history.latest(client) <= now]
+            if not late:
+                return
+
+    async def _compare(self, planned: Round) -> None:
+        """Waits until all members have the planned roles, all acknowledged commands, and a later one. So a
+        command that was lost shows as a difference between the journals."""
+        acknowledged = self._journals.take_acknowledged()
+        async for _ in polls(lambda: f"acknowledged commands are lost: {self._journals.missing(acknowledged)}"):
+            if not self._journals.missing(acknowledged):
+                break
+        count = self._journals.count
+        roles = dict.fromkeys(planned.voters, "voter") | dict.fromkeys(planned.learners, "learner")
+        reports: dict[str, Any] = {}
+        async for _ in polls(lambda: f"expected {roles} with more than {count} commands, but got {reports}"):
+            reports.update({name: await self._nodes.report(name) for name in roles})
+            wanted = sorted([name, role, reports[name]["store"]] for name, role in roles.items())
+            if all(sorted(each["members"]) == wanted and each["commands"] > count for each in reports.values()):
+                break
+        self._journals.read()
+        if self._journals.violations:
+            raise CheckError("\n".join(self._journals.violations))
 
 
-async def lead(operator: DistributedActorSystem, name: str) -> None:
-    await retry(lambda: operator.transfer_leadership(name))
+async def run(
+    folder: Path, plan: Iterable[Round], *, has_disks: bool = True, calm_seconds: float = 0.0, seed: int = 0
+) -> None:
+    """Forms a cluster and carries out the plan. Raises CheckError."""
+    network = Network(Trace(keep=False), Random(0))
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(network.close)
+        nodes = await stack.enter_async_context(Nodes("transfers", folder))
+        cluster = Cluster(nodes, network, has_disks=has_disks)
+        await cluster.form()
+        operator = await stack.enter_async_context(nodes.client(cluster.addresses))
+        client = await stack.enter_async_context(connect(cluster.seeds, cluster=folder.name))
+        bank = Bank(client, folder, seed)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(bank.run(RATE))
+            await bank.progress()
+            if calm_seconds:
+                await _stay_calm(folder, calm_seconds)
+            await _carry_out(plan, cluster, nodes, operator, bank)
+            bank.is_stopping = True
+        for name in sorted(cluster.members):
+            await bank.audit(partial(operator.ref("auditor", node=name).ask, None, timeout=SETTLE_SECONDS))
+        await nodes.end(list(nodes.running), gracefully=True)
+    answers = Counter(bank.books.answers.values())
+    print(f"{answers[True]:,} transfers were done, {answers[False]:,} refused, {answers[None]:,} unknown")
+    print(f"{len(bank.charges):,} charges arrived; {cluster.version} deploys", flush=True)
+    if violation := cluster.history.violation(CHECK_SECONDS):
+        raise CheckError(violation)
 
 
-def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--pause", type=float, default=4, help="mean seconds before a fault (4)")
-    parser.add_argument("--rate", type=float, default=100, help="transfers a second, at most (100)")
+async def _stay_calm(folder: Path, seconds: float) -> None:
+    logs = Lines(folder, "n?.log")
+    suspicions(logs)  # those of the first election
+    await asyncio.sleep(seconds)
+    if found := suspicions(logs):
+        raise CheckError("\n".join(["no node has failed, but:", *found]))
+
+
+async def _carry_out(
+    plan: Iterable[Round], cluster: Cluster, nodes: Nodes, operator: DistributedActorSystem, bank: Bank
+) -> None:
+    every = cluster.history.take_ended()
+    pauses = [0.0]
+    reports = [await nodes.report(OUTSIDER)]
+    for planned in plan:
+        began = time.monotonic()
+        done, pause = await cluster.round(planned, operator, bank)
+        every += done
+        pauses.append(pause)
+        reports.append(await nodes.report(OUTSIDER))
+        print(f"    {summary(done)}, in {time.monotonic() - began:.1f} s, longest pause {pause:.2f} s")
+    print(f"{summary(every)}, longest pause {max(pauses):.2f} s", flush=True)
+    if grown := growth(reports[len(reports) // 4], reports[-1]):  # the first quarter warms up
+        raise CheckError(f"{OUTSIDER}: {grown}")
 
 
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
     """Runs the workload. Raises CheckError."""
-    async with Nodes("transfers", folder) as nodes:
-        cluster = Cluster(nodes)
-        for name in NAMES:
-            await cluster.start(name)
-        await cluster.leader()
-        async with nodes.client() as system:
-            clients = Clients(system, options.seed, options.pause)
-            async with asyncio.TaskGroup() as group:
-                for _ in range(CLIENTS):
-                    group.create_task(clients.run(options.rate / CLIENTS))
-                await clients.progress()
-                for planned in rounds.take(draw_plan(options.seed, options.pause)):
-                    await cluster.round(planned, system)
-                    await clients.progress()
-                clients.is_stopping = True
-            for name in NAMES:  # the leader answers the queries of this node
-                await lead(system, name)
-                await clients.audit(folder)
-        await nodes.end(NAMES, gracefully=True)
-    answers = Counter(clients.books.answers.values())
-    print(f"{answers[True]:,} transfers were done, {answers[False]:,} refused, {answers[None]:,} unknown")
-    print(f"{len(charges_in(folder)):,} charges arrived; {cluster.version} deploys")
+    has_disks = not options.memory
+    plan = rolling_restart() if options.rolling else draw_plan(options.seed, has_disks=has_disks)
+    calm_seconds = 0.0 if options.busy else CALM_SECONDS
+    await run(folder, rounds.take(plan), has_disks=has_disks, calm_seconds=calm_seconds, seed=options.seed)

@@ -57,6 +57,8 @@ class Round(NamedTuple):
     """The shortest duration of the fault, in seconds."""
     has_majority: bool = True
     """Commands must succeed meanwhile: the others are a majority of the old and of the new voters."""
+    deploys: bool = False
+    """Afterwards, one member after the other gets a new version of the accounts."""
 
     def __str__(self) -> str:
         parts = {
@@ -68,18 +70,21 @@ class Round(NamedTuple):
             self.fault: self.down,
         }
         text = "; ".join(f"{what} {' '.join(sorted(names))}" for what, names in parts.items() if names)
-        return f"{text} after {self.after:.2f} s" if self.down else text or "nothing"
+        if self.down:
+            text += f" after {self.after:.2f} s"
+        return f"{text or 'no change'}{'; deploy' if self.deploys else ''}"
 
 
 def draw_plan(seed: int, *, has_disks: bool = True) -> Iterator[Round]:
-    """Yields rounds without end. Without disks, no majority dies, because its data would be lost."""
+    """Yields rounds without end. Without disks, there is no deploy, and no majority dies: its data would
+    be lost."""
     rng = Random(seed)
     voters, learners = FIRST, frozenset[str]()
     for _ in count():
         drawn = _draw(rng, voters, learners)
         if not has_disks and not drawn.has_majority and drawn.fault in (Fault.KILL, Fault.SHUT_DOWN):
             drawn = drawn._replace(down=frozenset(), has_majority=True)
-        yield drawn
+        yield drawn._replace(deploys=has_disks and rng.random() < 0.25)
         voters, learners = drawn.voters, drawn.learners
 
 

@@ -1,1 +1,0 @@
-"""The workload `actors`: supervised actors and their nodes fail."""

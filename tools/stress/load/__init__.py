@@ -1,1 +1,0 @@
-"""The workload `load`: clients overwrite a large state while followers are killed."""

@@ -1,1 +1,0 @@
-"""The workload `members`: clients work while the members change and nodes fail."""

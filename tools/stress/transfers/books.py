@@ -1,0 +1,61 @@
+"""`Books` compares what the clients were told with what the accounts and the ordinary actors have recorded."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+
+from stress.transfers.accounts import OPENING_BALANCE, Statement, Transfer
+
+
+class Books:
+    """The transfers of all clients."""
+
+    def __init__(self) -> None:
+        self.answers: dict[Transfer, bool | None] = {}
+        """Whether each transfer has taken effect; None if its client does not know."""
+
+    def differences(self, statements: Sequence[Statement], charges: Iterable[str]) -> list[str]:
+        """What is wrong or has not happened yet. Takes each account's statement, and the lines of charges."""
+        found: list[str] = []
+        total, opening = sum(balance for balance, _ in statements), OPENING_BALANCE * len(statements)
+        if total != opening:
+            found.append(f"the total is {total:,}; expected {opening:,}")
+        done = [
+            each
+            for each, answer in self.answers.items()
+            if answer or (answer is None and ("debit", each.number) in statements[each.source][1])
+        ]
+        return found + _of_accounts(done, statements) + _of_charges(done, charges)
+
+
+def _of_accounts(done: Iterable[Transfer], statements: Sequence[Statement]) -> list[str]:
+    balances = [OPENING_BALANCE] * len(statements)
+    expected = [Counter[tuple[str, int]]() for _ in statements]
+    for each in done:
+        balances[each.source] -= each.amount
+        balances[each.target] += each.amount
+        expected[each.source].update([("debit", each.number), ("timer", each.number)])
+        expected[each.target].update([("credit", each.number)])
+    found: list[str] = []
+    for account, (balance, steps) in enumerate(statements):
+        found += [
+            f"account {account}: the {step} of transfer {number} happened {times} times; expected {wanted}"
+            for step, number in sorted(steps.keys() | expected[account].keys())
+            if (times := steps.get((step, number), 0)) != (wanted := expected[account][step, number])
+        ]
+        if balance != balances[account]:
+            found.append(f"account {account} has {balance}; expected {balances[account]}")
+    return found
+
+
+def _of_charges(done: Iterable[Transfer], charges: Iterable[str]) -> list[str]:
+    ids: defaultdict[int, set[str]] = defaultdict(set)
+    for number, delivery in map(str.split, charges):
+        ids[int(number)].add(delivery)
+    numbers = {each.number for each in done}
+    return [
+        f"transfer {number} was charged with {len(ids[number])} ids; expected {int(number in numbers)}"
+        for number in sorted(numbers | ids.keys())
+        if len(ids[number]) != (number in numbers)
+    ]
