@@ -24,7 +24,7 @@ because both use the same disk and the same journal of the file system."""
 
 _LOCK = "lock"
 _TEMPORARY = ".tmp"
-_UNFINISHED = re.compile(rf"(\d{{10}}|wrong-state)[-.\w]*\{_TEMPORARY}")
+_UNFINISHED = re.compile(rf"\d{{10}}[-.\w]*\{_TEMPORARY}")
 
 
 class UnfinishedFile:

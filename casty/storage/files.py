@@ -59,9 +59,6 @@ ID_BYTES = 16
 SEGMENTS_MIN = 32
 """A disk holds at least so many segments, because a snapshot does not free the newest one."""
 
-VERDICT = "wrong-state"
-"""The name of the file of STORE-21."""
-
 
 class FileStorage:
     """See `Storage`. No other store can open the directory before `close`."""
@@ -119,8 +116,6 @@ class FileStorage:
         self._directory = directory
         self.claims = directory.claims
         self.node_id = node_id
-        self.verdict = ""
-        """Why the state in the snapshot that `load` has found may be wrong; empty if nothing is known."""
         self._sizes = sizes
         self._random_bytes = random_bytes
         self._metadata = Metadata()
@@ -186,14 +181,6 @@ class FileStorage:
         except BaseException as error:
             self._stop(error)  # a part of the record may be in the file, and no record may follow it
             raise
-
-    def keep_verdict(self, index: Index, verdict: str) -> None:
-        """Notes durably that the state after this entry is wrong (STORE-21). Any thread may call it. Raises
-        StorageError."""
-        try:
-            self._directory.publish(VERDICT, [f"{index} {verdict}".encode()])
-        except OSError as error:
-            raise StorageError(f"{self._directory.path}: {error}") from error
 
     def read_entries(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
         """See `Storage.read_entries`."""
@@ -302,7 +289,6 @@ class FileStorage:
         self._directory.remove_temporary()
         self._directory.remove(snapshots.unreferenced(self._directory, ref))
         self._directory.remove(log.discard(metadata))
-        self._recall_verdict(ref)
         store_id = found.owner.store_id
         if metadata.is_fresh:
             self._log = None  # `close` must not close it again if its successor cannot be created
@@ -315,15 +301,6 @@ class FileStorage:
         entries, older = found.replayed.log.in_memory, found.replayed.older
         sums = ref, entries, metadata.kept_from, metadata.peers
         return Recovered(store_id, metadata.hard_state, *sums, older=older)
-
-    def _recall_verdict(self, snapshot: Snapshot | None) -> None:
-        """A later snapshot has come from a leader. Without any, the log makes the state anew."""
-        if VERDICT in self._directory.names():
-            index, _, verdict = self._directory.read(VERDICT).decode(errors="replace").partition(" ")
-            if snapshot is not None and index.isdecimal() and snapshot.last_included_index <= int(index):
-                self.verdict = verdict
-            else:
-                self._directory.remove([VERDICT])
 
     def _create(self, number: int) -> StoreId:
         """Creates a store with a new id. It exists as soon as its first segment, `number`, has its name.
