@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from casty.cli.exit_status import EXIT_CONFIG
+from casty.cli.exit_status import EXIT_CONFIG, EXIT_USAGE
 from casty.cli.main import main
 from casty.errors import UnusableStorageError
 from casty.testing import check_backup
@@ -69,4 +69,5 @@ async def test_a_new_backup_does_not_replace_the_old_one(old: Path, tmp_path: Pa
         await n1.ready()
         await casty_until(0, "status", n1.listen)
         done = await casty("backup", str(old / "backup"), "--seeds", n1.listen)
-    assert done.status == 64
+    assert done.status == EXIT_USAGE
+    assert WORDS in done.err

@@ -28,6 +28,7 @@ from casty.raft.configuration import decode_configuration
 from casty.raft.types import Entry, Index, Snapshot, Term, base_after
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
+from casty.storage.refusals import OtherFormatError
 
 PART_BYTES = 1 << 20
 """How much of a log is in memory at a time."""
@@ -104,10 +105,13 @@ async def _copy(system: DistributedActorSystem, node_id: str, path: Path) -> Sna
 
 
 def _may_be_replaced(file: Path) -> bool:
-    """Whether the file is empty, or a backup."""
+    """Whether the file is empty, or a backup. Raises ValueError for a backup of another version of Casty: it
+    may be the only way back to that version."""
     try:
         return not file.stat().st_size or bool(snapshots.read_file(file))
-    except UnusableStorageError:
+    except UnusableStorageError as error:
+        if isinstance(error.__cause__, OtherFormatError):
+            raise ValueError(f"{error}; give the new backup another name") from None
         return False
 
 
