@@ -26,7 +26,7 @@ from casty.base.timer import Timer
 from casty.errors import HandshakeError, ProtocolError
 from casty.network.address import Address, parse_address
 from casty.network.address_book import Dial
-from casty.network.affiliation import Affiliation
+from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import LINGER_SECONDS, Connection
 from casty.network.dialler import Dialler, failure_of, hand_over
 from casty.network.endpoint import Endpoint
@@ -102,7 +102,7 @@ class Connections:
     def __init__(self, endpoint: Endpoint, calls: Calls, seeds: Iterable[Address], tls: TLS | None) -> None:
         """Raises ssl.SSLError if a file of `tls` cannot be used."""
         self.leader: Connection | None = None
-        self.affiliation = Affiliation()
+        self.binding = ClusterBinding()
         self._endpoint = endpoint
         self._calls = calls
         self._log = LimitedLogger(logger, endpoint.log_limiter)
@@ -286,9 +286,9 @@ class Connections:
 
     def _check_cluster(self, place: _Place, hello: Hello) -> None:
         """Raises ProtocolError if the member belongs to another cluster, which does not replace this one."""
-        before, seed = self.affiliation.cluster_id, place.address if place.address in self._seeds else None
+        before, seed = self.binding.cluster_id, place.address if place.address in self._seeds else None
         has_leader = self.leader is not None and _is_usable(self._connected[self.leader])
-        if not self.affiliation.meet(hello, seed, is_dialled=True, has_leader=has_leader):
+        if not self.binding.meet(hello, seed, is_dialled=True, has_leader=has_leader):
             raise cluster_mismatch(hello.node_id, hello.cluster_id, before, "CLIENT-1") or AssertionError
         if before is not None and hello.cluster_id is not None and before != hello.cluster_id:
             text = (

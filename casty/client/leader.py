@@ -39,7 +39,7 @@ class ClientLeader(LeaderRoute):
 
     @property
     def home(self) -> ClusterId | None:
-        return self.connections.affiliation.cluster_id
+        return self.connections.binding.cluster_id
 
     def connection(self) -> Connection:
         connection = self.connections.leader

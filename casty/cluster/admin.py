@@ -285,7 +285,7 @@ def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
         "role": "none",
         "store": identity.store_id,
         "servers": sorted(server.node_id for server in mesh.address_book.discovered(node.loop.time())),
-        "twins": [list(twin) for twin in mesh.routes.running_twins(node.loop.time())],
+        "twins": [list(duplicate) for duplicate in mesh.routes.running_duplicates(node.loop.time())],
         "members": [],
         "outlook": None,
     }

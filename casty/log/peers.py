@@ -24,7 +24,7 @@ from casty.log.log_storage import (
 )
 from casty.log.loop import RaftLoop
 from casty.log.rollback import RollbackDetector
-from casty.network.affiliation import Affiliation
+from casty.network.cluster_binding import ClusterBinding
 from casty.network.connection import Connection
 from casty.network.handshake import cluster_mismatch
 from casty.network.mesh import Mesh, MeshObserver
@@ -60,7 +60,7 @@ class RaftPeers(MeshObserver):
         self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage, compatibility: Compatibility
     ) -> None:
         self._leader_observers: list[Callable[[], None]] = []
-        self.affiliation = Affiliation()
+        self.binding = ClusterBinding()
         self._node = node
         self._mesh = mesh
         self._loop = loop
@@ -184,13 +184,13 @@ class RaftPeers(MeshObserver):
             return None
         if (connection.cluster_id or routes.clusters().get(connection.server)) != home:
             return None
-        is_unsure = self.cluster_id is None and not self.affiliation.is_confirmed
+        is_unsure = self.cluster_id is None and not self.binding.is_confirmed
         return None if is_unsure and self._mesh.address_book.is_reaching_seeds else self._reported_leader
 
     @property
     def home(self) -> ClusterId | None:
         """The cluster that gets this node's commands: that of its log, else the one that it is a client of."""
-        return self.cluster_id or self.affiliation.cluster_id
+        return self.cluster_id or self.binding.cluster_id
 
     def complete(self, hello: Hello) -> Hello:
         """This node's hello, with the optional fields about its cluster and its clock."""
@@ -223,7 +223,7 @@ class RaftPeers(MeshObserver):
             seed = dial.address if dial is not None and dial.address in seeds else None
             # A member also dials back the strangers that a client refuses.
             is_dialled = (dial if is_client else seed) is not None
-            self.affiliation.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
+            self.binding.meet(hello, seed, is_dialled=is_dialled, has_leader=self.leader_id is not None)
             if self.home != before:
                 self._change_home(before, connection)
         if is_client and (error := cluster_mismatch(hello.node_id, theirs, self.home, "CLIENT-1")):

@@ -231,12 +231,12 @@ def diagnosis(
 def _of_the_formed(me: ServerId, here: Collection[ServerId], configuration: Configuration) -> str:
     quorum = quorum_of(configuration)
     there = [voter for voter in quorum.voters if voter in here]
-    lack = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"
+    needed = "" if quorum.reached(set(there)) else f", and {quorum} are needed to elect a leader"
     what = "a member" if me in quorum.voters else "a learner" if me in configuration.servers else "no member"
     place = f"it is {what} of the cluster of {_names(quorum.voters)}"
     if me not in configuration.servers and any(voter.node_id == me.node_id for voter in quorum.voters):
         place += f", because it has lost the data of {me.node_id}"
-    return f"{place}; {_connected(there, 'them')}{lack}"
+    return f"{place}; {_connected(there, 'them')}{needed}"
 
 
 def _names(servers: Iterable[ServerId]) -> str:

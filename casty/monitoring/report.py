@@ -38,7 +38,7 @@ class State(StrEnum):
     FULL = "has a full disk"
     HANGS = "waits for its disk"
     IMPAIRED = "is impaired"
-    LACKS = "lacks code"
+    MISSING_CODE = "lacks code"
     STUCK = "is stuck"
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
@@ -72,7 +72,7 @@ class Report:
     """The log index up to which every member should have applied the log by now."""
     relays: Mapping[str, str] = field(default_factory=dict[str, str])
     """For each node that did not answer the command itself, the node that has asked it instead."""
-    twins: Sequence[tuple[str, str]] = ()
+    duplicates: Sequence[tuple[str, str]] = ()
     """The processes that the command itself has refused, like `twins` in an answer."""
 
     @property
@@ -103,8 +103,10 @@ class Report:
         status, member = self.nodes.get(leader), self.members.get(leader)
         if status is None or status["role"] == "leader":
             return leader if status is not None else None
-        is_twin = member and member.is_connected and (status["store"] != member.store or self.twins_of(leader))
-        return leader if is_twin else None  # the answer is that of another process
+        is_duplicate = (
+            member and member.is_connected and (status["store"] != member.store or self.duplicates_of(leader))
+        )
+        return leader if is_duplicate else None  # the answer is that of another process
 
     @property
     def listed(self) -> tuple[Listed, ...]:
@@ -151,9 +153,9 @@ class Report:
             return None
         return {**outbox, "needs_attention": outbox["dead"] > 0 or outbox["age"] >= OUTBOX_SECONDS}
 
-    def twins_of(self, node_id: str) -> list[str]:
+    def duplicates_of(self, node_id: str) -> list[str]:
         """The addresses of the processes that some node has refused, because another one has this node id."""
-        seen = chain(self.twins, *(status.get("twins", ()) for status in self.nodes.values() if status))
+        seen = chain(self.duplicates, *(status.get("twins", ()) for status in self.nodes.values() if status))
         return [address for who, address in seen if who == node_id]
 
     def flaws(self, member: Listed) -> list[State]:
@@ -165,12 +167,12 @@ class Report:
             return [State.FAILED]
         if status["store"] != member.store:
             return [State.TWICE if member.is_connected else State.LOST]
-        if self.twins_of(member.node_id):
+        if self.duplicates_of(member.node_id):
             return [State.TWICE]  # the answer may be that of either process
         causes = {
             State.HANGS: status.get("writing", 0) >= WRITE_SECONDS,
             State.CUT_OFF: self._is_cut_off(member, status),
-            State.LACKS: self.missing_code(member.node_id),
+            State.MISSING_CODE: self.missing_code(member.node_id),
             State.IMPAIRED: status.get("impaired"),
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
@@ -433,8 +435,10 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return _sentence(status.get("stale") or status["outlook"] or "it has no connection with the leader")
         case State.TWICE:
             address = report.members[node_id].address
-            twins = " and ".join(sorted({status["address"], *report.twins_of(node_id)} - {address}))
-            which = f"the one at {twins}" if twins else "the other one, which announces the same address"
+            duplicates = " and ".join(sorted({status["address"], *report.duplicates_of(node_id)} - {address}))
+            which = (
+                f"the one at {duplicates}" if duplicates else "the other one, which announces the same address"
+            )
             return f"The member is at {address}. Stop {which}."
         case State.HANGS:
             return f"A write has not finished in {status['writing']:,.0f} s. Check the disk."
@@ -443,7 +447,7 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return f"It has {free} free, and its reserve is {reserve}. Free space, or grow the disk."
         case State.SLOW:
             return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
-        case State.LACKS:
+        case State.MISSING_CODE:
             names = ", ".join(report.missing_code(node_id))
             return f"Other members have {names}. Start the same version of your program on all members."
         case State.IMPAIRED:

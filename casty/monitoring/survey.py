@@ -26,7 +26,7 @@ async def survey(parts: Parts) -> Report:
     committed = max((status.get("commit", 0) for status in nodes.values() if status), default=0)
     end = loop.time() + CATCH_UP_SECONDS
     while True:
-        report = Report(nodes, committed, asker.relays, parts.mesh.routes.running_twins(loop.time()))
+        report = Report(nodes, committed, asker.relays, parts.mesh.routes.running_duplicates(loop.time()))
         if len(report.clusters) > 1 or not report.may_settle or loop.time() >= end:
             return report
         await asyncio.sleep(PAUSE_SECONDS)

@@ -216,14 +216,14 @@ class Handshakes:
         """
         hello = self._node.wire.decode_hello(frame)
         rejection = check_hello(hello, self._node.identity, self._cluster.cluster_id)
-        if rejection is None or rejection.code == "NODE_ID_IN_USE":  # a client must not pass for a twin
+        if rejection is None or rejection.code == "NODE_ID_IN_USE":  # a client must not pass for a duplicate
             check_certificate(self._tls, connection, hello)
             self._check_claim(connection, hello)
         if rejection is not None:
             if rejection.code == "SELF_CONNECTION":
                 self._found_self(connection)
             if rejection.code == "NODE_ID_IN_USE":
-                self._routes.note_twin(connection, hello, self._node.loop.time())
+                self._routes.note_duplicate(connection, hello, self._node.loop.time())
             raise rejection
         if hello.light and connection.dial is None:
             self._accept(connection, hello)
@@ -294,7 +294,7 @@ class Handshakes:
         if connection.is_over:
             return
         if any(not incumbent.lost and incumbent.heard_at > since for incumbent in incumbents):
-            self._routes.note_twin(connection, hello, self._node.loop.time())
+            self._routes.note_duplicate(connection, hello, self._node.loop.time())
             text = f"another running node has the node id {hello.node_id}"
             self._refuse(connection, ProtocolError("NODE_ID_IN_USE", "HELLO-7", text))
             return

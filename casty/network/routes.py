@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from casty.base.containers import OrderedSet
 from casty.network.address import Address, parse_address
 from casty.network.connection import LINGER_SECONDS, Connection
-from casty.network.twins import Twins
+from casty.network.duplicates import DuplicateNodes
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.messages import Hello
 
@@ -35,15 +35,17 @@ class Routes:
     """The pending connections that claim a node id which another connection has (spec HELLO-7)."""
     dial_limits: dict[NodeId, asyncio.TimerHandle] = field(default_factory=dict["NodeId", asyncio.TimerHandle])
     """Until when this node may try to dial each connected node before it uses the connections of that one."""
-    twins: Twins = field(default_factory=Twins)
+    duplicates: DuplicateNodes = field(default_factory=DuplicateNodes)
 
-    def note_twin(self, connection: Connection, hello: Hello, now: float) -> None:
+    def note_duplicate(self, connection: Connection, hello: Hello, now: float) -> None:
         """Notes that the sender is refused because another process has its node id."""
-        self.twins.note(hello, str(address_of(connection, hello)), now, was_dialled=connection.dial is not None)
+        self.duplicates.note(
+            hello, str(address_of(connection, hello)), now, was_dialled=connection.dial is not None
+        )
 
-    def running_twins(self, now: float) -> list[tuple[str, str]]:
+    def running_duplicates(self, now: float) -> list[tuple[str, str]]:
         """The node ids and addresses of the processes that are refused for that reason."""
-        return self.twins.running(now, {each.boot_id for each in self.all() if each.is_open})
+        return self.duplicates.running(now, {each.boot_id for each in self.all() if each.is_open})
 
     def all(self) -> list[Connection]:
         return [*self.pending, *self.dialled.values(), *self.accepted.values()]

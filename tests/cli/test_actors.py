@@ -263,7 +263,7 @@ def test_the_status_names_a_member_that_lacks_a_class() -> None:
         for node in ("n1", "n2"):
             await cluster.run_on(node, add)
         report = await look(system)
-        assert report.troubles == {"n3": State.LACKS}
+        assert report.troubles == {"n3": State.MISSING_CODE}
         assert "Other members have the replicated actors 'fair'." in shown(report, "")
 
     with_events(test)

@@ -12,7 +12,7 @@ import pytest
 from casty import DistributedActorSystem, StateMachine
 from casty.cli.admin.status import look, shown
 from casty.monitoring.report import State
-from casty.network.twins import FORGET_SECONDS
+from casty.network.duplicates import FORGET_SECONDS
 from casty.testing import Cluster, run
 from casty.testing.cluster import PORT
 from casty.testing.sim.process import Host
@@ -152,7 +152,7 @@ async def test_a_member_that_lacks_a_state_machine_is_named(
     for node in ("n1", "n2"):
         await cluster.run_on(node, add)
     report = await look(system)
-    assert (report.exit_status, report.troubles) == (1, {"n3": State.LACKS})
+    assert (report.exit_status, report.troubles) == (1, {"n3": State.MISSING_CODE})
     assert "n3 lacks a state machine. Other members have 'more'." in shown(report, "")
     await cluster.run_on("n3", add)
     assert (await look(system)).exit_status == 0
@@ -168,18 +168,24 @@ async def test_a_state_machine_that_hangs_does_not_catch_up(
     assert (report.exit_status, {*report.troubles.values()}) == (2, {State.STUCK})
 
 
-@pytest.mark.parametrize(("twin_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
-def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(twin_of: str, seed: str) -> None:
+@pytest.mark.parametrize(("duplicate_of", "seed"), [("n2", "n1"), ("n2", "n2"), ("n1", "n3")])
+def test_a_second_process_with_the_id_of_a_member_is_reported_while_it_runs(
+    duplicate_of: str, seed: str
+) -> None:
     """HELLO-6, HELLO-7: the command has no address of it. The members that refuse it have."""
 
     @in_cluster
     async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
         seeds = [f"{host_of(cluster, seed).address}:{PORT}"]
-        async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=twin_of):
+        async with DistributedActorSystem(ADDRESS, 5000, seeds, node_id=duplicate_of):
             for _ in range(10):
                 await asyncio.sleep(4)
                 report = await look(system)
-                assert (report.exit_status, report.troubles, report.spare) == (1, {twin_of: State.TWICE}, 1)
+                assert (report.exit_status, report.troubles, report.spare) == (
+                    1,
+                    {duplicate_of: State.TWICE},
+                    1,
+                )
             assert f"Stop the one at {ADDRESS}:5000." in shown(report, "")
         await asyncio.sleep(FORGET_SECONDS + 2)
         assert (await look(system)).exit_status == 0

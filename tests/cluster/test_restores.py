@@ -12,7 +12,7 @@ import pytest
 from casty import DistributedActorSystem, NotExecutedError
 from casty.cli.main import main
 from casty.network.address import Address
-from casty.network.affiliation import Affiliation
+from casty.network.cluster_binding import ClusterBinding
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 from tests.cluster.harness import BOUND, client, free_port, node, until
@@ -132,7 +132,7 @@ def test_a_client_follows_only_a_successor_at_its_seeds(
     first: Hello, second: Hello, seed: Address | None, has_leader: bool, follows: bool
 ) -> None:
     """CLIENT-2: and it never goes back."""
-    affiliation = Affiliation()
-    assert affiliation.meet(first, SEED, is_dialled=True, has_leader=False)
-    assert affiliation.meet(second, seed, is_dialled=True, has_leader=has_leader) == follows
-    assert affiliation.meet(first, SEED, is_dialled=True, has_leader=False) != follows
+    binding = ClusterBinding()
+    assert binding.meet(first, SEED, is_dialled=True, has_leader=False)
+    assert binding.meet(second, seed, is_dialled=True, has_leader=has_leader) == follows
+    assert binding.meet(first, SEED, is_dialled=True, has_leader=False) != follows

@@ -83,7 +83,7 @@ PURE = (
     "casty.network.address_book",
     "casty.base.open_requests",
     "casty.base.log_limiter",
-    "casty.network.affiliation",
+    "casty.network.cluster_binding",
     "casty.log.skips",
     "casty.cli.node.kv",
 )

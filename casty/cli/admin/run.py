@@ -99,7 +99,7 @@ async def _run(arguments: argparse.Namespace, settings: Settings) -> int:
         parts, end = parts_of(system), time.monotonic() + ANSWER_SECONDS
         while parts.mesh.address_book.is_reaching_seeds and time.monotonic() < end:
             await asyncio.sleep(PAUSE_SECONDS / 10)  # a slower seed may belong to another cluster
-        seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.peers.affiliation.at_seeds.items()}
+        seeds = {cluster: str(seed) for seed, cluster in parts.raft_host.peers.binding.at_seeds.items()}
         if len(seeds) < 2:
             return await COMMANDS[arguments.command](system, arguments)
     return await _report_clusters(arguments, settings, seeds.values())

@@ -1,4 +1,4 @@
-"""`Affiliation`: the cluster that a node without a log belongs to (spec CLIENT-1, CLIENT-2). Pure.
+"""`ClusterBinding`: the cluster that a node without a log belongs to (spec CLIENT-1, CLIENT-2). Pure.
 
 Addresses are used again, and two clusters may have one name. So a client keeps to the first cluster id that it
 meets. Otherwise its commands would be acknowledged by a cluster that it does not mean.
@@ -11,7 +11,7 @@ from casty.raft.types import ClusterId
 from casty.wire.messages import Hello
 
 
-class Affiliation:
+class ClusterBinding:
     """Decides for each member that has a cluster id whether this node belongs to its cluster."""
 
     def __init__(self) -> None:
