@@ -272,8 +272,9 @@ def _check_actor_class(call: str, actor: object) -> None:
 
 
 def check_class(name: str, expected: type[Receiver[Any]] | None, found: str) -> None:
-    """Raises TypeError unless the class that was found is the expected one."""
-    if expected is None or found == (wanted := class_name(expected)):
+    """Raises TypeError unless the class that was found is the expected one. Another implementation may name
+    none (spec MSG-7)."""
+    if expected is None or not found or found == (wanted := class_name(expected)):
         return
     (module, _, kind), (other, _, other_kind) = found.partition(":"), wanted.partition(":")
     advice = f": {ADVICE_ON_SCRIPTS}" if kind == other_kind and "__main__" in (module, other) else ""
