@@ -295,13 +295,16 @@ STRUCTS: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("ancestors", "bin", optional=True),
             Field("version", "u63", optional=True),
         ),
-        "request": (
+        "batch": (
+            Field("previous", "bin"),
+            Field("stamp", "bin16"),
             Field("time", "u63"),
-            Field("machine", "str"),
-            Field("session", "u63"),
-            Field("serial", "u63"),
-            Field("first_open", "u63"),
-            Field("after", "u63"),
+            Field("ranges", "list<range>"),
+            Field("keys", "value"),
+        ),
+        "range": (
+            Field("start", "bin"),
+            Field("stop", "bin"),
         ),
         "peer": (
             Field("node_id", "str"),
@@ -386,7 +389,8 @@ STRUCT_FORMS: Final[Mapping[str, str]] = MappingProxyType(
         "server": "array",
         "entry": "map",
         "configuration": "map",
-        "request": "array",
+        "batch": "array",
+        "range": "array",
         "peer": "array",
         "boot": "array",
     }

@@ -43,7 +43,7 @@ def from_specification(spec: Path = SPEC) -> Iterator[tuple[Path, str]]:
 def from_suite(root: Path) -> Iterator[tuple[Path, str]]:
     """Yields the table of rules and cases, and the reading list.
 
-    Raises `ValueError` if a MUST has neither a case nor an excuse.
+    Raises `ValueError` if a rule has neither a case nor an excuse.
     """
     from conformance.suite import reading, traceability  # imports `_rules.py`, which must be up to date
 

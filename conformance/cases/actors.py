@@ -1,5 +1,4 @@
-"""Cases for `$actors`, through which nodes watch, find and spawn actors on each other (WATCH-1, GROUP-1,
-SPAWN-1)."""
+"""Cases for `$actors`, through which nodes watch and find actors on each other (WATCH-1, GROUP-1)."""
 
 from __future__ import annotations
 
@@ -7,6 +6,7 @@ from typing import Any, Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.steps import expect_exit
+from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.outcome import ExpectationFailed
@@ -15,16 +15,13 @@ from conformance.wire.message import message
 ACTORS: Final = ("actors",)
 
 
-async def _spawn(client: Client, name: str | None, kind: str = "probe", **arguments: Any) -> list[str]:
-    request = {"op": "spawn", "class": kind, "name": name, "arguments": arguments}
-    answer: list[str] = await client.value("$actors", request)
-    return answer
+async def _spawn(client: Client, name: str | None, value: Any = None) -> Received:
+    return await client.ask("$probes", {"op": "spawn", "name": name, "value": value})
 
 
 async def _probes(client: Client, *names: str) -> None:
     for name in names:
-        if (answer := await _spawn(client, name)) != ["spawned", name]:
-            raise ExpectationFailed(f"$actors to spawn a probe, ['spawned', {name!r}]", repr(answer))
+        (await _spawn(client, name)).expect(value=name)
 
 
 def _watch(client: Client, name: str) -> int:
@@ -38,33 +35,24 @@ async def _expect_open(client: Client, *ids: int) -> None:
         client.connection.inbox.expect_none("ASK_RES", id=id)
 
 
-@case("M-20", "SPAWN-1", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
-async def actors_are_spawned_for_other_nodes(env: CaseEnv) -> None:
-    """A node spawns actors for others, of the classes that it admits.
+@case("M-37", "KV-10", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
+async def probes_are_spawned(env: CaseEnv) -> None:
+    """`$probes` spawns probes with a name or a number.
 
-    given: n1 runs. It admits the class probe
-    when: a client spawns a probe with the name p and a value, and one without a name. Then it spawns another p,
-        one with an argument that probes do not have, and an actor of another class
-    expect: spawned twice, and both reply with their value; then name_taken, failed and not_admitted
-    why: otherwise a peer could run any code of the node
+    given: n1 runs
+    when: a client spawns a probe with the name p and a value, and one without a name. Then it spawns another p
+    expect: the name p and a number, and both reply with their value; then ACTOR_FAILED, and p keeps its value
+    why: the cases for watches and groups use these actors
     """
     scripted = await env.scripted()
     client = await scripted.client()
-    for name, value in (("p", [1, {"a": None}]), (None, "x")):
-        answer = await _spawn(client, name, value=value)
-        if answer[0] != "spawned" or (answer[1] != name if name else answer[1][:1] != "@"):
-            raise ExpectationFailed(f"$actors to spawn a probe with the name {name!r}", repr(answer))
-        if (got := await client.value(answer[1], {"op": "value"})) != value:
-            raise ExpectationFailed(f"the probe to reply with its value, {value!r}", repr(got))
-    for wanted, kind, name, more in (
-        ("name_taken", "probe", "p", {}),
-        ("failed", "probe", "q", {"colour": "red"}),
-        ("not_admitted", "builtins:list", "q", {}),
-    ):
-        if (answer := await _spawn(client, name, kind, **more))[0] != wanted:
-            raise ExpectationFailed(f"$actors to answer {wanted}", repr(answer))
-    if await client.lookup("q"):
-        raise ExpectationFailed("no actor q, because neither spawn has succeeded", "found true")
+    (await _spawn(client, "p", [1, {"a": None}])).expect(value="p")
+    received = await _spawn(client, None, "x")
+    if not isinstance(number := received.get("value"), str) or not number.startswith("@"):
+        raise received.failure("the number of the probe, which begins with @", repr(number), "value")
+    (await client.ask(number, {"op": "value"})).expect(value="x")
+    (await _spawn(client, "p")).expect(code="ACTOR_FAILED")
+    (await client.ask("p", {"op": "value"})).expect(value=[1, {"a": None}])
 
 
 @case("M-33", "MSG-7", "MSG-11", "MSG-12", level=Level.STRICT, capabilities=ACTORS, harm=Harm.PROTOCOL)
@@ -82,7 +70,7 @@ async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
     name, too_long = "é" * 127 + "p", "é" * 128
     await _expect_lookup(client, name, "a probe before its start", found=False)
     await _probes(client, name)
-    await client.ask("$actors", {"op": "spawn", "class": "probe", "name": too_long, "arguments": {}})
+    await _spawn(client, too_long)
     await _expect_lookup(client, too_long, "a name of 256 bytes (MSG-11)", found=False)
     client.connection.send(message("ACTOR_MSG", name, message=7))
     if (received := await client.ask(name, {"op": "value"})).get("code") is not None:

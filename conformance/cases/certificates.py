@@ -1,4 +1,4 @@
-"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12, T-13)."""
+"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12 … T-15)."""
 
 from __future__ import annotations
 
@@ -8,15 +8,28 @@ import ssl
 from typing import Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import expect_follower, expect_refused
+from conformance.cases.leases import LEASE, NEXT_BOOT_ID, expect_renewal, expect_token, take
+from conformance.cases.sessions import (
+    EXPIRED,
+    SESSIONS_MAX,
+    Session,
+    expect_response,
+    item,
+    ok,
+    open_session,
+    open_sessions,
+)
+from conformance.cases.steps import expect_follower, expect_refused, wait_for_leadership
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
+from conformance.harness.peer.client import Client
 from conformance.harness.peer.credentials import Credentials, certificate, environment
 from conformance.harness.peer.peer import HandshakeError, Peer
-from conformance.harness.peer.scripted_cluster import ScriptedCluster
+from conformance.harness.peer.scripted_cluster import EAGER_MS, ScriptedCluster
 from conformance.outcome import ExpectationFailed
 from conformance.wire.describe import summary
 from conformance.wire.message import message
+from conformance.wire.value import pack
 
 BAD: Final = ("wrong-authority", "expired", "not-yet-valid")
 """Certificates for n3 that a node must reject."""
@@ -189,3 +202,67 @@ async def a_client_cannot_act_as_a_member(env: CaseEnv) -> None:
     connection.send(message("ASK_REQ", "$cluster", id=1, message={"op": "change", "remove": ["n2"]}))
     (await connection.receive("ASK_RES")).expect(code="NOT_PERMITTED")
     await expect_follower(scripted)
+
+
+async def _clients_of_one(env: CaseEnv, *certificates: str) -> list[Client]:
+    """Starts n1 with a certificate as the leader of a cluster of one. Returns a client for each certificate."""
+    launch = env.launch(size=1, election_ms=round(env.scaled(EAGER_MS)))
+    scripted = await env.scripted(1, launch=launch, environment=environment("n1"))
+    clients: list[Client] = []
+    for number, name in enumerate(certificates, 1):
+        peer = env.peer(f"client-{number}", size=1, member=False)
+        peer.credentials = Credentials(name)
+        clients.append(Client(peer, await peer.dial(scripted.node.address, "n1", "actor")))
+    await wait_for_leadership(clients[0])
+    return clients
+
+
+OWNERS: Final = ("mtls", "roles", "replicas")
+
+
+@case("T-14", "SESSION-1", "SESSION-4", harm=Harm.SECURITY, capabilities=OWNERS)
+async def session_belongs_to_its_owner(env: CaseEnv) -> None:
+    """Only the name and the role that have opened a session can use it or end it.
+
+    given: n1 leads a cluster of one. The member n3 has a session, and has added 5
+    when: the client n3 and the member n2 send a copy in that session, and close it. The client opens 1,024
+        sessions. Then the member n3 sends the copy on another connection
+    expect: expired for both, and the first session of the client ends. The member gets 5
+    why: a client could read the replies of another one, or make its outcomes unknown
+    """
+    owner, again, client, member = await _clients_of_one(env, "n3", "n3", "client", "n2")
+    session = await open_session(owner)
+    add = item(1, ["add", 5])
+    await session.expect(ok(5), add)
+    for other in (client, member):
+        await Session(other, session.id).expect(EXPIRED, add)
+        await Session(other, session.id).close()
+    first = await open_session(client)
+    await client.value("$sleep", 0.01)  # the time of the store has only milliseconds
+    await open_sessions(client, SESSIONS_MAX - 1)
+    await first.expect(EXPIRED, add)
+    await Session(again, session.id).expect(ok(5), add)
+
+
+@case("T-15", "LEASE-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
+    """A client cannot renew, release or inherit the lease of another owner, and takes none of the members.
+
+    given: n1 leads a cluster of one, and the member n3 holds a lease
+    when: the client n3 knows its token and its store. It renews it, releases it, and takes it as the next boot.
+        Both take a lease whose name begins with $. The client sends a request of the kind forward, and
+        asks n1 to take that lease in its own session
+    expect: false, false and 0. Only the member gets the other lease. Then invalid, and NOT_PERMITTED
+    why: a client could stop a singleton for good, or let it run twice
+    """
+    member, client = await _clients_of_one(env, "n3", "client")
+    own, other = await open_session(member), await open_session(client)
+    token = await expect_token(own, 1, take(), above=0)
+    await expect_renewal(client, token, succeeds=False)
+    await other.expect(ok(False), item(1, ["release", token], to=LEASE))
+    await other.expect(ok(0), item(2, take(token, boot=NEXT_BOOT_ID), to=LEASE))
+    await expect_renewal(member, token, succeeds=True)
+    await other.expect("failed", item(3, take(), to="$lease/$job"))
+    await expect_token(own, 2, take(), above=token, to="$lease/$job")
+    expect_response(await client.request("forward", LEASE, pack(["look"]), None), "invalid", "forward")
+    (await client.ask("$lease/$other", take())).expect(code="NOT_PERMITTED")

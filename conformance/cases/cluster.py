@@ -20,7 +20,7 @@ from conformance.history.client import Client as Hand
 from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed, Skip
 
-EXACT_CAPS: Final = ("sessions", "reads")
+EXACT_CAPS: Final = ("replicas", "reads")
 QUIET_MS: Final = 1500
 """The election timeout of clusters in which no election may happen."""
 
@@ -252,13 +252,13 @@ async def counts_stay_within_their_bounds(env: CaseEnv) -> None:
 
 
 @case(
-    "C-22", "SESSION-2", "SESSION-6", "READ-2", "KV-7", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=240
+    "C-22", "SESSION-2", "SESSION-5", "READ-2", "KV-9", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=240
 )
 async def acknowledged_commands_take_effect_once(env: CaseEnv) -> None:
-    """Clients that repeat commands see each of them take effect exactly once, whatever happens to the nodes.
+    """Clients that repeat messages see each of them take effect exactly once, whatever happens to the nodes.
 
-    given: three nodes compact their logs every 25 entries. Four clients work in sessions, and repeat each
-        command until it has a response
+    given: three nodes compact their logs every 25 entries. Four clients use `$kv` and `$counter`, and
+        repeat each message of their sessions until it has a response
     when: in turn, the leader is killed and starts again, is stopped for a while (SIGSTOP), and is cut off
     expect: each outcome is known. The history is linearizable, so a counter is the number of its increments
     why: a client that cannot tell whether a payment was made either loses it or pays twice
@@ -289,8 +289,8 @@ async def two_nodes_and_one_reference(env: CaseEnv) -> None:
 
     given: n1 and n2 are under test, n3 is the reference. Four clients work
     when: twice, the leader is killed and starts again
-    expect: the clients make progress; no data is lost; the states agree. If all nodes have sessions, each
-        command takes effect exactly once
+    expect: the clients make progress; no data is lost; the states agree. If all nodes have replicas, each
+        message of a session takes effect exactly once
     why: this shows that both implementations follow the same protocol
     """
     await _mixed(env, "n3")
@@ -302,8 +302,8 @@ async def one_node_and_two_references(env: CaseEnv) -> None:
 
     given: n1 is under test, n2 and n3 are the reference. Four clients work
     when: twice, the leader is killed and starts again
-    expect: the clients make progress; no data is lost; the states agree. If all nodes have sessions, each
-        command takes effect exactly once
+    expect: the clients make progress; no data is lost; the states agree. If all nodes have replicas, each
+        message of a session takes effect exactly once
     why: the node must also work when the other implementation has the majority
     """
     await _mixed(env, "n2", "n3")
@@ -316,9 +316,8 @@ async def _mixed(env: CaseEnv, *references: str) -> None:
     cluster = await env.cluster(commands=dict.fromkeys(references, reference))
     are_exact = all(set(EXACT_CAPS) <= set(node.description.caps) for node in cluster.nodes.values())
     async with cluster.run_clients(EXACT if are_exact else LOAD) as clients:
-        for number in range(2):
+        for _ in range(2):
             await clients.progress()
-            await cluster.put(f"plain-{number}", number)  # without a session, the entry has another form (KV-4)
             _, leader = await cluster.leader()
             await cluster.kill(leader)
             await cluster.leader()

@@ -27,7 +27,7 @@ CAMPAIGNING: Final = {
     "split_vote": 1,
 }  # fmt: skip
 LEADING: Final = {
-    "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5, "execute": 1.5,
+    "answer": 6, "minority": 3, "quorum": 3, "void_answer": 1.5, "command": 3.5, "read": 3.5,
     "change": 1.5, "transfer": 0.25, "compact": 1, "heartbeat": 0.3, "reconnect": 0.3, "pre_vote": 0.3,
     "rival": 0.2, "usurp": 0.2, "late": 0.3, "higher_term": 0.3, "restart": 0.1, "backlog": 1.2,
     "straggle": 0.8,
@@ -44,7 +44,7 @@ async def mostly_a_follower(env: CaseEnv) -> None:
     expect: each answer, and the state after it, as conformance/model/server.py says
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], sessions=2, pace=30)
+    await Search(env).run([(FOLLOWING, 30), (CAMPAIGNING, 2), (LEADING, 3)], batches=2, pace=30)
 
 
 @case("Z-02", "COMMIT-1", "MEMBERS-3", "MEMBERS-7", "READ-2", "LEADER-5", seconds=SECONDS, takes=60)
@@ -56,7 +56,7 @@ async def mostly_a_leader(env: CaseEnv) -> None:
     expect: each request and each answer to a client as conformance/model/leader.py and clients.py say
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 5), (CAMPAIGNING, 2), (LEADING, 16)], sessions=1, pace=20)
+    await Search(env).run([(FOLLOWING, 5), (CAMPAIGNING, 2), (LEADING, 16)], batches=1, pace=20)
 
 
 @case("Z-03", "VOTE-6", "PREVOTE-1", "ELECT-2", "LEADER-4", "MEMBERS-2", seconds=SECONDS, takes=60)
@@ -68,19 +68,19 @@ async def mostly_a_candidate(env: CaseEnv) -> None:
     expect: elections and leaderships begin and end as conformance/model/server.py says
     why: most bugs show only after two or three ordinary events in a row
     """
-    await Search(env).run([(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], sessions=1, pace=8)
+    await Search(env).run([(FOLLOWING, 4), (CAMPAIGNING, 4), (TIMERS, 7), (LEADING, 2)], batches=1, pace=8)
 
 
-@case("Z-04", "COMMIT-3", "SESSION-2", "SESSION-6", "REQUEST-3", "SNAP-8", seconds=SECONDS, takes=60)
+@case("Z-04", "COMMIT-3", "REPLICA-3", "REQUEST-5", "SNAP-8", seconds=SECONDS, takes=60)
 async def mostly_a_state_machine(env: CaseEnv) -> None:
     """In random plays, a node has the state that the model of the specification computes from its log.
 
     given: a cluster of 1 to 7 voters. The suite plays all servers but n1
-    when: commands and their copies are committed, in sessions with small limits if n1 has sessions. The state
-        goes through snapshots and restarts
+    when: commands are committed, and batches if n1 has the capability replicas. The state goes
+        through snapshots and restarts
     expect: results, digests and snapshots as conformance/model/machine.py says
     why: most bugs show only after two or three ordinary events in a row
     """
     following = FOLLOWING | {"replicate": 18, "append": 4, "compact": 4, "restart": 1.5}
-    leading = LEADING | {"quorum": 10, "execute": 9, "compact": 4}
-    await Search(env).run([(following, 14), (leading, 9)], sessions=14, pace=20)
+    leading = LEADING | {"quorum": 10, "command": 9, "compact": 4}
+    await Search(env).run([(following, 14), (leading, 9)], batches=4, pace=20)

@@ -6,12 +6,13 @@ from typing import Final
 
 from conformance.case import Harm, Level, case
 from conformance.cases.copies import dialled_after_restart
-from conformance.cases.steps import acknowledge_all, expect_kv, lead, put
+from conformance.cases.steps import acknowledge_all, expect_kv, follow_n2, lead, put
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import LEADER_MS, command
 from conformance.outcome import ExpectationFailed
 from conformance.wire.message import Entry
+from conformance.wire.msgpack_writer import is_dict
 
 CAPS: Final = ("reads",)
 GET: Final = {"op": "get", "key": "k2"}
@@ -111,12 +112,12 @@ async def deposed_leader_answers_no_read(env: CaseEnv) -> None:
         raise ExpectationFailed("$kv get to answer ok false, because n1 no longer leads", repr(answer))
 
 
-@case("Q-26", "READ-2", "LEADER-10", capabilities=("sessions",))
+@case("Q-26", "READ-2", "LEADER-10", capabilities=CAPS)
 async def lost_log_confirms_no_read(env: CaseEnv) -> None:
     """The answer that shows that a follower lost its log confirms no read.
 
     given: n1 leads, and n2 and n3 have acknowledged its log. n2 comes back with a new boot, and n3 is silent
-    when: a client asks for a read index. n2 refuses the next request, with a hint that its log is shorter.
+    when: a client reads k2. n2 refuses the next request, with a hint that its log is shorter.
         Later n3 answers
     expect: no answer to the client before n3 answers
     why: n2 has also forgotten for whom it voted, so another server may lead by now
@@ -126,7 +127,7 @@ async def lost_log_confirms_no_read(env: CaseEnv) -> None:
     n3.acks_heartbeats = False
     asked = await dialled_after_restart(scripted, n2)
     n2.requests.skip()
-    read = client.send_ask("$log", {"op": "read"})
+    read = client.send_ask("$kv", GET)
     await expect_open(client, read)
     received = await n2.requests.receive("APPEND_ENTRIES_REQ")
     n2.answer(received, success=False, match_index=0, conflict_index=1)
@@ -161,3 +162,26 @@ async def reads_wait_for_no_heartbeat(env: CaseEnv) -> None:
         await client.kv_answer(read)
     if (sent := len(scripted.peers[0].requests.all) - before) >= 50:
         raise ExpectationFailed("fewer than 50 requests for 100 reads", f"{sent}")
+
+
+@case("Q-27", "READ-5", "READ-3", level=Level.STRICT, harm=Harm.PROTOCOL, capabilities=CAPS)
+async def leader_gives_read_indexes(env: CaseEnv) -> None:
+    """`$log` of a leader gives a read index, and that of a follower gives none.
+
+    given: n1 follows n2. Later it is elected, and commits its first entry at index 2
+    when: a client asks for a read index before and after that, and sends another op
+    expect: not_executed, the index 2, and invalid
+    why: the other members need the index to read their own state
+    """
+    scripted, _, _ = await follow_n2(env)
+    await _expect_of_log(await scripted.client(), "read", code="not_executed")
+    await scripted.commit(await scripted.make_leader())
+    client = await scripted.client()
+    await _expect_of_log(client, "read", index=2)
+    await _expect_of_log(client, "execute", code="invalid")
+
+
+async def _expect_of_log(client: Client, op: str, **wanted: object) -> None:
+    answer = await client.value("$log", {"op": op})
+    if not is_dict(answer) or not wanted.items() <= answer.items():
+        raise ExpectationFailed(f"$log to answer {op} with {wanted}", repr(answer))

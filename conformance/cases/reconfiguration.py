@@ -18,7 +18,7 @@ from conformance.harness.env import PASSIVE_MS, CaseEnv
 from conformance.outcome import Skip
 
 CAPS: Final = ("members",)
-EXACT_CAPS: Final = ("members", "sessions", "reads")
+EXACT_CAPS: Final = ("members", "replicas", "reads")
 
 
 async def lose_disk(cluster: Cluster, name: str) -> None:
@@ -74,15 +74,15 @@ async def cluster_moves_to_other_machines(env: CaseEnv) -> None:
     await cluster.expect_consistent(clients)
 
 
-@case("C-33", "SESSION-6", "SESSION-2", "MEMBERS-8", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=300)
+@case("C-33", "REPLICA-5", "SESSION-2", "MEMBERS-8", layer=Layer.LIVE, capabilities=EXACT_CAPS, seconds=300)
 async def sessions_move_to_other_machines(env: CaseEnv) -> None:
     """Sessions go on when all servers of a cluster are replaced.
 
     given: n1, n2 and n3 run and compact their logs every 25 entries. Four clients work in sessions, and repeat
-        each command until it has a response
+        each message until it has a response
     when: three times, a new node starts and replaces one of them, which is then killed
     expect: each outcome is known. The history is linearizable, so a counter is the number of its increments
-    why: a new member gets the sessions from a snapshot, and must recognise the copies of earlier commands
+    why: a new member gets the sessions from a snapshot, and must recognise the copies of earlier messages
     """
     cluster = await env.cluster(spares=3, snapshot_every=25)
     async with cluster.run_clients(EXACT) as clients:

@@ -1,220 +1,432 @@
-"""Cases for the state machine of replicated actors (REPLICA-*). The suite writes the runs, as a leader does."""
+"""Cases for batches and the store (REPLICA-*, REQUEST-*). In most of them the suite writes the batches, as a
+leader does."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from conformance.case import Harm, case
-from conformance.cases.requests import (
-    AGES,
-    ask_log,
-    expect_code,
-    follow_log,
-    log_request,
+from conformance.case import Harm, Level, case
+from conformance.cases.compaction import take_snapshot
+from conformance.cases.sessions import (
+    CAPS,
+    COUNTER,
+    EXPIRED,
+    OUTDATED,
+    Session,
+    expect_count,
+    expect_response,
+    failed,
+    item,
+    ok,
     open_session,
-    opening,
-    sent_snapshot,
+    serve,
 )
-from conformance.cases.snapshot import install
-from conformance.cases.steps import alone, follow_n2, state_bytes
+from conformance.cases.snapshot import expect_values, install
+from conformance.cases.steps import acknowledge_all, alone, expect_exit, follow_n2, lead, state_bytes
 from conformance.harness.env import CaseEnv
-from conformance.harness.peer.scripted_cluster import command
+from conformance.harness.peer.client import COUNTER_QUERY, Client, Response
+from conformance.harness.peer.peer import Peer
+from conformance.harness.peer.scripted_cluster import ScriptedCluster, command
 from conformance.outcome import ExpectationFailed
-from conformance.wire.header import split_header, value_of, with_header
+from conformance.wire.batch import (
+    MARK,
+    RECOVERED,
+    STAMP_BYTES,
+    Batch,
+    Store,
+    join_snapshot,
+    split_snapshot,
+    stamp,
+)
+from conformance.wire.describe import response_text, stamp_text
 from conformance.wire.message import Entry, message
-from conformance.wire.value import pack
+from conformance.wire.value import pack, value_in
 
-REPLICAS: Final = "$replicas"
-CAPS: Final = ("replicas", "introspect", "snapshot")
-ACTOR: Final = b"aevent/x"
-LIMITS: Final = [9, AGES, 9, 999]
-
-
-def stamp(number: int) -> bytes:
-    """A stamp of term 1."""
-    return (1).to_bytes(8) + number.to_bytes(8)
+INSPECTION: Final = (*CAPS, "introspect", "snapshot")
+GET: Final = (COUNTER, COUNTER_QUERY, None)
+MINUTE_MS: Final = 60_000
 
 
-def record(number: int) -> bytes:
-    """The value of an actor with this version, whose attribute has the same number."""
-    return stamp(number) + pack({"n": pack(number)})
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
-def run(origin: Sequence[object], read: bytes | None, new: bytes | None, *writes: list[bytes]) -> list[object]:
-    """A run of the actor. It replies with its record."""
-    return [[*origin], ACTOR, read, new, [*writes], "ok", pack(new)]
+def batch(
+    previous: int, number: int, keys: Mapping[bytes, bytes | None], *ranges: Sequence[bytes], at: int = 1000
+) -> Entry:
+    """An entry with a batch of n2. Its stamps have these numbers; 0 stands for the empty stamp."""
+    before = stamp(1, previous) if previous else b""
+    return Entry(1, "command", Batch(before, stamp(1, number), at, ranges, keys).encode())
 
 
-def batch(*runs: list[object]) -> Entry:
-    """An entry with these runs."""
-    return Entry(1, "command", with_header([1000, REPLICAS, 0, 0, 0, 0], pack([*runs])))
+async def follow_log(env: CaseEnv, *log: Entry) -> ScriptedCluster:
+    """Starts n1 as a follower of n2, and waits until it has applied this log from index 2 on."""
+    scripted, _, _ = await follow_n2(env, log, commit=1 + len(log))
+    await scripted.applied(1 + len(log))
+    return scripted
 
 
-def state_of(keys: Mapping[bytes, bytes]) -> bytes:
-    """The state in the form of REPLICA-5."""
-    return b"".join(pack(key) + pack(keys[key]) for key in sorted(keys))
-
-
-def expect_keys(snapshot: bytes, keys: Mapping[bytes, bytes], sessions: object = None) -> None:
-    """Raises `ExpectationFailed` unless the snapshot has exactly these keys and this table of sessions."""
-    wanted = f"a snapshot with the sessions {sessions!r} and this state of {REPLICAS}: {state_of(keys)!r}"
+async def expect_sent(scripted: ScriptedCluster, last: int, store: Store, **values: object) -> None:
+    """Elects a follower that has applied its log up to `last`, and lets it compact that log. Raises
+    `ExpectationFailed` unless the snapshot that it sends to n2 has this store and these values of `$kv`."""
+    n2, n3 = scripted.peers
+    firsts = await scripted.make_leader()
+    n3.stored = 2**32
+    n3.acknowledge(firsts["n3"])
+    await scripted.applied(last + 1)
+    await (await scripted.client()).raft("snapshot")
+    n2.acks_heartbeats = False
+    n2.requests.skip()  # they are answered
+    data = await take_snapshot(scripted, n2, last + 1)
+    wanted = f"a snapshot with {store} and the values {values}"
     try:
-        header, rest = split_header(snapshot)
-        _, table, sizes = header or []
-        states: dict[str, bytes] = {}
-        for machine, size in sizes:
-            states[machine], rest = rest[:size], rest[size:]
-    except (ValueError, TypeError) as error:
-        raise ExpectationFailed(wanted, f"{snapshot!r}: {error}") from None
-    if (table, states.get(REPLICAS)) != (sessions, state_of(keys)):
-        raise ExpectationFailed(wanted, f"{table!r} and {states.get(REPLICAS)!r}")
+        state, dictionary = split_snapshot(data)
+    except ValueError as error:
+        raise ExpectationFailed(wanted, str(error)) from None
+    if state != store.state() or (dictionary or state_bytes({})) != state_bytes(values):
+        raise ExpectationFailed(wanted, f"the states {state!r} and {dictionary!r}")
 
 
-async def snapshot_after(env: CaseEnv, *log: Entry) -> bytes:
-    """The snapshot of a node that has applied this log as a follower."""
-    return await sent_snapshot(await follow_log(env, log), 1 + len(log))
+# ---------------------------------------------------------------------------------------------- as a follower
 
 
-@case("Q-40", "REPLICA-3", "REPLICA-4", "REPLICA-2", capabilities=CAPS)
-async def run_needs_the_version_that_it_read(env: CaseEnv) -> None:
-    """A run takes effect only if its actor still has the version that it has read.
+@case("Q-70", "REPLICA-3", "REQUEST-3", "REQUEST-1", "REQUEST-5", capabilities=INSPECTION)
+async def batch_needs_the_stamp_of_the_store(env: CaseEnv) -> None:
+    """A batch takes effect only if it names the stamp of the last batch that took effect.
 
     given: n1 follows n2
-    when: a batch creates an actor. Its next runs have read no actor, the version of the run before, and nil.
-        Then one has read the right version, and has only a new version and a row
-    expect: a snapshot with the first attributes, the last version, and only the last row
-    why: the other runs were computed from a state that never existed
+    when: it gets a first batch, a second first one, and one that builds on that. A put with the byte 0xc1
+        follows. Then a batch with an earlier time builds on the first: it deletes a range, and sets a key in it
+    expect: a snapshot with the put, the keys and the stamp of the last batch, and the time of the first
+    why: the other batches were computed from a state that never existed
     """
-    rows = [[b"revent/x\0\0\0i\x81" + bytes([n]), pack([pack(n), pack(n)])] for n in range(1, 5)]
-    runs = batch(
-        run([], b"", record(1)),
-        run([], b"", record(2), rows[0]),
-        run([], stamp(2), record(3), rows[1]),
-        run([], None, None, rows[2]),
-        run([], stamp(1), stamp(4), rows[3]),
+    log = (
+        batch(0, 1, dict.fromkeys((b"z1", b"z2", b"z3", b"z4", b"z5"), b"first"), at=2000),
+        batch(0, 2, {b"z6": b"second"}, at=9000),
+        batch(2, 3, {b"z7": b"third"}),
+        Entry(1, "command", command(value=0xC1)),
+        batch(1, 4, {b"z2": b"last", b"z5": None, b"z8": None}, (b"z1", b"z4")),
     )
-    expect_keys(await snapshot_after(env, runs), {ACTOR: stamp(4) + record(1)[16:], rows[3][0]: rows[3][1]})
+    store = Store(stamp(1, 4), 2000, {b"z2": b"last", b"z4": b"first"})
+    await expect_sent(await follow_log(env, *log), 1 + len(log), store, k=0xC1)
 
 
-@case("Q-41", "REPLICA-3", "REPLICA-4", "SESSION-2", capabilities=CAPS)
-async def run_needs_its_session(env: CaseEnv) -> None:
-    """The run of a request takes effect only if its session executes it. A conflict leaves the serial open.
-
-    given: n1 follows n2, and the log has opened a session
-    when: runs come for serial 1, for its copy, for serial 3, and for a session that is not open. Then serial 2
-        comes with a wrong version, and with the right one
-    expect: a snapshot with the effects and the responses of the first run and of the last one
-    why: a message would take effect twice, out of order, or never
-    """
-    first = batch(
-        run([2, 1, 1, 0], b"", record(1)),
-        run([2, 1, 1, 0], stamp(1), record(2)),
-        run([2, 3, 1, 2], stamp(1), record(3)),
-        run([9, 1, 1, 0], stamp(1), record(4)),
-        run([2, 2, 1, 1], stamp(4), record(5)),
-    )
-    data = await snapshot_after(
-        env, opening(1000, *LIMITS), first, batch(run([2, 2, 1, 1], stamp(1), record(6)))
-    )
-    stored = [[1, "ok", pack(record(1))], [2, "ok", pack(record(6))]]
-    expect_keys(data, {ACTOR: record(6)}, [LIMITS, [[2, 1000, 2, 1, stored]]])
-
-
-@case("Q-42", "REPLICA-3", "REPLICA-4", capabilities=CAPS)
-async def stored_message_must_be_the_first(env: CaseEnv) -> None:
-    """The run of a stored message takes effect only if that is the first of its channel.
-
-    given: n1 follows n2, and the outbox has two messages in one channel
-    when: runs with the right version come for the second message, the first, the first again, and the second
-    expect: a snapshot with the effect of the last run, and without the messages
-    why: a message would overtake an earlier one, or take effect twice
-    """
-    channel = b"oevent/x\0\0shop\0"
-    one, two, letter = channel + stamp(1), channel + stamp(2), bytes(8) + pack([pack(1), None, bytes(16)])
-    runs = batch(
-        run([], b"", None, [one, letter], [two, letter]),
-        run([channel, two], b"", record(3), [two]),
-        run([channel, one], b"", record(4), [one]),
-        run([channel, one], stamp(4), record(5), [one]),
-        run([channel, two], stamp(4), record(6), [two]),
-    )
-    expect_keys(await snapshot_after(env, runs), {ACTOR: record(6)})
-
-
-@case("Q-43", "REPLICA-5", "REPLICA-4", "REQUEST-5", capabilities=CAPS)
+@case("Q-43", "REPLICA-5", "REQUEST-5", capabilities=INSPECTION)
 async def snapshot_replaces_the_keys(env: CaseEnv) -> None:
-    """An installed snapshot replaces all keys, and the next snapshot has the same bytes for them.
+    """An installed snapshot replaces the whole store, and the next snapshot has the same bytes for its keys.
 
-    given: n1 follows n2, and has applied a run of an actor
-    when: it installs a snapshot with 300 other actors. Then a run deletes a range of them
-    expect: a snapshot with exactly the remaining actors, in the order of their bytes
+    given: n1 follows n2, and has applied a batch
+    when: it installs a snapshot with another stamp, a later time and 300 other keys. Then a batch that names
+        this stamp deletes a range of them
+    expect: a snapshot with that time and exactly the remaining keys, in the order of their bytes
     why: members of different implementations restore each other's snapshots
     """
-    scripted, n2, _ = await follow_n2(env, [batch(run([], b"", record(1)))], commit=2)
-    await scripted.applied(2)
-    keys = {f"aevent/{chr(0x100 + n)}".encode(): record(2 + n) for n in range(300)}
-    states = {"": state_bytes({}), REPLICAS: state_of(keys)}
-    header: list[Any] = [1000, None, [[name, len(state)] for name, state in states.items()]]
-    await install(scripted, n2, (20, 1), with_header(header, *states.values()))
-    start, *inside, stop = sorted(keys)[10:20]
-    await scripted.replicate(
-        n2, (20, 1), [batch([[], b"", b"", None, [[start, None, stop]], "ok", b""])], commit=21
+    scripted = await follow_log(env, batch(0, 1, {b"z": b"old"}))
+    n2, _ = scripted.peers
+    keys = {f"z{chr(0x100 + number)}".encode(): pack(number) for number in range(300)}
+    await install(
+        scripted, n2, (20, 1), join_snapshot(Store(stamp(1, 7), 5000, keys).state(), state_bytes({"n": 7}))
     )
+    start, *inside, stop = sorted(keys)[10:20]
+    await scripted.replicate(n2, (20, 1), [batch(7, 8, {}, (start, stop))], commit=21)
     await scripted.applied(21)
     await (await scripted.client()).raft("snapshot")  # the election restarts n1, which would hide old keys
-    expect_keys(await sent_snapshot(scripted, 21), {key: keys[key] for key in keys.keys() - {start, *inside}})
+    remaining = {key: keys[key] for key in keys.keys() - {start, *inside}}
+    await expect_sent(scripted, 21, Store(stamp(1, 8), 5000, remaining), n=7)
 
 
-@case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=("replicas",))
+@case("Q-71", "REPLICA-2", "COMMIT-5", capabilities=CAPS)
+async def invalid_batch_ends_the_node(env: CaseEnv) -> None:
+    """A node does not ignore an additional field of a batch.
+
+    given: n1 follows n2 and has a batch with one field more
+    when: n2 commits it
+    expect: exit status 74
+    why: the field may change what the batch does on a node that knows it
+    """
+    data = MARK + pack([b"", stamp(1, 1), 1000, [], {}, 0])
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data)])
+    n2.request(n2.append(1, (2, 1), commit=2))
+    expect_exit(await scripted.node.exited(env.timeout), 74, "after an invalid batch")
+
+
+@case("Q-72", "RESTORE-2", "REQUEST-1", capabilities=(*CAPS, "introspect"))
+async def recovered_value_is_applied(env: CaseEnv) -> None:
+    """A user's value from before a recovery is applied like any other one.
+
+    given: n1 follows n2
+    when: n2 commits a put with the old index 14 before it
+    expect: `$kv` has the value
+    why: a new member of a recovered cluster gets these entries
+    """
+    scripted = await follow_log(env, Entry(1, "command", RECOVERED + (14).to_bytes(8) + command()))
+    await expect_values(scripted, k=1)
+
+
+# ------------------------------------------------------------------------------------------------ as a leader
+
+
+def _batches_for(peer: Peer) -> list[Batch]:
+    """The batches that the leader has sent to this peer, in the order of the log."""
+    found: dict[int, Batch] = {}
+    for received in peer.requests.all:
+        if received.kind != "APPEND_ENTRIES_REQ":
+            continue
+        for index, entry in enumerate(received["entries"], received["prev_log_index"] + 1):
+            try:
+                if entry.kind == "command":
+                    found[index] = Batch.decode(entry.data)
+            except ValueError as error:
+                raise received.failure(f"a batch as entry {index}", str(error), "entries") from None
+    return [found[index] for index in sorted(found)]
+
+
+def counter(version: bytes, value: int) -> bytes:
+    """The value of the key of a counter (REPLICA-6)."""
+    return version + pack({"value": pack(value)})
+
+
+@case("Q-73", "REPLICA-4", "REPLICA-6", "REQUEST-3", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
+async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
+    """The batches of a leader form a chain with rising stamps, and write the keys of the specification.
+
+    given: n2 and n3 elected n1. Its first entry has the index 1
+    when: a client opens a session, and adds 5 twice. The second message acknowledges the first answer
+    expect: each batch names the one before it, and has a higher stamp that begins with 1, and the present time.
+        They leave three keys: the counter, the session, and the second answer
+    why: followers of other implementations apply them, and continue from these keys when they lead
+    """
+    scripted, n2, n3 = await lead(env)
+    client = await serve(scripted)
+    n3.stored = 1  # so n2 has each batch before the client has its answer
+    began = now_ms()
+    session = await open_session(client)
+    await session.expect(ok(5), item(1, ["add", 5]))
+    await session.expect(ok(10), item(2, ["add", 5]), first_open=2)
+    ended = now_ms()
+    store = Store()
+    for each in _batches_for(n2):
+        if not (each.stamp > store.stamp and each.stamp[:8] == (1).to_bytes(8) and store.apply(each)):
+            wanted = f"a batch after {stamp_text(store.stamp)}, with a higher stamp that begins with 1"
+            raise ExpectationFailed(wanted, f"{stamp_text(each.stamp)} after {stamp_text(each.previous)}")
+        if not began - 1 <= each.time <= ended:
+            raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
+    actor = b"a" + COUNTER.encode()
+    keys = {
+        actor: counter(store.keys.get(actor, b"")[:STAMP_BYTES], 10),
+        b"s" + session.id: pack(["", 2, store.time]),
+        b"p" + session.id + (2).to_bytes(8): pack([[2, "ok", pack(10)]]),
+    }
+    if store.keys != keys:
+        raise ExpectationFailed(f"the keys {keys} (REPLICA-6)", repr(store.keys))
+
+
+async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
+    """Starts n1 as the successor of a leader that has written these keys. Returns the cluster and a client."""
+    scripted, _, _ = await follow_n2(env, [batch(0, 99, keys)], commit=2)
+    await scripted.commit(await scripted.make_leader())
+    return scripted, await serve(scripted)
+
+
+@case("Q-74", "SESSION-5", "SESSION-4", "REPLICA-6", capabilities=CAPS)
+async def new_leader_continues_the_sessions(env: CaseEnv) -> None:
+    """A new leader knows the sessions and their answers from the keys of its predecessor.
+
+    given: n2 has written a counter with the value 5, and two sessions that have used serial 1. They were last
+        used 50 and 70 minutes ago. Then n1 is elected
+    when: a client sends a copy in the first session, copies in the second, and a new message in the first
+    expect: the stored answer, soon expired, and 6
+    why: the client repeats its message with the next leader, which may be of another implementation
+    """
+    recent, idle = b"r" * 16, b"i" * 16
+    keys = {
+        b"a" + COUNTER.encode(): counter(stamp(1, 1), 5),
+        b"s" + recent: pack(["", 1, now_ms() - 50 * MINUTE_MS]),
+        b"s" + idle: pack(["", 1, now_ms() - 70 * MINUTE_MS]),
+        b"p" + recent + (1).to_bytes(8): pack([[1, "ok", pack("stored")]]),
+    }
+    _, client = await succeed(env, keys)
+    await Session(client, recent).expect(ok("stored"), item(1, ["add", 5]))
+    end = time.monotonic() + env.timeout
+    while (got := await Session(client, idle).ask(item(1, ["add", 1]))) == OUTDATED and time.monotonic() < end:
+        await client.value("$sleep", 0.05)
+    expect_response(got, EXPIRED, "a copy in a session that was not used for 70 minutes")
+    await Session(client, recent).expect(ok(6), item(2, ["add", 1]))
+
+
+def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
+    """The keys of a timer of the counter that runs once (REPLICA-6)."""
+    place = due.to_bytes(8) + stamp(1, number)
+    address = COUNTER.encode()
+    return {b"t" + address + b"\0" + place: pack([pack(value), None, "o", 0]), b"d" + place + address: b""}
+
+
+def stored(number: int, value: object, receiver: str = COUNTER, node: str = "") -> dict[bytes, bytes]:
+    """The key of a message in the outbox. Its delivery id is its stamp (REPLICA-6)."""
+    key = f"o{receiver}\0{node}\0$counter/sender\0".encode() + stamp(1, number)
+    return {key: (1000).to_bytes(8) + pack([pack(value), None, stamp(1, number)])}
+
+
+async def observe(client: Client, known: bytes | None, query: Sequence[object] = GET) -> tuple[bytes, Any]:
+    """Waits until the actor has another version than the known one. Returns that version and the reply."""
+    end = time.monotonic() + client.peer.timeout
+    response = Response("unchanged")
+    while response.status == "unchanged" and time.monotonic() < end:
+        response = await client.request("observe", *query, known)
+    match response.status == "ok" and response.value:
+        case [bytes(version), bytes(data)] if version != known:
+            return version, value_in(data)
+        case _:
+            raise ExpectationFailed(
+                "ok with another version and a reply (REPLICA-11)", response_text(*response)
+            )
+
+
+@case("Q-75", "REPLICA-14", "REPLICA-12", "REPLICA-6", capabilities=CAPS)
+async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
+    """A leader runs each due timer and each stored message once. One that fails becomes a dead letter.
+
+    given: n2 has written a counter with a due timer that adds 1, and one for tomorrow. The outbox has three
+        messages for it: add 10, fail, and add 100. Then n1 is elected
+    when: a client observes the counter, and then asks for the outbox
+    expect: the value reaches 111. No message waits, and there is one timer and one dead letter
+    why: what an actor has sent or planned must outlive its leader
+    """
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
+    keys |= timer(2, 2000, ["add", 1]) | timer(3, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1000])
+    keys |= stored(4, ["add", 10]) | stored(5, ["fail"]) | stored(6, ["add", 100])
+    _, client = await succeed(env, keys)
+    version, value = await observe(client, None)
+    while value < 111:
+        version, value = await observe(client, version)
+    await expect_count(client, 111)
+    match outbox := await client.value("$replicas", {"op": "outbox"}):
+        case {"waiting": 0, "timers": 1, "dead": 1}:
+            pass
+        case _:
+            raise ExpectationFailed("an outbox with waiting 0, timers 1 and dead 1", repr(outbox))
+
+
+@case("Q-76", "REPLICA-15", level=Level.STRICT, capabilities=CAPS)
+async def due_timers_come_before_a_message(env: CaseEnv) -> None:
+    """A leader runs the due timers of an actor before the message of a client.
+
+    given: n2 has written a session, and a counter with 2,000 due timers that add 1. Then n1 is elected
+    when: a client adds 1 at once
+    expect: 2,001
+    why: a hold that has expired must be gone before the next reservation
+    """
+    session = b"s" * 16
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"s" + session: pack(["", 0, now_ms()])}
+    for number in range(2000):
+        keys |= timer(100 + number, 2000, ["add", 1])
+    _, client = await succeed(env, keys)
+    await Session(client, session).expect(ok(2001), item(1, ["add", 1]))
+
+
+@case("Q-77", "REPLICA-9", capabilities=CAPS)
+async def stored_messages_reach_an_ordinary_actor(env: CaseEnv) -> None:
+    """A leader delivers the messages of a channel one after the other, and repeats one that has failed.
+
+    given: n2 has written two messages for its ordinary actor shop. Then n1 is elected
+    when: n2 answers the first delivery with an error, and the others with nil
+    expect: asks to `$actors` of n2 with the first message, the first again with the same id, and the second
+    why: the receiver must get each message at least once, and in order
+    """
+    scripted, _ = await succeed(env, stored(1, "one", "shop", "n2") | stored(2, "two", "shop", "n2"))
+    n2, _ = scripted.peers
+    error = {"code": "ACTOR_FAILED", "error_type": "OSError", "text": "try again"}
+    for number, value, answer in ((1, "one", error), (1, "one", {"value": None}), (2, "two", {"value": None})):
+        asked = await n2.requests.receive("ASK_REQ")
+        wanted = {
+            "op": "deliver",
+            "actor": "shop",
+            "message": pack(value),
+            "context": None,
+            "id": stamp(1, number),
+        }
+        asked.expect(message=wanted)
+        asked.connection.send(message("ASK_RES", "", id=asked["id"], **answer))
+
+
+@case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def leader_without_the_class_fails_the_message(env: CaseEnv) -> None:
-    """A leader never appends the command of a client as a batch. Without the class, the message fails.
+    """A message for an invalid address is refused. One for an unknown class fails, and uses its serial.
 
-    given: n1 leads a cluster of one, and has no class of replicated actors
-    when: a client sends a batch, and two addresses that no actor can have. It sends a message twice, and then
-        as a query, and asks for the keys
-    expect: invalid three times; failed with $ActorNotFoundError three times; no version, and no keys
-    why: a client could write any key, or end Raft on all members
+    given: n1 leads a cluster of one, and has no class with the name event
+    when: a client sends to three addresses that no actor can have. With the same serial, it sends a message to
+        an event, and then to a counter. It sends the first as a query, too
+    expect: invalid three times, and then failed with $ActorNotFoundError three times
+    why: an address with a zero byte would name the keys of another actor
     """
     _, client = await alone(env)
-    session = (await open_session(client)).number
-    for wrong in ([run([], b"", record(1))], ["event/", pack(1), None], ["event/\0", pack(1), None]):
-        await expect_code(client, "invalid", log_request(session, 1, pack(wrong), machine=REPLICAS))
-    call = pack(["event/x", pack(1), None])
-    answers = [await ask_log(client, log_request(session, 1, call, machine=REPLICAS)) for _ in range(2)]
-    query = await client.value(REPLICAS, {"op": "query", "command": call})
-    for answer in (*answers, query):
-        match answer:
-            case {"status": "failed", "data": bytes(data)} if data.split(b": ")[0] == b"$ActorNotFoundError":
-                pass
-            case _:
-                raise ExpectationFailed("the response failed with $ActorNotFoundError", repr(answer))
-    found = await client.value(REPLICAS, {"op": "keys", "name": "event", "prefix": "", "after": None})
-    if query.get("version") != b"" or found != {"keys": []}:
-        raise ExpectationFailed("an empty version and no keys (REPLICA-11)", f"{query!r} and {found!r}")
+    session = await open_session(client)
+    for address in ("$counter/", "$counter/\0", "event/" + "é" * 125):
+        await session.expect("invalid", item(1, ["add", 1], to=address))
+    for address in ("event/x", COUNTER):
+        await session.expect(failed("$ActorNotFoundError"), item(1, ["add", 1], to=address))
+    got = await client.request("query", "event/x", COUNTER_QUERY, None)
+    expect_response(got, failed("$ActorNotFoundError"), "the query")
 
 
-@case("Q-45", "SESSION-8", harm=Harm.PROTOCOL, capabilities=("replicas",))
-async def requests_of_one_frame_keep_their_order(env: CaseEnv) -> None:
-    """The requests of a REQUESTS frame are executed in their order, and each gets its response.
+@case("Q-54", "REPLICA-11", capabilities=(*CAPS, "introspect"))
+async def query_waits_for_a_read_index(env: CaseEnv) -> None:
+    """A query waits for a read index, and appends nothing.
 
-    given: n1 leads a cluster of one, and a client has a session
-    when: one frame has a command that adds 1 to a number, its copy, one that adds 2, and one without a session
-    expect: ok with 1, 1 and 3, and invalid, each with the id of its request
-    why: a client sends all commands of one moment together, and relies on their order
+    given: n1 leads
+    when: a client sends a query while n2 and n3 do not answer. Then they answer again
+    expect: no response at first; then 0, and no new entry
+    why: a leader that is cut off would answer from an old state
     """
-    _, client = await alone(env)
-    session = (await open_session(client)).number
-    requests = [
-        [id, None, "", number, serial, 1, serial - 1, command("incr", "n", value=serial)]
-        for id, number, serial in ((7, session, 1), (9, session, 1), (5, session, 2), (6, 0, 3))
-    ]
-    client.connection.send(message("REQUESTS", "", requests=pack(requests)))
-    got: list[tuple[int, str, object]] = []
-    while len(got) < len(requests):
-        responses = value_of((await client.connection.receive("RESPONSES"))["responses"])
-        got += [
-            (id, status, value_of(data) if status == "ok" else index) for id, index, status, data in responses
-        ]
-    if sorted(got) != (wanted := [(5, "ok", 3), (6, "invalid", 0), (7, "ok", 1), (9, "ok", 1)]):
-        raise ExpectationFailed(f"the ids, statuses and results {wanted}", repr(got))
+    scripted, n2, _ = await lead(env)
+    client = await serve(scripted)
+    last = (await scripted.status())["last_log_index"]
+    for peer in scripted.peers:
+        peer.acks_heartbeats = False
+    [id] = client.send_requests("query", GET)
+    await client.connection.ping()
+    n2.requests.skip()
+    await n2.requests.receive("APPEND_ENTRIES_REQ")
+    await client.expect_no_response(id)
+    acknowledge_all(scripted)
+    for peer in scripted.peers:
+        peer.acks_heartbeats = True
+    expect_response(await client.response(id), ok(0), "the query")
+    await scripted.expect_status(last_log_index=last)
+
+
+@case("Q-78", "REPLICA-11", "REPLICA-4", "REPLICA-13", harm=Harm.PROTOCOL, capabilities=CAPS)
+async def observer_sees_each_new_version(env: CaseEnv) -> None:
+    """An observer is answered when its actor has another version. Any node can ask that actor.
+
+    given: n1 leads a cluster of one
+    when: a client observes a counter that does not exist, and sends add as a query. Another client looks the
+        counter up, and twice adds 1 by an ASK_REQ. Then the first lists the keys
+    expect: no version and 0; a failure; replicated true; 1 and 2 for both clients, with rising versions; the
+        key a
+    why: a client follows an actor without polling, and a node without sessions can still use it
+    """
+    scripted, client = await alone(env)
+    other = await scripted.client()
+    version, value = await observe(client, None)
+    if (version, value) != (b"", 0):
+        raise ExpectationFailed("an empty version and 0", f"{stamp_text(version)} and {value!r}")
+    expect_response(await client.request("query", COUNTER, pack(["add", 1]), None), "failed", "add as a query")
+    other.connection.send(message("LOOKUP_REQ", COUNTER, id=1))
+    (await other.connection.receive("LOOKUP_RES")).expect(found=True, replicated=True)
+    for count in (1, 2):
+        [id] = client.send_requests("observe", [*GET, version])
+        await client.connection.ping()
+        (await other.ask(COUNTER, ["add", 1])).expect(value=count)
+        first = await client.response(id)
+        later, value = await observe(client, version)
+        if first.status != "unchanged":
+            expect_response(first, ok([later, pack(count)]), "the observer that has waited")
+        if later <= version or value != count:
+            wanted = f"{count} and a version above {stamp_text(version)}"
+            raise ExpectationFailed(wanted, f"{value!r} and {stamp_text(later)}")
+        version = later
+    request = {"op": "keys", "name": "$counter", "prefix": "", "after": None}
+    (await client.ask("$replicas", request)).expect(value={"keys": ["a"]})

@@ -4,10 +4,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from conformance.case import Harm, case
 from conformance.cases.copies import disconnect
+from conformance.cases.sessions import expect_response, open_session
 from conformance.cases.steps import (
     acknowledge_all,
     alone,
@@ -22,10 +23,10 @@ from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import command
 from conformance.outcome import ExpectationFailed
-from conformance.wire.message import Entry
-from conformance.wire.msgpack_reader import read
+from conformance.wire.batch import STORE
+from conformance.wire.message import Entry, message
 from conformance.wire.msgpack_writer import is_dict
-from conformance.wire.value import pack, unpack
+from conformance.wire.value import pack, value_in
 
 VALUES: Final[list[Any]] = [
     None, True, False, 0, -1, 2**63 - 1, -(2**63), 2**64 - 1, 1.0, -0.5, "", "größe ☃", b"", b"\0\xff"
@@ -257,7 +258,7 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
         received = await append_with(scripted, n2, index)
         n2.acknowledge(received)
         entry: Entry = received["entries"][index - received["prev_log_index"] - 1]
-        said: object = unpack(entry.data, read(entry.data), [])
+        said: object = value_in(entry.data)
         if entry.kind != "command" or not is_dict(said):
             raise received.failure(f"a command with a map of {request}", f"{entry.kind} {said!r}", "entries")
         ours = {name: said.get(name, "absent") for name in request}
@@ -265,14 +266,14 @@ async def appended_commands_are_portable(env: CaseEnv) -> None:
             raise received.failure(f"a map with {request}", repr(said), "entries")
 
 
-@case("K-25", "PEER-16", capabilities=("sessions",), harm=Harm.PROTOCOL)
+@case("K-25", "PEER-16", capabilities=("replicas",), harm=Harm.PROTOCOL)
 async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
     """A member tells its peers which commands it can read, before anything else.
 
-    given: n1, which has the state machine of `$kv`
+    given: n1, which has `$kv` and a store
     when: n2 and n3 connect; then n2 connects again
-    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty name and without
-        $sessions, and nil or a map of types
+    expect: the first PEER_LIST of n1 on each connection has commands: a list with the empty str and $store, and
+        nil or a map of types
     why: a leader must know it before it appends a command
     """
     scripted = await env.scripted()
@@ -280,73 +281,71 @@ async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
     for peer in (n2, n3, n2):
         await scripted.meet(peer)
         received = await peer.raft.receive("PEER_LIST.peers")
-        told: Any = _unpacked(received.get("commands", b"\xc0"))
-        match told:
-            case [machines, None | dict()] if isinstance(machines, list) and "" in cast(
-                "list[object]", machines
-            ):
-                if "$sessions" in machines:
-                    raise received.failure("machines without $sessions", "a list with it", "commands")
+        match value_in(received.get("commands", pack(None))):
+            case [[*machines], None | dict(), *_] if "" in machines and STORE in machines:
+                pass
             case other:
-                wanted = "commands with [machines, types], and the empty name among the machines"
+                wanted = f"commands with [machines, types], and the empty str and {STORE} among the machines"
                 raise received.failure(wanted, repr(other), "commands")
 
 
-@case("K-26", "REQUEST-6", "SESSION-7", capabilities=("sessions",))
+@case("K-26", "REQUEST-6", capabilities=("replicas",))
 async def unreadable_commands_are_not_appended(env: CaseEnv) -> None:
-    """A leader appends no command for a state machine that a member lacks.
+    """A leader appends no batch while a member has no store.
 
-    given: n1 leads. n2 and n3 have told that they have only the state machine x
-    when: a client executes a command on the state machine of `$kv`. Then both tell that they have that one,
-        too, and the client repeats the command. Then n3 comes back with an older version, which tells nothing,
-        and the client sends the command again
-    expect: not_executed, an entry with the command, and not_executed
+    given: n1 leads. n2 and n3 have told that they have only an apply callback
+    when: a client opens a session. Then both tell that they have a store, too, and the client tries again. Then
+        n3 comes back with an older version, which tells nothing, and the client opens another one
+    expect: unsupported, ok, and unsupported
     why: they could not apply it, nor any later entry
     """
-    scripted, n2, n3 = await lead(env)
+    scripted, _, n3 = await lead(env)
     client = await scripted.client()
-    value = pack({"op": "put", "key": "a", "value": 1})
-    numbers = {"session": 1, "serial": 1, "first_open": 1, "after": 0}
-    request = {"op": "execute", "machine": "", "command": value, **numbers}
-    await tell_machines(scripted, ["x"])
-    await _expect_not_executed(client, request)
-    await tell_machines(scripted, ["", "x"])
-    client.send_ask("$log", request)
-    received = await append_with(scripted, n2, 2)
-    if not received["entries"][-1].data.endswith(value):
-        raise received.failure("an entry that ends with the command", repr(received["entries"]), "entries")
+    acknowledge_all(scripted)
+    await tell_machines(scripted, [""])
+    await _expect_unsupported(client)
+    await tell_machines(scripted, ["", STORE])
+    await open_session(client)
     await n3.restart()
     await scripted.meet(n3)
     await n3.raft.ping()
-    await _expect_not_executed(client, request)
+    await _expect_unsupported(client)
 
 
-async def _expect_not_executed(client: Client, request: object) -> None:
-    """Raises `ExpectationFailed` if `$log` appends this request, which some member could not read."""
-    answer = await client.value("$log", request)
-    if answer.get("code") != "not_executed":
-        raise ExpectationFailed("$log to answer not_executed (REQUEST-6)", repr(answer))
+async def _expect_unsupported(client: Client) -> None:
+    expect_response(await client.request("open"), "unsupported", "open, because a member has no store")
 
 
-@case("K-27", "REQUEST-6", "SESSION-7", capabilities=("sessions",))
+@case("K-27", "REQUEST-6", capabilities=("replicas",))
 async def absent_members_count(env: CaseEnv) -> None:
     """A leader appends no command that a member could not read when the leader last heard of it.
 
-    given: n1 leads. n3 has told that it has only the state machine x, and has ended
-    when: some seconds later, n2 tells that it has the state machine of `$kv`. A client executes a command on it
-    expect: not_executed
-    why: when n3 comes back, it could apply neither the command nor any later entry
+    given: n1 leads. n3 has told that it has only an apply callback, and has ended
+    when: some seconds later, n2 tells that it has a store. A client opens a session
+    expect: unsupported
+    why: when n3 comes back, it could apply neither the batch nor any later entry
     """
     scripted, n2, n3 = await lead(env)
     client = await scripted.client()
-    await tell_machines(scripted, ["x"], n3)
+    await tell_machines(scripted, [""], n3)
     await disconnect(n3)
     await client.value("$sleep", 2.0)
-    await tell_machines(scripted, ["", "x"], n2)
+    await tell_machines(scripted, ["", STORE], n2)
     acknowledge_all(scripted)
-    numbers = {"session": 1, "serial": 1, "first_open": 1, "after": 0}
-    await _expect_not_executed(client, {"op": "execute", "machine": "", "command": command(), **numbers})
+    await _expect_unsupported(client)
 
 
-def _unpacked(data: bytes) -> object:
-    return unpack(data, read(data), [])
+@case("K-28", "PEER-16", capabilities=("replicas",))
+async def member_with_another_form_of_log_is_refused(env: CaseEnv) -> None:
+    """A member refuses one that tells $replicas or $leases.
+
+    given: n1 runs, and n2 and n3 are connected
+    when: n2 tells $replicas, and n3 tells $leases
+    expect: VERSION_MISMATCH for both
+    why: as a leader, such a member would append commands that n1 cannot read
+    """
+    scripted = await env.scripted()
+    await scripted.meet()
+    for peer, name in zip(scripted.peers, ("$replicas", "$leases"), strict=True):
+        peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=pack([["", name], {}])))
+        (await peer.raft.receive("ERROR")).expect(code="VERSION_MISMATCH")

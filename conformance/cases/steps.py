@@ -148,10 +148,15 @@ async def alone(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
     election = round(EAGER_MS * env.settings.scale)
     scripted = await env.scripted(1, launch=env.launch(size=1, election_ms=election))
     client = await scripted.client()
+    await wait_for_leadership(client)
+    return scripted, client
+
+
+async def wait_for_leadership(client: Client) -> None:
+    """Returns when the node of this client leads."""
     while not (answer := await client.kv("get", "nothing"))["ok"]:
         if answer.get("code") != "not_leader":
             raise ExpectationFailed("$kv get to answer ok, or not_leader until n1 leads", repr(answer))
-    return scripted, client
 
 
 def expect_exit(status: int, wanted: int, when: str) -> None:
@@ -244,7 +249,7 @@ async def expect_ignored(connection: Connection, frames: Sequence[Frame]) -> Non
 
 
 async def tell_machines(scripted: ScriptedCluster, machines: list[str], *peers: Peer) -> None:
-    """These peers, or all, tell that they have these state machines, and no types."""
+    """These peers, or all, tell this list of PEER-16, and no types."""
     for peer in peers or scripted.peers:
         commands = pack([machines, {}])
         peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=commands))

@@ -13,6 +13,7 @@ from typing import Final
 from conformance.history import Result, Verdict, check, write_history
 from conformance.history.operation import Operation
 from conformance.history.page import page
+from conformance.history.session_client import is_replicated
 from conformance.history.workload import Load, run_workload
 from conformance.outcome import ExpectationFailed, Inconclusive
 from conformance.trace.store import Trace
@@ -20,7 +21,7 @@ from conformance.trace.store import Trace
 LOAD: Final = Load(clients=4, keys=3, operations_per_key=60, pause=(0.0, 0.03))
 """The default load: enough operations to overlap, and few enough for the linearizability check."""
 EXACT: Final = replace(LOAD, has_sessions=True)
-"""The same load, with commands that take effect exactly once (SESSION-2)."""
+"""The same load, with replicated counters whose increments take effect exactly once (SESSION-2)."""
 CHECK_SECONDS: Final = 20.0
 """The time limit for the check of a history, on a machine of ordinary speed."""
 STATES_MAX: Final = 1_000_000
@@ -59,11 +60,14 @@ class Clients:
             raise ExpectationFailed(f"{more} commands to succeed", text) from None
 
     def expect_known(self) -> None:
-        """Raises `ExpectationFailed` if the outcome of a command is unknown, because it has no response."""
-        unknown = [done for done in self.history if done.outcome == "unknown" and done.op != "get"]
+        """Raises `ExpectationFailed` if a message in a session has an unknown outcome, or none succeeded."""
+        messages = [done for done in self.history if is_replicated(done.key) and done.op != "get"]
+        if not any(done.outcome == "ok" for done in messages):
+            raise ExpectationFailed("messages in sessions to succeed (SESSION-3)", f"none of {len(messages)}")
+        unknown = [done for done in messages if done.outcome == "unknown"]
         if unknown:
             raise ExpectationFailed(
-                "a response to each command (SESSION-3)", f"{len(unknown)} without: {unknown[0]}"
+                "a response to each message (SESSION-3)", f"{len(unknown)} without: {unknown[0]}"
             )
 
     def enough(self, _: list[Operation]) -> bool:

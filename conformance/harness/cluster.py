@@ -18,8 +18,8 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.proxy.faults import Drop, Fault
 from conformance.harness.proxy.network import Network
-from conformance.history.client import Client as Hand
 from conformance.history.operation import Operation
+from conformance.history.session_client import SessionClient
 from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Marked
@@ -57,7 +57,7 @@ class Cluster:
         self.trace = trace
         self._rng = rng
         self._folder = folder
-        self._hand = Hand(
+        self._hand = SessionClient(
             0,
             self.addresses,
             trace.now,

@@ -63,10 +63,20 @@ class Vector:
 @cache
 def vectors() -> tuple[Vector, ...]:
     """All vectors, sorted by file. Raises `HarnessError` if they are not installed."""
+    return tuple(vector for file in sorted(_folder().glob("*/*.json")) for vector in _read(file))
+
+
+def _folder() -> Path:
     for folder in _FOLDERS:
-        if files := sorted(folder.glob("*/*.json")):
-            return tuple(vector for file in files for vector in _read(file))
+        if any(folder.glob("*/*.json")):
+            return folder
     raise HarnessError(f"no golden vectors in {' or '.join(map(str, _FOLDERS))}")
+
+
+def invalid_requests() -> list[bytes]:
+    """The contents of REQUESTS frames that break SESSION-8."""
+    content = json.loads((_folder() / "replicas.json").read_text(encoding="utf-8"))
+    return [bytes.fromhex(vector["requests"]) for vector in content["vectors"] if "requests" in vector]
 
 
 def valid(*files: str) -> list[Vector]:

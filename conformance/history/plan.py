@@ -3,7 +3,7 @@ can be checked."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from random import Random
 from typing import Any
 
@@ -15,6 +15,8 @@ MIXES: dict[str, tuple[tuple[str, int], ...]] = {
     "text": (("append", 3), ("get", 2)),
 }
 """The operations on each kind of key, with their weights. Kinds are not mixed: `incr` of a text is refused."""
+SESSION_MIXES = {"$counter": MIXES["counter"]}
+"""The same for a replicated counter (KV-9)."""
 STORE_MIXES = {"plain": (("put", 7), ("get", 3)), "conditional": (("put", 4), ("get", 3), ("cas", 3))}
 """The same for a store without and with `cas`."""
 
@@ -22,8 +24,11 @@ STORE_MIXES = {"plain": (("put", 7), ("get", 3)), "conditional": (("put", 4), ("
 class Keys:
     """Chooses the key of each operation. A new key replaces each that has had its share of operations."""
 
-    def __init__(self, rng: Random, count: int, operations_per_key: int) -> None:
+    def __init__(
+        self, rng: Random, count: int, operations_per_key: int, kinds: Sequence[str] = (*MIXES,)
+    ) -> None:
         self._rng = rng
+        self._kinds = kinds
         self._count = count
         self._operations_per_key = operations_per_key
         self._keys: list[tuple[str, str]] = []
@@ -33,7 +38,7 @@ class Keys:
     def __call__(self) -> tuple[str, str]:
         while len(self._keys) < self._count:
             self._made += 1
-            kind = tuple(MIXES)[self._made % len(MIXES)]
+            kind = self._kinds[self._made % len(self._kinds)]
             self._keys.append((kind, f"{kind}-{self._made}"))
         chosen = self._rng.choice(self._keys)
         used = self._used[chosen[1]] = self._used.get(chosen[1], 0) + 1
@@ -54,7 +59,7 @@ class Plan:
     def next(self, client: int) -> tuple[str, str, Any]:
         """Op, key and argument."""
         kind, key = self._choose_key()
-        ops, weights = zip(*(MIXES | STORE_MIXES)[kind], strict=True)
+        ops, weights = zip(*(MIXES | SESSION_MIXES | STORE_MIXES)[kind], strict=True)
         [op] = self._rng.choices(ops, weights)
         match op:
             case "put":

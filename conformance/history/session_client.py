@@ -1,87 +1,94 @@
-"""A client whose commands take effect exactly once: it repeats each one in its session until it has a response
-(spec SESSION-2, SESSION-7)."""
+"""A client whose increments take effect exactly once: it repeats each one in its session until it has a
+response (SESSION-2, KV-9)."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from conformance.harness.peer.client import COUNTER_QUERY, Response
+from conformance.harness.peer.client import Client as ActorClient
 from conformance.history.client import RETRY_SECONDS, Client
-from conformance.history.operation import Operation, request_of
+from conformance.history.operation import Operation
 from conformance.outcome import ExpectationFailed
-from conformance.wire.header import value_of
-from conformance.wire.message import Message
-from conformance.wire.msgpack_writer import is_dict
 from conformance.wire.value import pack
 
+REPLICATED: Final = "$counter"
+"""The kind of the keys that are replicated actors. The other keys are those of `$kv`."""
 COPIES: Final = 0.2
-"""The part of the commands that a client sends again although it has the response."""
+"""The part of the messages that a client sends again although it has the response."""
+FINAL: Final = ("ok", "failed", "expired", "outdated")
+"""The statuses that another attempt would not change."""
+
+
+def is_replicated(key: str) -> bool:
+    """Whether a key of a history names a replicated counter."""
+    return key.startswith(REPLICATED)
 
 
 class SessionClient(Client):
-    """Like `Client`, but sends commands to `$log`, to any node that may lead, and reads to `$kv`.
+    """Like `Client`, but it also uses replicated counters, through any node that may lead.
 
-    An outcome is unknown only if no node has answered within `timeout`, or if the session has ended.
+    The outcome of their increments is unknown only if no node has answered within `timeout`, or if the session
+    has ended.
     """
 
-    _session = 0
+    _session = b""
     _serial = 0
-    """Of the latest command."""
-    _last = 0
-    """Of the latest command that has a response. The next one comes after it."""
+    """Of the latest message."""
 
     async def run(self, op: str, key: str, argument: Any = None) -> Operation:
         """Runs one operation; returns it with the outcome ok, failed or unknown."""
-        if op == "get":
+        if not is_replicated(key):
             return await super().run(op, key, argument)
         operation = Operation(self.number, op, key, argument, self._now(), None, "failed")
-        give_up = operation.called + self._timeout
-        if not self._session:
-            opened = await self._insist({"machine": "$sessions", "command": pack(None)}, give_up, operation)
-            if opened is None:
-                return operation
-            self._session = opened["index"]
-        self._serial += 1
-        numbers = {"session": self._session, "serial": self._serial, "first_open": self._serial}
-        request = {
-            "machine": "",
-            "after": self._last,
-            "command": pack(request_of(op, key, argument)),
-            **numbers,
-        }
-        operation.outcome = "unknown"
-        response = await self._insist(request, give_up, operation)
-        if response is not None and self._rng.random() < COPIES:
-            response = await self._insist(request, give_up, operation)
-        match response:
-            case {"status": "ok", "data": bytes(data)}:
-                self._last = self._serial
-                operation.value, operation.returned = value_of(data), self._now()
-                operation.outcome = "failed" if is_dict(operation.value) else "ok"  # KV-7: a bad_request
-            case _:
-                self._session = self._serial = self._last = 0
+        address = key.replace("-", "/", 1)
+        if op == "get":
+            query = (address, COUNTER_QUERY, None)
+            response = await self._insist(lambda client: client.request("query", *query), operation)
+        else:
+            response = await self._add(address, operation)
+        if response is not None and response.status == "ok":
+            operation.outcome = "ok"
+            operation.value = response.value or None  # as for a missing key of `$kv`
+            operation.returned = self._now()
         return operation
 
+    async def _add(self, address: str, operation: Operation) -> Response | None:
+        if not self._session:
+            opened = await self._insist(lambda client: client.request("open"), operation)
+            if opened is None:
+                return None
+            self._session = opened.data
+            self._serial = 0
+        self._serial += 1
+        item = (self._serial, self._serial - 1, address, pack(["add", operation.argument]), None)
+
+        def send(client: ActorClient) -> Awaitable[Response]:
+            return client.request("message", *item, session=self._session, first_open=self._serial)
+
+        operation.outcome = "unknown"
+        response = await self._insist(send, operation)
+        if response is not None and self._rng.random() < COPIES:
+            response = await self._insist(send, operation)
+        if response is None or response.status != "ok":
+            self._session = b""
+        return response
+
     async def _insist(
-        self, request: dict[str, Any], give_up: float, operation: Operation
-    ) -> dict[str, Any] | None:
-        """Repeats a request until `$log` answers with a response, and returns that; None if none comes."""
-        whole = {"op": "execute", "session": 0, "serial": 0, "first_open": 0, "after": 0, **request}
-        while self._now() < give_up:
+        self, send: Callable[[ActorClient], Awaitable[Response]], operation: Operation
+    ) -> Response | None:
+        """Repeats a request until it has a final response, and returns that; None if none comes in time."""
+        while self._now() < operation.called + self._timeout:
             operation.node = node = self._choose()
             try:
-                said = await self._answer(await self._connect(node), "$log", whole)
+                response = await send(await self._connect(node))
             except ExpectationFailed:
-                said = None
-            if (response := _response(said)) is not None:
+                response = None
+            if response is not None and response.status in FINAL:
                 self._favourite = node
                 return response
             self._favourite = None
             await asyncio.sleep(self._rng.uniform(*RETRY_SECONDS))
         return None
-
-
-def _response(said: Message | None) -> dict[str, Any] | None:
-    """The response in an answer of `$log`, if it has one."""
-    answer = None if said is None else said.get("value")
-    return answer if is_dict(answer) and "status" in answer else None

@@ -7,10 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from random import Random
 
-from conformance.history.client import Client
 from conformance.history.operation import Operation
-from conformance.history.plan import Keys, Plan
-from conformance.history.session_client import SessionClient
+from conformance.history.plan import MIXES, Keys, Plan
+from conformance.history.session_client import REPLICATED, SessionClient
 
 CLIENTS_MAX = 6
 """The time of the check grows exponentially with the number of overlapping operations."""
@@ -28,7 +27,7 @@ class Load:
     pause: tuple[float, float] = (0.0, 0.01)
     """Seconds between two operations of a client"""
     has_sessions: bool = False
-    """Whether the clients use sessions, so that each command takes effect once, and its outcome is known"""
+    """Whether two of three keys are replicated counters. Each increment of these has a known outcome"""
 
     def __post_init__(self) -> None:
         if not 1 <= self.clients <= CLIENTS_MAX:
@@ -57,12 +56,13 @@ async def run_workload(
     missing."""
     load = load or Load()
     drawn = Random(rng.random())
-    plan = Plan(drawn, Keys(drawn, load.keys, load.operations_per_key))
+    kinds = (REPLICATED, REPLICATED, "text") if load.has_sessions else (*MIXES,)
+    plan = Plan(drawn, Keys(drawn, load.keys, load.operations_per_key, kinds))
     done: list[Operation] = [] if history is None else history
 
     async def work(number: int) -> None:
         own = Random(f"{seed} {number}")
-        client = (SessionClient if load.has_sessions else Client)(
+        client = SessionClient(
             number,
             addresses,
             now,

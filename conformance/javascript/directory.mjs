@@ -1,4 +1,4 @@
-// What do other nodes learn of the actors here, and spawn among them? $actors: ends, members of groups, probes.
+// What do other nodes learn of the actors here? $actors tells ends and members of groups. $probes spawns probes.
 
 import { randomBytes } from 'node:crypto';
 import { UnhandledMessage } from './actors.mjs';
@@ -21,11 +21,10 @@ export class Directory {
   /** A message for $actors; a promise where the answer comes later. */
   handle(message) {
     const [op, node, known] = ['op', 'node', 'known'].map((field) => message.get(field));
-    if (op === 'spawn') return this.#spawn(message);
     const subject = message.get(op === 'watch' ? 'actor' : 'group');
     const isAsk = op === 'watch' || (op === 'group' && typeof known === 'bigint');
     if (!isAsk || typeof subject !== 'string' || typeof node !== 'string') {
-      throw new UnhandledMessage('expected the op watch, group or spawn, with its fields');
+      throw new UnhandledMessage('expected the op watch or group, with its fields');
     }
     if (op === 'watch' && !this.#actors.has(subject)) return ['unknown', 'there is no such actor'];
     return new Promise((resolve, reject) => {
@@ -71,19 +70,16 @@ export class Directory {
 
   // -------------------------------------------------------------------------------------------------- probes
 
-  #spawn(message) {
-    const [kind, given, values] = ['class', 'name', 'arguments'].map((field) => message.get(field));
-    if (typeof kind !== 'string' || !(given === null || typeof given === 'string') || !(values instanceof Dict)) {
-      throw new UnhandledMessage('spawn: expected class, name and arguments');
-    }
-    if (kind !== 'probe') return ['not_admitted', 'only probes are admitted']; // SPAWN-1
-    if (given !== null && !isName(given)) return ['failed', 'no actor can have this name'];
-    if (given !== null && this.#actors.has(given)) return ['name_taken', 'an actor has this name'];
-    if (values.pairs.some(([key]) => key !== 'value')) return ['failed', 'a probe takes only the argument value'];
+  /** A message for $probes (KV-10). Returns the name or the number of the new probe. */
+  spawn(message) {
+    const [op, given, value] = ['op', 'name', 'value'].map((field) => message.get(field));
+    if (op !== 'spawn' || !(given === null || typeof given === 'string')) throw new UnhandledMessage('expected the op spawn, and a name');
+    if (given !== null && !isName(given)) throw new Error('no actor can have this name');
+    if (given !== null && this.#actors.has(given)) throw new Error('an actor has this name');
     this.#uid += 1n;
     const name = given ?? `@${this.#uid}`;
-    this.#actors.spawn(name, (request) => this.#probe(name, values.get('value') ?? null, request));
-    return ['spawned', name];
+    this.#actors.spawn(name, (request) => this.#probe(name, value ?? null, request));
+    return name;
   }
 
   #probe(name, value, request) {

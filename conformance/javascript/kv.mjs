@@ -42,17 +42,6 @@ export function encodeCommand(request) {
   return Buffer.from(encode(command));
 }
 
-/** Whether every member can read a command: a value of VALUE-1 without a dataclass or an enum (KV-4). */
-export function isReadable(data) {
-  try {
-    readValue(decode(data, { valueField: '*' }), NOTHING);
-    return true;
-  } catch (fault) {
-    if (!(fault instanceof Fault)) throw fault;
-    return false;
-  }
-}
-
 export class Dictionary {
   #values = new Map();
 

@@ -41,11 +41,11 @@ export class Raft extends State {
    * durable is what the disk remembers: {term, votedFor, list, snapshot: {index, term, members, configuration, data} or
    * null, entries}. discovered(now) gives the servers of FORM-4, sorted, with `formed` on those that have announced a
    * cluster id; drawId() 32 random hex digits; verify(data) throws where the state machine could not be replaced by a
-   * snapshot's data. mayApply(index, entry) says whether it can apply an entry now. replaceLostDisks lets a leader do so without being asked (MEMBERS-12).
+   * snapshot's data. replaceLostDisks lets a leader do so without being asked (MEMBERS-12).
    */
-  constructor({ me, size, election, heartbeat, random, drawId, discovered, verify, durable, now, mayApply = () => true, replaceLostDisks = false }) {
+  constructor({ me, size, election, heartbeat, random, drawId, discovered, verify, durable, now, replaceLostDisks = false }) {
     super(me, durable);
-    Object.assign(this, { size: Number(size), election, heartbeat, random, drawId, discovered, verify, mayApply, replaceLostDisks });
+    Object.assign(this, { size: Number(size), election, heartbeat, random, drawId, discovered, verify, replaceLostDisks });
     if (this.standing === 'FRESH') this.#look(now);
     else this.#startTimer(now);
   }

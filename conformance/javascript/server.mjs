@@ -3,26 +3,24 @@
 import { randomBytes } from 'node:crypto';
 import { Actors } from './actors.mjs';
 import { Cluster } from './cluster.mjs';
-import { everyone, keyOf } from './configurations.mjs';
 import { Network, clock } from './connections.mjs';
 import { Directory } from './directory.mjs';
 import { Discovery } from './discovery.mjs';
-import { BadRequest, Unreadable } from './kv.mjs';
+import { BadRequest, Dictionary, Unreadable } from './kv.mjs';
 import { RAFT_REQUESTS, RAFT_RESPONSES } from './messages.mjs';
-import { Dict, decode, encode } from './msgpack.mjs';
+import { Dict, encode } from './msgpack.mjs';
 import { Fault, LIMITS } from './protocol.mjs';
 import { Raft } from './raft.mjs';
-import { KV, Replica, SESSIONS, isForeign } from './replica.mjs';
 import { Revisions } from './revisions.mjs';
 import { spawnServices } from './services.mjs';
 
 const TICK_MS = 20;
-const READABLE = Buffer.from(encode([[KV], new Dict()])); // the commands that this node can read: no types (PEER-16)
+const READABLE = Buffer.from(encode([[''], new Dict()])); // this node reads values without types, and no batches (PEER-16)
 const COMMIT_MS = 5000; // the timeout of a command
 const FRAME_ROOM = 1024; // what an APPEND_ENTRIES_REQ needs around one command
 
 export class Node {
-  replica = new Replica();
+  dictionary = new Dictionary();
   #durable = 0;
   #gate = []; // {after, go}: what waits for the disk, in order
   #links = new Map(); // node id to the connection that its requests go to
@@ -31,7 +29,6 @@ export class Node {
   #behind = []; // {index, go}: who waits until an entry is applied
   #cutting = []; // {seq, done}
   #left = () => {}; // ends the wait for another leader
-  #machines = new Map(); // server to the names of its state machines; null if it cannot read headers (PEER-16)
   #told = {}; // what the other nodes know: {cluster_id, leader}
 
   /** disk is open; config as node.mjs reads it; fail(error) ends the process. */
@@ -50,14 +47,13 @@ export class Node {
     this.core = new Raft({
       me: disk.node, size: config.size, election: config.electionMs, heartbeat: config.heartbeatMs, random, now: clock(),
       drawId: () => randomBytes(16).toString('hex'), discovered: (now) => this.network.discovered(now),
-      verify: Replica.of, durable: disk.durable, replaceLostDisks: config.replaceLostDisks,
-      mayApply: (index, entry) => config.skips?.has(index, entry) || !isForeign(entry), // REQUEST-4
+      verify: Dictionary.of, durable: disk.durable, replaceLostDisks: config.replaceLostDisks,
     });
     this.cluster = new Cluster({
       core: this.core, step: (event) => this.#step(event), leader: () => this.leader,
       connected: () => this.network.opened().map(({ peer }) => peer).filter(({ member }) => member),
     });
-    if (disk.durable.snapshot) this.replica = Replica.of(disk.durable.snapshot.data);
+    if (disk.durable.snapshot) this.dictionary = Dictionary.of(disk.durable.snapshot.data);
     disk.onDurable = (seq) => this.#written(seq);
     disk.onFailure = fail;
     this.actors = new Actors();
@@ -115,7 +111,7 @@ export class Node {
       case 'read': return this.#endRead(effect.done, effect.index);
       case 'restore':
         this.#uncertain((index) => index <= effect.index);
-        this.replica = Replica.of(effect.data);
+        this.dictionary = Dictionary.of(effect.data);
         return undefined;
       case 'lost':
         this.#left();
@@ -219,16 +215,6 @@ export class Node {
     });
   }
 
-  /** Whether some member cannot apply a request for that state machine, by what it last told (REQUEST-6). */
-  lacks(machine) {
-    const { configuration } = this.core;
-    return Boolean(configuration) && everyone(configuration).some((server) => {
-      const names = this.#machines.get(keyOf(server));
-      const hasState = names?.some((name) => !name.startsWith('$')); // those with $ are no state of the user
-      return names === null || (hasState && machine !== SESSIONS && !names.includes(machine));
-    });
-  }
-
   /** A promise of a read index; of null if this node does not lead (READ-3). */
   readIndex() {
     return new Promise((done) => {
@@ -248,16 +234,15 @@ export class Node {
     if (index === null) return this.refusal('not_leader', true, `${this.disk.node.node} does not lead`);
     if (index > this.core.applied) await new Promise((go) => this.#behind.push({ index, go }));
     const { applied, log } = this.core;
-    return { ok: true, value: this.replica.dictionary.get(key), index: applied, term: log.term(applied) };
+    return { ok: true, value: this.dictionary.get(key), index: applied, term: log.term(applied) };
   }
 
   #apply({ index, entry }) {
     const isLeftOut = this.config.skips?.has(index, entry);
     if (isLeftOut) this.log(`entry ${index} is left out, as it was told`); // COMMIT-5
     const isRun = entry.kind === 'command' && !isLeftOut; // only commands are shown to it (COMMIT-3)
-    const skipped = isLeftOut ? this.replica.skip(entry.data) : null;
     let outcome = isRun ? this.#run(index, entry) : null;
-    if (isLeftOut) outcome = skipped ? { ok: true, value: skipped, index, term: entry.term } : this.refusal('stopped', false, 'the entry was left out');
+    if (isLeftOut) outcome = this.refusal('stopped', false, 'the entry was left out');
     const waiting = this.#pending.get(index);
     this.#pending.delete(index);
     if (waiting) {
@@ -267,7 +252,7 @@ export class Node {
 
   #run(index, { term, data }) {
     try {
-      return { ok: true, value: this.replica.apply(index, data), index, term };
+      return { ok: true, value: this.dictionary.apply(data), index, term };
     } catch (error) {
       if (!(error instanceof BadRequest)) throw error;
       return this.refusal('bad_request', true, error.message);
@@ -285,7 +270,7 @@ export class Node {
   /** Cuts the log up to what is applied; a promise of true when that is durable, of false where nothing new is applied. */
   compact() {
     return new Promise((done) => {
-      const seq = this.#step(() => this.core.compact(this.replica.encoded()));
+      const seq = this.#step(() => this.core.compact(this.dictionary.encoded()));
       if (seq) this.#cutting.push({ seq, done });
       else if (this.core.cutting) this.#cutting.push({ seq: this.core.cutting, done: () => done(this.compact()) }); // after that one
       else done(false);
@@ -334,11 +319,7 @@ export class Node {
     switch (m.type) {
       case 'PEER_LIST':
         if (m.cluster_id) this.network.joined(conn, m.cluster_id);
-        if (peer.member) {
-          this.revisions.note({ ...peer, revision: m.revision, boot: peer.boot_id });
-          if (m.commands || !conn.hasListed) this.#machines.set(keyOf(peer), m.commands ? decode(m.commands)[0] : null);
-          conn.hasListed = true;
-        }
+        if (peer.member) this.revisions.note({ ...peer, revision: m.revision, boot: peer.boot_id });
         return this.discovery.heard(m.peers);
       case 'ACTOR_MSG': case 'ASK_REQ': case 'LOOKUP_REQ': return this.actors.receive(conn, name, m);
       default: // this node asks nothing, so no answer is expected (MSG-5)

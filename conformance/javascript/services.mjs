@@ -1,14 +1,11 @@
-// What can the outside ask a node under test? $echo, $sleep, $kv, $log, $raft, $cluster and $actors.
+// What can the outside ask a node under test? $echo, $sleep, $kv, $log, $raft, $cluster, $actors and $probes.
 
 import { createHash } from 'node:crypto';
-import { Dict, encode } from './msgpack.mjs';
+import { Dict } from './msgpack.mjs';
 import { UnhandledMessage } from './actors.mjs';
-import { BadRequest, encodeCommand, isReadable } from './kv.mjs';
-import { KV, SESSIONS, encodeRequest } from './replica.mjs';
-import { isCount } from './sessions.mjs';
+import { BadRequest, encodeCommand } from './kv.mjs';
 
 const SLEEP_SECONDS_MAX = 3600;
-const LIMITS_OF_SESSIONS = [1000n, 3_600_000n, 1000n, 65_536n]; // sessions, milliseconds, responses, bytes (SESSION-1)
 
 const sha256 = (...parts) => {
   const hash = createHash('sha256');
@@ -41,31 +38,15 @@ function kv(node, message) {
   }
 }
 
-/** What $log says of a request without a response, by the code that $kv has for it (SESSION-7). */
-const LOG_CODES = { not_leader: 'not_executed', overloaded: 'overloaded', bad_request: 'invalid', uncertain: 'uncertain', stopped: 'uncertain' };
-
-/** Executes a request of a session, or gives a read index (SESSION-7). */
+/** Gives a read index (READ-5). */
 async function log(node, message) {
-  const refusal = (code, text) => ({ code, text });
-  const fields = ['machine', 'session', 'serial', 'first_open', 'after', 'command'].map((name) => request(message).get(name));
-  const [machine, session, serial, firstOpen, after, command] = fields;
-  if (message.get('op') === 'read') {
-    const index = await node.readIndex();
-    return index === null ? refusal('not_executed', 'this node does not lead') : { index };
-  }
-  const isRequest = typeof machine === 'string' && [session, serial, firstOpen, after].every(isCount) && command instanceof Uint8Array
-    && (session === 0n) === (machine === SESSIONS);
-  if (message.get('op') !== 'execute' || !isRequest) return refusal('invalid', 'expected op execute with its six fields, or read');
-  if (machine !== KV && machine !== SESSIONS) return refusal('not_executed', 'there is no such state machine'); // REQUEST-4
-  if (node.lacks(machine)) return refusal('not_executed', 'some member cannot apply it'); // REQUEST-6
-  if (!isReadable(command)) return refusal('invalid', 'command: expected a value that every member can read');
-  const data = machine === SESSIONS ? Buffer.from(encode(LIMITS_OF_SESSIONS)) : command;
-  const outcome = await node.submit(encodeRequest({ machine, session, serial, firstOpen, after, command: data }));
-  return outcome.ok ? { index: outcome.index, ...outcome.value } : refusal(LOG_CODES[outcome.code], outcome.text);
+  if (request(message).get('op') !== 'read') return { code: 'invalid', text: 'expected the op read' };
+  const index = await node.readIndex();
+  return index === null ? { code: 'not_executed', text: 'this node does not lead' } : { index };
 }
 
 function raft(node, message) {
-  const { core, replica: { dictionary }, disk } = node;
+  const { core, dictionary, disk } = node;
   const pair = (server) => server && [server.node, Buffer.from(server.store, 'hex')];
   switch (request(message).get('op')) {
     case 'status':
@@ -106,5 +87,6 @@ export function spawnServices(actors, node) {
   actors.spawn('$log', (message) => log(node, message));
   actors.spawn('$raft', (message) => raft(node, message));
   actors.spawn('$actors', (message) => node.directory.handle(request(message)));
+  actors.spawn('$probes', (message) => node.directory.spawn(request(message)));
   actors.spawn('$cluster', (message) => node.cluster.handle(request(message)));
 }

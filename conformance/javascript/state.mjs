@@ -141,7 +141,7 @@ export class State {
   /** Gives the state machine what is committed, and durable here (COMMIT-3). */
   apply() {
     const end = least(this.commit, this.durableIndex);
-    while (this.applied < end && !this.#restoring && this.mayApply(this.applied + 1n, this.log.at(this.applied + 1n))) {
+    while (this.applied < end && !this.#restoring) {
       this.applied += 1n;
       this.effects.push({ do: 'apply', index: this.applied, entry: this.log.at(this.applied) });
     }

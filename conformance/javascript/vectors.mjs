@@ -23,9 +23,6 @@ export function vectors(kind) {
 /** What replicas make of commands. */
 export const kvVectors = () => nonEmpty(read('kv.json'));
 
-/** What the commands of clients do to the sessions, `valid` or `invalid`. */
-export const requestVectors = (kind) => nonEmpty(read('requests.json').filter(({ result }) => result === kind));
-
 /** The types of the module shop.orders, as vectors/README.md describes them. */
 export function shop() {
   const registry = new Registry();

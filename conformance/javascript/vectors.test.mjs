@@ -5,11 +5,10 @@ import assert from 'node:assert/strict';
 import { createHash } from 'node:crypto';
 import { decode, encode, Dict, Ext } from './msgpack.mjs';
 import { FrameReader, encodeFrame } from './frames.mjs';
-import { BadRequest, Dictionary, Unreadable } from './kv.mjs';
+import { BadRequest, Dictionary } from './kv.mjs';
 import { readHello, readMessage } from './messages.mjs';
-import { Replica } from './replica.mjs';
 import { readValue } from './values.mjs';
-import { fromJson, kvVectors, opened, requestVectors, shop, vectors } from './vectors.mjs';
+import { fromJson, kvVectors, opened, shop, vectors } from './vectors.mjs';
 
 const fromHex = (hex) => Buffer.from(hex, 'hex');
 
@@ -73,28 +72,6 @@ test('the golden commands come to the golden results, snapshots and digests', ()
     assert.equal(dictionary.encoded().toString('hex'), snapshot, id);
     assert.equal(createHash('sha256').update(dictionary.encoded()).digest('hex'), sha256, id);
     assert.equal(Dictionary.of(Buffer.from(snapshot, 'hex')).encoded().toString('hex'), snapshot, id);
-  }
-});
-
-test('the golden requests come to the golden responses and snapshots, with a restart after each', () => {
-  for (const { id, entries, snapshot } of requestVectors('valid')) {
-    let replica = new Replica();
-    for (const { index, data, status, value, error } of entries) {
-      const response = replica.apply(BigInt(index), fromHex(data));
-      if (status) assert.equal(response.status, status, `${id} ${index}`);
-      const result = response?.data?.length ? opened(decode(response.data)) : undefined;
-      if (value !== undefined) assert.deepEqual(result, fromJson(value), `${id} ${index}`);
-      if (error) assert.equal(result.get('code'), error, `${id} ${index}`);
-      replica = Replica.of(replica.encoded());
-    }
-    assert.equal(replica.encoded().toString('hex'), snapshot, id);
-  }
-});
-
-test('invalid commands and snapshots are refused', () => {
-  for (const { id, command, snapshot } of requestVectors('invalid')) {
-    const read = () => (command ? new Replica().apply(2n, fromHex(command)) : Replica.of(fromHex(snapshot)));
-    assert.throws(read, Unreadable, id);
   }
 });
 

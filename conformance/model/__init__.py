@@ -1,11 +1,11 @@
 """The group `model`: random events for one node, and a model of the specification that judges every answer.
 
-The model is pure code. Read it in this order, next to `spec/raft.md` and `spec/requests.md`:
+The model is pure code. Read it in this order, next to `spec/raft.md`:
 
 1. `basics`: logs, configurations and quorums
 2. `server`: followers, voters and candidates
 3. `leader`: what a leader may send and commit
-4. `machine`: `$kv`, sessions and the content of a snapshot
+4. `machine`: `$kv`, the store and the content of a snapshot
 5. `clients`: what a client may be told
 
 The rest plays against a process. `plan` draws steps and shrinks them. `world` invents leaders and their logs.

@@ -1,4 +1,4 @@
-"""The model of what clients may be told by `$kv`, `$log` and `$cluster` (spec/launch.md, spec/requests.md)."""
+"""The model of what clients may be told by `$kv`, `$log` and `$cluster` (spec/launch.md)."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from typing import Any
 
 from conformance.model.basics import Log, configuration, listed, require, require_equal
 from conformance.model.leader import Leadership, Read
-from conformance.model.machine import SESSIONS, Machine, read_command
+from conformance.model.machine import Machine, read_command
 from conformance.model.server import RaftServer
-from conformance.wire.header import value_of
 from conformance.wire.message import Entry
+from conformance.wire.msgpack_writer import is_dict
 
-_NO_EFFECT = ("not_leader", "not_executed", "overloaded", "invalid", "bad_request")
+_NO_EFFECT = ("not_leader", "overloaded", "bad_request")
 
 
 @dataclass(slots=True)
@@ -34,17 +34,11 @@ class Ask:
         return self.actor != "$cluster" and self.read is None
 
     def is_in(self, entry: Entry) -> bool:
-        """Whether this entry holds the request (KV-4, SESSION-7)."""
-        if entry.kind != "command" or self.request["op"] in ("change", "transfer", "read"):
+        """Whether this entry holds the request (KV-4)."""
+        if entry.kind != "command" or self.actor != "$kv":
             return False
-        command, request = read_command(entry.data), self.request
-        if self.actor == "$kv":
-            fields: Any = command.value
-            return hasattr(fields, "items") and request.items() <= fields.items()
-        if SESSIONS in (command.machine, request["machine"]):
-            return bool(command.machine == request["machine"])
-        header = tuple(request[name] for name in ("machine", "session", "serial", "first_open", "after"))
-        return command[1:] == (*header, value_of(request["command"]))
+        command = read_command(entry.data)
+        return is_dict(command) and self.request.items() <= command.items()
 
     def is_appended(self, log: Log) -> bool:
         """Whether the log has got the request."""
@@ -66,7 +60,7 @@ def check_answer(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None:
             require(is_right, "MEMBERS-7", "done only when a new entry with these members is committed")
             server.events.append("change done")
     elif "index" not in answer:
-        is_unique = ask.request.get("machine") != SESSIONS and ask.request["op"] != "get"
+        is_unique = ask.request["op"] != "get"
         if ask.is_command and is_unique and (answer.get("definite") or answer.get("code") in _NO_EFFECT):
             require(not ask.is_appended(server.log), "COMMIT-4", "no failure, because the command is appended")
     elif ask.leadership is None:
@@ -98,19 +92,10 @@ def _check_command(server: RaftServer, ask: Ask, answer: dict[str, Any]) -> None
     require(ask.after < index <= server.commit_max, "COMMIT-4", "success only for a new, committed entry")
     entry = server.log[index - 1]
     require(ask.is_in(entry), "COMMIT-4", f"no success, because entry {index} holds another command")
-    status, data = Machine(server.log[:index]).response
-    if ask.actor == "$kv":
-        require_equal(answer.get("term"), entry.term, "KV-2", f"the term of entry {index}")
-        require_equal(answer.get("value"), value_of(data), "COMMIT-3", f"the result of entry {index}")
-    elif ask.request["machine"] == SESSIONS:
-        opened = answer.get("status") == "ok" and value_of(answer["data"])
-        require_equal(opened, index, "SESSION-1", "the number of the new session")
-    elif (got := (answer.get("status"), answer.get("data"))) != (status, data):
-        statuses = {status, got[0]}
-        rule = "SESSION-4" if "expired" in statuses else "SESSION-2" if "early" in statuses else "SESSION-3"
-        rule = "SESSION-5" if statuses == {"ok", "outdated"} else rule
-        require_equal(got, (status, data), rule, f"the response to entry {index}")
-    server.events.append("command answered" if ask.actor == "$kv" else f"session answers {status}")
+    require_equal(answer.get("term"), entry.term, "KV-2", f"the term of entry {index}")
+    result = Machine(server.log[:index]).result
+    require_equal(answer.get("value"), result, "COMMIT-3", f"the result of entry {index}")
+    server.events.append("command answered")
 
 
 def _says_changed(ask: Ask, answer: dict[str, Any]) -> bool:

@@ -70,8 +70,8 @@ class Plan:
     seed: int
     peers: int
     """How many other servers may vote."""
-    sessions: float = 3.0
-    """The weight of commands with a header among the entries of other leaders."""
+    batches: float = 3.0
+    """The weight of batches among the entries of other leaders."""
     may_be_alone: bool = False
     """Whether the node may be the only voter. It would then elect itself, so its timeout is never short."""
     snapshot_every: int = 0
@@ -137,7 +137,7 @@ class Dice:
         return Dice(self.seed, str(self.seed)).pick(name, *TASTES)
 
 
-def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, sessions: float, may_trace: bool) -> Plan:
+def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, batches: float, may_trace: bool) -> Plan:
     """A plan that goes through the phases again and again. Each has its kinds of steps and its usual length."""
     seed, phases, steps = rng.getrandbits(32), list(phases), list[Step]()
     while len(steps) < STEPS_MAX:
@@ -150,7 +150,7 @@ def draw(rng: Random, phases: Iterable[tuple[Weights, int]], *, sessions: float,
     return Plan(
         seed=seed,
         peers=rng.choice((1, 2, 2, 3, 3, 3, 4, 4, 5, 6)),
-        sessions=sessions,
+        batches=batches,
         may_be_alone=may_be_alone,
         snapshot_every=0 if may_be_alone else rng.choice((0, 0, 0, 0, 4)),
         kept_entries=rng.choice((0, 0, 0, 2)),

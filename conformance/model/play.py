@@ -89,9 +89,7 @@ class Play:
         self.witness = stage.peers[WITNESS]
         self.peers = [peer for peer in stage.peers.values() if peer is not self.witness]
         self.server = RaftServer(stage.cluster.server, decode_configuration(first.data).voters)
-        self.world = World(
-            plan, self.server.me, self.witness.server, first, has_sessions="sessions" in self.caps
-        )
+        self.world = World(plan, self.server.me, self.witness.server, first, has_store="replicas" in self.caps)
         self.story: Story = []
         """What the steps did, for people."""
         self.in_flight: list[Sent] = []
@@ -511,8 +509,7 @@ class Play:
         server, applied = self.server, digest["last_applied"]
         require(applied <= server.commit_max, "COMMIT-3", "only committed entries to be applied")
         state = Machine(server.log[:applied])
-        rule = "SESSION-2" if state.limits.sessions else "COMMIT-3"
-        rule = server.causes.commit if server.causes.commit.startswith("SNAP") else rule
+        rule = server.causes.commit if server.causes.commit.startswith("SNAP") else "COMMIT-3"
         expected = f"the digest of {said(state.values)} after entry {applied}"
         require(digest["sha256"] == sha256(state.dictionary()).hexdigest(), rule, expected)
 

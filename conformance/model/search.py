@@ -57,7 +57,7 @@ class Search:
         self._after: defaultdict[str, set[str]] = defaultdict(set)
         self._triples = set[tuple[str, str, str]]()
 
-    async def run(self, phases: Sequence[tuple[Weights, int]], *, sessions: float, pace: float) -> None:
+    async def run(self, phases: Sequence[tuple[Weights, int]], *, batches: float, pace: float) -> None:
         """Searches for `--model-seconds`, and longer if it has played less than `pace` steps for each of them.
 
         Raises `ExpectationFailed` for the smallest failure, and `Inconclusive` if it could play no step.
@@ -76,7 +76,7 @@ class Search:
             return spent < 1 or (spent < MODEL_OVERTIME and self._steps < pace * settings.model_seconds)
 
         while has_time():
-            plan = draw(env.rng, phases, sessions=sessions, may_trace=may_trace)
+            plan = draw(env.rng, phases, batches=batches, may_trace=may_trace)
             result = await self._play(plan, env.timeout, has_time)
             self._count(result)
             if result.failure is not None:

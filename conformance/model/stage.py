@@ -28,7 +28,7 @@ HEARTBEAT_MS: Final = 70
 
 
 class Member(Peer):
-    """A peer that can read commands with a header (REQUEST-6)."""
+    """A peer that tells that it applies no batches, so the node appends none (REQUEST-6)."""
 
     def peers(self, *known: tuple[str, str]) -> Message:
         return message("PEER_LIST.peers", self.node_id, peers=list(known), commands=pack([[""], None]))

@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from conformance.model.basics import Log, configuration
-from conformance.model.machine import SESSIONS, Machine
+from conformance.model.machine import Machine
 from conformance.model.plan import Dice, Plan
-from conformance.wire.header import with_header
+from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry, Server, encode_configuration
 from conformance.wire.value import pack
 
 WITNESS: Final = "n9"
 """A learner in every configuration. It acknowledges everything at once, so the suite sees a leader's log."""
-AGES: Final = 2**50
-"""Milliseconds that no session is idle for."""
 KEYS: Final = ("a", "b", "text")
+STORE_KEYS: Final = (b"z", b"z\0", b"za", b"zb", b"z\xff")
+"""In rising order. No leader gives them a meaning (REPLICA-6)."""
 
 
 @dataclass(slots=True)
@@ -42,11 +42,11 @@ class Reign:
 class World:
     """All leaders so far, and what they have committed."""
 
-    def __init__(self, plan: Plan, me: Server, witness: Server, first: Entry, *, has_sessions: bool) -> None:
+    def __init__(self, plan: Plan, me: Server, witness: Server, first: Entry, *, has_store: bool) -> None:
         self.committed: Log = (first,)
         self.reigns = [Reign(1, "n2", self.committed, 1)]
         self._plan, self._me, self._witness = plan, me, witness
-        self._has_sessions = has_sessions
+        self._has_store = has_store
         self._operations = 0
 
     def some_log(self, dice: Dice, own: Log) -> Log:
@@ -105,30 +105,20 @@ class World:
         value = f"{self._operations} " if key == "text" else self._operations * 7
         return {"op": op, "key": key} | ({} if op == "delete" else {"value": value})
 
-    def request(self, dice: Dice, state: Machine) -> tuple[int, int, int, int]:
-        """Session, serial, first_open and after: the next command of a session, a copy, or an early one."""
-        number = dice.pick("session", *state.sessions or [1])
-        last = state.sessions[number].last if number in state.sessions else 0
-        serial = max(1, last + dice.pick("serial", 1, 1, 1, 1, 2, 0, 0, -1, -2))
-        after = min(serial - 1, dice.pick("after", serial, serial, last, 0))
-        first_open = max(1, dice.pick("first_open", 1, 1, 1, serial - 2, serial - 1, serial))
-        return number - dice.chance("no session", 0.05) or 1, serial, first_open, after
+    def batch(self, dice: Dice, reign: Reign) -> Batch:
+        """The next batch of a leader. Some name the stamp of an earlier store, and so have no effect."""
+        end = len(reign.log) - dice.pick("outdated", 0, 0, 0, 0, 1, 3)
+        previous = Machine(reign.log[: max(0, end)]).store.stamp
+        ranges = [sorted(dice.shuffled("range", STORE_KEYS)[:2])] if dice.chance("deletes a range", 0.3) else []
+        written = dice.shuffled("keys", STORE_KEYS)[: dice.number("writes", 0, 3)]
+        keys = {key: dice.pick(f"value of {key!r}", None, b"", pack(len(reign.log))) for key in written}
+        return Batch(previous, stamp(reign.term, len(reign.log)), dice.number("time", 1, 2**40), ranges, keys)
 
-    def entry(self, dice: Dice, reign: Reign, peers: Sequence[Server], *, sessions: float) -> Entry:
-        """The next entry of a leader. `sessions` is the weight of commands with a header."""
-        sessions *= self._has_sessions
-        kind = dice.weighted("entry", members=1.5, plain=3, opening=sessions / 5, session=sessions)
+    def entry(self, dice: Dice, reign: Reign, peers: Sequence[Server], *, batches: float) -> Entry:
+        """The next entry of a leader. `batches` is the weight of batches."""
+        kind = dice.weighted("entry", members=1.5, plain=3, batch=batches * self._has_store)
         if kind == "members":
             return self.members(dice, reign.term, peers)
         if kind == "plain":
             return Entry(reign.term, "command", pack(self.operation(dice)))
-        state = Machine(reign.log)
-        play = Dice(self._plan.seed, str(self._plan.seed))
-        start = play.pick("epoch", 1_000, 2**42)  # before and after the clock of the node
-        time = max(start, state.time) + dice.pick("time", 0, 0, 1, 5, 5, 10, 11, -4, -30)
-        if kind == "opening" or not state.sessions:
-            limits = [dice.pick("sessions", 1, 2, 3, 3), dice.pick("idle", 10, 20, AGES, AGES)]
-            limits += [dice.pick("responses", 1, 2, 9), dice.pick("size", 3, 6, 999, 999)]
-            return Entry(reign.term, "command", with_header([time, SESSIONS, 0, 0, 0, 0], pack(limits)))
-        request = (0, 0, 0, 0) if dice.chance("only a time", 0.15) else self.request(dice, state)
-        return Entry(reign.term, "command", with_header([time, "", *request], pack(self.operation(dice))))
+        return Entry(reign.term, "command", self.batch(dice, reign).encode())

@@ -14,7 +14,7 @@ from conformance.case import Level, load
 FILE_NAME: Final = "reading.md"
 CORE, SHOULD, UNCHECKED, BACKGROUND = "core", "SHOULD", "unchecked", "background"
 _PARTS: Final = (
-    CORE, "snapshot", "reads", "sessions", "replicas", "members", "actors", "light", "skip",
+    CORE, "snapshot", "reads", "replicas", "members", "actors", "light", "skip",
     "mtls", "roles", "tls",
 )  # fmt: skip
 """A case is in the last part whose capability it needs."""
@@ -26,14 +26,13 @@ _PAGES: Final = {
     "messaging.md": CORE,
     "raft.md": CORE,
     "launch.md": CORE,
-    "requests.md": "sessions",
     "replicas.md": "replicas",
 }
 """The part that the prose of each page belongs to."""
 _SECTIONS: Final = {
     ("cluster.md", "Light clients"): "light",
     ("cluster.md", "Roles"): "roles",
-    ("messaging.md", "Watches, groups and spawns"): "actors",
+    ("messaging.md", "Watches and groups"): "actors",
     ("raft.md", "Reads"): "reads",
     ("raft.md", "Snapshots"): "snapshot",
     ("raft.md", "Sequences"): BACKGROUND,

@@ -29,13 +29,12 @@ def checked_by() -> dict[str, list[str]]:
 
 
 def complaints() -> list[str]:
-    """Errors in the table: a MUST rule without a case or a reason, and a reason for a checked or unknown
-    rule."""
+    """Errors in the table: a rule without a case or a reason, and a reason for a checked or unknown rule."""
     cases, excused = checked_by(), excuses()
     found = [
-        f"{rule.id} is a MUST without a case: {rule.text}"
+        f"{rule.id} is a {rule.level} without a case: {rule.text}"
         for rule in RULES.values()
-        if rule.level == "MUST" and not cases[rule.id] and rule.id not in excused
+        if not cases[rule.id] and rule.id not in excused
     ]
     for id in excused:
         if id not in RULES:
@@ -60,9 +59,7 @@ def _lines() -> Iterator[str]:
     yield f"and {sum(bool(cases[id]) for id in others)} of {len(others)} SHOULD rules."
     yield from ("", "## By rule", "", "| rule | level | cases |", "|---|---|---|")
     for rule in RULES.values():
-        checks = ", ".join(cases[rule.id]) or (
-            f"none: {excused[rule.id]}" if rule.id in excused else "**none**"
-        )
+        checks = ", ".join(cases[rule.id]) or f"none: {excused[rule.id]}"
         yield f"| [{rule.id}](../{rule.place}) | {rule.level} | {checks} |"
     yield from ("", "## By case", "", "| case | what a node must do | rules |", "|---|---|---|")
     for case in load().values():

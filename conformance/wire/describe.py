@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
+from conformance.wire.batch import Batch, is_batch
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.examine import configuration
 from conformance.wire.extension import Dataclass, EnumMember, Ref
-from conformance.wire.header import split_header, value_of
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
@@ -19,17 +18,19 @@ from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError, shown
 from conformance.wire.structs import Entry
 from conformance.wire.tree import Line, tree
+from conformance.wire.value import value_in
 
 __all__ = [
     "Line",
-    "batch_in",
     "details",
     "encoded_text",
     "escaped",
     "hexdump",
+    "id_text",
     "members_text",
-    "relayed_reply",
+    "response_text",
     "said",
+    "stamp_text",
     "summary",
     "tree",
 ]
@@ -87,7 +88,7 @@ def said(value: object, depth: int = 0) -> str:
 def encoded_text(data: bytes, depth: int = 0) -> str:
     """The value in these bytes, as `said` shows it; the bytes themselves if they hold none."""
     try:
-        return said(value_of(data), depth)
+        return said(value_in(data), depth)
     except PackedError:
         return said(data, depth)
 
@@ -120,14 +121,14 @@ def _hello(message: Message) -> Iterable[str]:
     yield "client" * (message.get("member") is False)
     for name in ("store_id", "boot_id", "cluster_id"):
         if name in message.fields:
-            yield f"{name.removesuffix('_id')}={_id(message[name])}"
+            yield f"{name.removesuffix('_id')}={id_text(message[name])}"
     yield _revision(message)
     yield f"boots={len(message['boots'])}" if "boots" in message.fields else ""
     yield f"version={message['version']}" * (message["version"] != PROTOCOL_VERSION)
 
 
-def _id(id: bytes) -> str:
-    """The first four bytes, which distinguish stores and boots."""
+def id_text(id: bytes) -> str:
+    """The first four bytes, which distinguish stores, boots and sessions."""
     return id[:4].hex() + "…" * (len(id) > 4)
 
 
@@ -135,7 +136,7 @@ def _peers(message: Message) -> Iterable[str]:
     peers = message["peers"]
     yield f"+{_counted(len(peers), 'peer')}"
     yield _listed((f"{escaped(peer.node_id)}={escaped(peer.address)}" for peer in peers), len(peers))
-    yield f"cluster={_id(message['cluster_id'])}" if "cluster_id" in message.fields else ""
+    yield f"cluster={id_text(message['cluster_id'])}" if "cluster_id" in message.fields else ""
     yield f"leader={escaped(message['leader'])}" if "leader" in message.fields else ""
     yield _revision(message)
 
@@ -170,68 +171,77 @@ def _bool(value: object) -> str:
 def _ask(message: Message) -> Iterable[str]:
     yield f"{_actor(message)} id={message['id']}"
     yield f"timeout={message['timeout_ms']}ms" if "timeout_ms" in message.fields else ""
-    match message.name, message["message"]:
-        case "$log", {"machine": "$replicas", "session": session, "serial": serial, "command": bytes(command)}:
-            yield f"execute session={said(session)} serial={said(serial)} {_call(command)}"
-        case "$replicas", {"op": "query", "command": bytes(command)}:
-            yield f"query {_call(command)}"
-        case "$actors", {"op": "relay", "kind": str(kind), "actor": str(actor), "message": bytes(data)}:
-            yield f"relay {escaped(kind)} {escaped(actor)}" + f" ← {encoded_text(data)}" * (kind != "watch")
+    yield said(message["message"])
+
+
+def _requests(message: Message) -> Iterable[str]:
+    """``message session=5e551011… first_open=3 id=7 serial=3 event/x ← shop:Reserve(seats=2)`` (SESSION-8)."""
+    kind, session, first_open, items = value_in(message["requests"])
+    yield escaped(kind)
+    yield f"session={id_text(session)}" if session else ""
+    yield f"first_open={said(first_open)}" if kind == "message" else ""
+    yield _listed((f"id={said(id)} {_item(kind, rest)}".rstrip() for id, *rest in items), len(items))
+
+
+def _item(kind: str, fields: list[Any]) -> str:
+    """A request without its id. `after` is shown only if it is not the serial before."""
+    match kind, fields:
+        case "open" | "close", []:
+            return ""
+        case "message", [serial, after, address, data, context]:
+            order = "" if after == serial - 1 else f" after={said(after)}"
+            call = _call(address, data, context) if address else "(empty)"
+            return f"serial={said(serial)}{order} {call}"
+        case "renew", [address, token]:
+            return f"{escaped(address)} token={said(token)}"
+        case "query" | "forward", [address, data, context]:
+            return _call(address, data, context)
+        case "observe", [address, data, context, known]:
+            version = "" if known is None else f" known={stamp_text(known)}"
+            return _call(address, data, context) + version
         case _:
-            yield said(message["message"])
+            return f"(invalid) {said(fields)}"
 
 
-def _call(command: bytes) -> str:
-    """The command of a client for a replicated actor: ``event/x ← shop:Reserve(seats=2)`` (REPLICA-1)."""
-    with suppress(PackedError):
-        match value_of(command):
-            case [str(address), bytes(data), bytes() | None as context]:
-                variables = f" context={encoded_text(context)}" if context else ""
-                return f"{escaped(address)} ← {encoded_text(data)}{variables}"
-            case _:
-                pass
-    return f"(invalid) {encoded_text(command)}"
-
-
-def _requests_of_client(message: Message) -> Iterable[str]:
-    """Each request of SESSION-8 with its command."""
-    texts = [
-        f"id={said(id)} "
-        + (
-            "query "
-            if (machine, session) == ("$replicas", 0)
-            else f"session={said(session)} serial={said(serial)} "
-        )
-        + (_call(data) if machine == "$replicas" else f"machine={said(machine)} {encoded_text(data)}")
-        for id, _, machine, session, serial, _, _, data in value_of(message["requests"])
-    ]
-    yield _listed(texts, len(texts))
+def _call(address: str, data: bytes, context: bytes | None) -> str:
+    variables = f" context={encoded_text(context)}" if context else ""
+    return f"{escaped(address)} ← {encoded_text(data)}{variables}"
 
 
 def _responses(message: Message) -> Iterable[str]:
-    texts = [
-        f"id={said(id)} index={said(index)} {escaped(status)} "
-        + (encoded_text(data) if status == "ok" else said(data.decode(errors="replace")))
-        for id, index, status, data in value_of(message["responses"])
-    ]
-    yield _listed(texts, len(texts))
+    responses = value_in(message["responses"])
+    texts = (f"id={said(id)} {response_text(status, data)}" for id, status, data in responses)
+    yield _listed(texts, len(responses))
 
 
-def relayed_reply(message: Message) -> bytes | None:
-    """The encoded reply in an ASK_RES that has the form of an answer to the op relay (CLIENT-5); else None."""
-    match message.get("value"):
-        case {"node": str(), "value": bytes(data), **rest} if not rest:
-            return data
+def response_text(status: str, data: bytes) -> str:
+    """The status with its data (SESSION-3). A response does not name the kind of its request, so the form of
+    the data decides how it is shown."""
+    try:
+        value = value_in(data)
+    except PackedError:
+        value = data
+    match value:
+        case [bytes(version), bytes(reply)] if len(version) in (0, 16):  # for an observer
+            return f"{response_text(status, reply)} version={stamp_text(version)}"
+        case _ if not data:
+            return escaped(status)
+        case _ if status != "ok":
+            return f"{escaped(status)} {said(data.decode(errors='replace'))}"
+        case _ if value is data and len(data) == 16:
+            return f"ok session={id_text(data)}"
         case _:
-            return None
+            return f"ok {said(value)}"
+
+
+def stamp_text(stamp: bytes) -> str:
+    """``41.7``: the two numbers of a stamp (REPLICA-4)."""
+    return f"{int.from_bytes(stamp[:8])}.{int.from_bytes(stamp[8:])}" if stamp else "none"
 
 
 def _answer(message: Message) -> Iterable[str]:
     yield f"id={message['id']}"
-    if (data := relayed_reply(message)) is not None:
-        yield f"relayed from {escaped(message['value']['node'])} {encoded_text(data)}"
-    elif "value" in message.fields:
-        yield f"value={said(message['value'])}"
+    yield f"value={said(message['value'])}" if "value" in message.fields else ""
     for name in ("code", "error_type"):
         yield escaped(message.get(name, ""))
     yield said(message["text"]) if "text" in message.fields else ""
@@ -265,8 +275,8 @@ def _append(message: Message) -> Iterable[str]:
         indexes = f"{index + 1}" if len(entries) == 1 else f"{index + 1}..{index + len(entries)}"
         yield f"+{_counted(len(entries), 'entry', 'entries')} {indexes}"
         yield from _configurations(entries, index + 1)
-        requests = list(_requests(entries, index + 1))
-        yield f"requests {_listed(requests, len(requests))}" if requests else ""
+        batches = list(_batches(entries, index + 1))
+        yield f"batches {_listed(batches, len(batches))}" if batches else ""
     else:
         yield "heartbeat"
     yield f"commit={message['leader_commit']} seq={message['seq']}"
@@ -278,35 +288,18 @@ def _configurations(entries: Sequence[Entry], first: int) -> Iterable[str]:
             yield f"configuration {index}: {members_text(entry.data)}"
 
 
-def _requests(entries: Sequence[Entry], first: int) -> Iterable[str]:
-    """The commands of sessions: ``43 (session 12, serial 7)`` (REQUEST-2)."""
+def _batches(entries: Sequence[Entry], first: int) -> Iterable[str]:
+    """``43 (41.7 after 41.5, 3 writes)`` (REPLICA-2)."""
     for index, entry in enumerate(entries, first):
+        if entry.kind != "command" or not is_batch(entry.data):
+            continue
         try:
-            header, _ = split_header(entry.data) if entry.kind == "command" else (None, b"")
+            batch = Batch.decode(entry.data)
         except ValueError:
             yield f"{index} (invalid)"
             continue
-        match header:
-            case [_, machine, session, serial, _, _] if session:
-                name = f"{said(machine)}, " if machine else ""
-                yield f"{index} ({name}session {said(session)}, serial {said(serial)})"
-            case [_, "$sessions", *_]:
-                yield f"{index} (opens a session)"
-            case [_, "$replicas", *_]:
-                runs = batch_in(entry)
-                yield f"{index} ({'invalid' if runs is None else _counted(len(runs), 'run')})"
-            case _:
-                pass
-
-
-def batch_in(entry: Entry) -> list[Any] | None:
-    """The runs of an entry for `$replicas`, unchecked (REPLICA-2); None if it holds no array of them."""
-    with suppress(ValueError, PackedError):
-        header, data = split_header(entry.data)
-        if entry.kind == "command" and header and header[1:2] == ["$replicas"]:
-            runs = value_of(data)
-            return runs if is_list(runs) else None
-    return None
+        writes = _counted(len(batch.ranges) + len(batch.keys), "write")
+        yield f"{index} ({stamp_text(batch.stamp)} after {stamp_text(batch.previous)}, {writes})"
 
 
 def members_text(data: bytes) -> str:
@@ -364,7 +357,7 @@ _DETAILS: Mapping[str, Callable[[Message], Iterable[str]]] = {
     "PEER_LIST.peers": _peers,
     "ASK_REQ": _ask,
     "ASK_RES": _answer,
-    "REQUESTS": _requests_of_client,
+    "REQUESTS": _requests,
     "RESPONSES": _responses,
     "VOTE_REQUEST": _vote_request,
     "VOTE_RESPONSE": _vote_response,

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from conformance._protocol import EXT_NAMES, EXT_RAW, SHAPES, STRUCT_FORMS, STRUCTS, TYPE_NAMES, Field
+from conformance.wire.batch import is_batch
 from conformance.wire.examine import examine
 from conformance.wire.frame import Frame
-from conformance.wire.header import MARK
 from conformance.wire.msgpack_reader import Node, PackedError, key_label, read
 from conformance.wire.problem import Label, joined
 from conformance.wire.schema import described
@@ -96,10 +96,8 @@ def _parts(data: bytes, item: _Item) -> Iterator[_Item]:
             yield from _body(data, node.body_start, node.end, item, "value")
         case "bin" if item.kind == "configuration":
             yield from _body(data, node.body_start, node.end, item, "configuration")
-        case "bin" if item.kind == "command" and data[node.body_start : node.end][:1] == bytes([MARK]):
-            start = node.body_start + 5
-            end = start + int.from_bytes(data[start - 4 : start])
-            yield from _body(data, start, end, item, "request") if end <= node.end else ()
+        case "bin" if item.kind == "command" and is_batch(data[node.body_start : node.end]):
+            yield from _body(data, node.body_start + 1, node.end, item, "batch")
         case _:
             return
 
@@ -109,7 +107,7 @@ def _fields(kind: str) -> tuple[Field, ...]:
 
 
 def _kind_of_bin(parent: str, node: Node, field: Label) -> str:
-    """What a field of type bin holds: a configuration, a command with its header, or just bytes."""
+    """What a field of type bin holds: a configuration, a command, or just bytes."""
     if parent != "entry":
         return "configuration" if field == "configuration" else "bin"
     said = {key.value: value.value for key, value in zip(node.children[::2], node.children[1::2], strict=False)}

@@ -34,7 +34,7 @@ from conformance.wire.extension import (
 from conformance.wire.msgpack_reader import Node, PackedError, TooDeep, key_label, read
 from conformance.wire.problem import InvalidBodyError, Label, PayloadError, extended, joined, shown
 
-__all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown", "unpack"]
+__all__ = ["Dataclass", "DateTime", "EnumMember", "Ref", "Time", "pack", "shown", "unpack", "value_in"]
 
 
 def pack(value: Any) -> bytes:
@@ -58,6 +58,11 @@ def unpack(data: bytes, node: Node, problems: list[PayloadError], kind: str = ""
     for step in reversed(steps):  # children come after their parents in this list, and are built first
         step.value = reading.value_of(step)
     return root.value
+
+
+def value_in(data: bytes) -> Any:
+    """The user value that fills the data. Raises `PackedError` if there is none."""
+    return unpack(data, read(data), [])
 
 
 _BROKEN: Final = object()

@@ -11,7 +11,7 @@ from typing import Any
 SCALARS = ("u63", "u64", "bool", "str", "bin", "bin16", "value")
 FRAME_NAMES = ("actor", "node", "empty", "any")
 PAYLOADS = ("value", "any")
-PAGES = ("wire", "messaging", "cluster", "raft", "requests", "replicas", "storage", "launch", "actors", "store")
+PAGES = ("wire", "messaging", "cluster", "raft", "replicas", "storage", "launch", "actors", "store")
 LEVELS = ("MUST", "SHOULD")
 CONNECTIONS = ("close", "keep")
 HAPPENED = ("no", "maybe", "yes")

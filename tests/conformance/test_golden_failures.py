@@ -47,7 +47,7 @@ MUTANTS: Final = (
     ("snapshot-no-checksum", "S-08"),
     ("denial-keeps-old-term", "E-05"),
 )
-CAPS: Final = frozenset({"introspect", "snapshot", "prevote", "checkquorum", "reads", "sessions"})
+CAPS: Final = frozenset({"introspect", "snapshot", "prevote", "checkquorum", "reads"})
 SILENT: Final = ("deaf", "speaks_garbage", "never_ready", "dishonest")
 SHORT_SCALE: Final = 0.3
 """The factor for all timeouts in tests with a node that stays silent."""

@@ -14,7 +14,6 @@ import pytest
 
 import conformance
 from casty.cli.node.services import Probe
-from casty.raft.types import NodeId
 from tests.cluster.harness import BOUND, CLUSTER, client, until, within
 from tests.conformance.nodes import case_runner
 
@@ -64,7 +63,7 @@ def test_it_survives_damaged_and_lost_disks(run: Callable[[str], str], id: str) 
 
 
 async def test_groups_and_watches_work_between_the_implementations() -> None:
-    """WATCH-1, GROUP-1, SPAWN-1: a node in Python uses actors of the one in JavaScript."""
+    """WATCH-1, GROUP-1, KV-10: a node in Python uses actors of the one in JavaScript."""
     settings = {"CF_EXIT_ON_EOF": "1", "CF_CLUSTER": CLUSTER, "CF_N": "1", "CF_NODE_ID": "js"}
     process = await asyncio.create_subprocess_exec(
         *("node", str(FOLDER / "node.mjs")),
@@ -77,9 +76,9 @@ async def test_groups_and_watches_work_between_the_implementations() -> None:
     try:
         ready = json.loads((await within(process.stdout.readline())).removeprefix(b"READY "))
         async with client(ready["listen"], node_id="py") as system:
-            await until(lambda: system._parts.remote.reaches(NodeId("js")))
-            system.register_actor(Probe, "probe")
-            probe = await within(system.spawn_on("js", Probe, name="p", value=("x", 1)))
+            probes_of_js = await within(system.lookup("$probes"))
+            await probes_of_js.ask({"op": "spawn", "name": "p", "value": ("x", 1)}, timeout=BOUND)
+            probe = await within(system.lookup("p", Probe))
             assert await probe.ask({"op": "value"}, timeout=BOUND) == ("x", 1)
             probes = system.group("probes", Probe)
             await probe.send({"op": "join", "group": "probes"})

@@ -22,7 +22,7 @@ from conformance.case import load
 from conformance.cases.model import CAMPAIGNING, FOLLOWING, LEADING, TIMERS
 from conformance.model.basics import Log, Violation, is_quorum, merged
 from conformance.model.leader import Leadership
-from conformance.model.machine import SESSIONS, Machine
+from conformance.model.machine import Machine
 from conformance.model.plan import SEQUELS, Plan, Step, draw, shrink
 from conformance.model.search import PLAN_FILE
 from conformance.model.server import RaftServer
@@ -30,7 +30,7 @@ from conformance.model.steps import KINDS
 from conformance.outcome import State
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
-from conformance.wire.header import with_header
+from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Configuration, Entry, Message, Server, encode_configuration, message
 from conformance.wire.value import pack
 
@@ -125,19 +125,14 @@ def test_a_leader_needs_three_of_four_voters_for_commits_and_reads() -> None:
     assert read.is_confirmed
 
 
-def test_a_session_executes_once_forgets_and_expires() -> None:
-    def command(time: int, serial: int, after: int) -> Entry:
-        incr = pack({"op": "incr", "key": "a", "value": 1})
-        return Entry(1, "command", with_header([time, "", 1, serial, 1, after], incr))
-
-    opening = Entry(1, "command", with_header([5, SESSIONS, 0, 0, 0, 0], pack([1, 10, 1, 99])))
-    rows = [(5, 1, 0), (0, 1, 0), (5, 3, 2), (15, 2, 1), (15, 1, 0), (26, 3, 2)]
-    log = (opening, *(command(*row) for row in rows))
-    statuses = [Machine(log[:end]).response[0] for end in range(2, 8)]
-    assert statuses == ["ok", "ok", "early", "ok", "outdated", "expired"]
-    assert Machine(log).values == {"a": 2}
-    assert broken(lambda: Machine(log[:5]).check_snapshot(Machine(log[:5]).snapshot())) == ""
-    assert broken(lambda: Machine(log[:3]).check_snapshot(Machine(log[:5]).snapshot())) == "REQUEST-5"
+def test_a_snapshot_must_have_the_store_and_the_dictionary_of_its_log() -> None:
+    batch = Entry(1, "command", Batch(b"", stamp(1, 1), 5, [], {b"z": b"1"}).encode())
+    put = Entry(1, "command", pack({"op": "put", "key": "a", "value": 1}))
+    state = Machine((batch, put))
+    assert broken(lambda: state.check_snapshot(state.snapshot())) == ""
+    assert broken(lambda: state.check_snapshot(state.snapshot()[:12])) == "REQUEST-5"
+    assert broken(lambda: state.check_snapshot(Machine((put,)).snapshot())) == "REPLICA-3"
+    assert broken(lambda: state.check_snapshot(Machine((batch,)).snapshot())) == "KV-5"
 
 
 def test_every_kind_of_step_is_drawn() -> None:
@@ -149,7 +144,7 @@ def test_every_kind_of_step_is_drawn() -> None:
 
 @given(st.integers(), st.sets(st.integers(0, 99), min_size=1, max_size=4))
 def test_a_plan_shrinks_to_the_steps_that_fail(seed: int, places: set[int]) -> None:
-    plan = draw(Random(seed), [(FOLLOWING, 9)], sessions=1, may_trace=True)
+    plan = draw(Random(seed), [(FOLLOWING, 9)], batches=1, may_trace=True)
     assert Plan.from_json(plan.to_json()) == plan
     needed: tuple[Step, ...] = tuple(plan.steps[place] for place in sorted(places))
 

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance._protocol import PROTOCOL_VERSION
+from conformance.wire.batch import Batch, stamp
 from conformance.wire.describe import details, hexdump, said, summary, tree
 from conformance.wire.frame import Frame
-from conformance.wire.header import with_header
 from conformance.wire.message import Entry, Message, Peer, Server, decode, encode, encode_configuration, message
 from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, pack
@@ -283,8 +283,7 @@ def test_the_configuration_in_a_snapshot_is_in_its_tree() -> None:
     assert shown["configuration.voters[2].node_id"] == "'n3'"
 
 
-REQUEST = with_header([1700, "orders", 12, 7, 6, 5], pack({"op": "get"}))
-OPENING = with_header([1700, "$sessions", 0, 0, 0, 0], pack([1, 2, 3, 4]))
+BATCH = Batch(stamp(2, 1), stamp(2, 4), 1700, [(b"a", b"b")], {b"k": None}).encode()
 
 
 def appended(*data: bytes) -> Message:
@@ -294,14 +293,15 @@ def appended(*data: bytes) -> Message:
     return message("APPEND_ENTRIES_REQ", "n1", entries=entries, **fields)
 
 
-def test_the_header_of_a_command_is_in_its_summary_and_tree() -> None:
-    """REQUEST-1, REQUEST-2."""
-    sent = appended(REQUEST, OPENING, pack(1), b"\xc1")
-    requests = "requests 8 ('orders', session 12, serial 7), 9 (opens a session), 11 (invalid)"
-    assert details(sent) == f"term=3 prev=(7,2) +4 entries 8..11 {requests} commit=7 seq=5"
-    shown = {line.path: line.text for line in tree(encode(sent)) if line.path.startswith("entries[0].data.")}
-    assert list(shown.values()) == ["1700", "'orders'", "12", "7", "6", "5"]
-    assert list(shown)[-1] == "entries[0].data.after"
+def test_a_batch_is_in_the_summary_and_the_tree() -> None:
+    """REQUEST-1, REPLICA-2: a user's value is none, also after a recovery."""
+    sent = appended(BATCH, b"\xc1\xc1" + bytes(8) + pack(1), pack(1), b"\xc1")
+    batches = "batches 8 (2.4 after 2.1, 2 writes), 11 (invalid)"
+    assert details(sent) == f"term=3 prev=(7,2) +4 entries 8..11 {batches} commit=7 seq=5"
+    shown = {line.path: line.text for line in tree(encode(sent)) if ".data." in line.path}
+    assert shown["entries[0].data.time"] == "1700"
+    assert "entries[0].data.ranges[0].stop" in shown
+    assert all(path.startswith("entries[0].") for path in shown)
 
 
 def test_a_value_as_a_tree() -> None:

@@ -224,6 +224,13 @@ def test_every_rule_that_a_file_cites_exists() -> None:
     assert {(name, id) for name, id in unknown if not (name.startswith("tests/") and id in INVENTED)} == set()
 
 
+def test_a_rule_without_a_case_names_a_test_that_cites_it() -> None:
+    reasons = tomllib.loads((ROOT / "conformance" / "untestable.toml").read_text())
+    for id, reason in reasons.items():
+        [path] = re.findall(r"tests/\S+\.py", reason)
+        assert re.search(rf"{id}\b", (ROOT / path).read_text()), f"{path} does not cite {id}"
+
+
 def test_the_cddl_defines_each_name_once() -> None:
     """Every name is defined once, and every name that is used is defined."""
     text = re.sub(r";.*", "", (SPEC / "schemas" / "casty.cddl").read_text())

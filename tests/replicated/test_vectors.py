@@ -1,100 +1,120 @@
-"""The golden vectors of client requests, on the state machine of `casty node`."""
+"""The golden vectors of replicated actors, on the store and the dictionary of `casty node`."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-from typing import Any, cast
+from collections.abc import Callable
 
 import pytest
 
-from casty.cli.node.services import Replica
-from casty.errors import StorageError
-from casty.log.applier import Applier
-from casty.log.snapshot_data import SnapshotData
-from casty.raft.events import Committed, Restored
-from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
-from casty.replicated.sessions import Applied
+from casty.cli.node.kv import KeyValue, checked
+from casty.errors import ProtocolError, SerializationError
+from casty.log.entries import is_batch, value_of
+from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
+from casty.raft.types import Entry, EntryKind, Index, Term
+from casty.replicated import layout
+from casty.replicated.requests import RequestFrame, decode_answers
+from casty.replicated.store import Batch, Store, Writes
+from casty.replicated.table import sort_key
+from casty.values.packing import pack
 from tests.wire.nodes import value_codec
-from tests.wire.vectors import SPEC, Vector, id_of, plain
+from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain
 
-VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "requests.json").read_text())["vectors"]
-VALID = [vector for vector in VECTORS if vector["result"] == "valid"]
-INVALID = [vector for vector in VECTORS if vector["result"] == "invalid"]
+VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text())["vectors"]
 
 
-async def run(index: int, command: bytes | None, before: bytes | None = None) -> tuple[Applied | None, bytes]:
-    """What a new member makes of a snapshot and the command after it, and its own snapshot then.
-
-    Raises StorageError if it cannot read one of them.
-    """
-    saved: list[bytes] = []
-    failed: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-
-    async def read(first: Index, bytes_max: int) -> tuple[Entry, ...]:
-        raise AssertionError(f"all entries are in memory, also {first}")
-
-    async def save(_: Index, data: SnapshotData) -> bool:
-        saved.append(data.whole())
-        return True
-
-    def fail(error: StorageError) -> None:
-        failed.set_exception(error)
-
-    def read_chunk(_: Snapshot, offset: int, size: int) -> bytes:
-        return (before or b"")[offset : offset + size]
-
-    codec = value_codec()
-    runner = Applier(codec.decode, codec.encode, read, save, read_chunk, fail)
-    Replica(cast("Any", runner))  # sets its callbacks
-    if before is not None:
-        members = Configuration(ClusterId(bytes(16)), ())
-        runner.submit(Restored(Snapshot(Index(index - 1), Term(1), members.voters, members, len(before))))
-    applied: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-    if command is not None:
-        entry = Entry(Term(1), EntryKind.COMMAND, command)
-        runner.submit(Committed(Index(index), (entry,), {Index(index): applied}))
-    else:
-        applied.set_result(None)
-    working = asyncio.create_task(runner.run())
-    try:
-        await asyncio.wait([applied, failed], return_when=asyncio.FIRST_COMPLETED)
-        if command is None or failed.done():
-            return await failed, b""
-        await runner.snapshotter.create()
-        return applied.result(), saved[-1]
-    finally:
-        working.cancel()
-        await asyncio.gather(working, return_exceptions=True)
+def having(key: str, result: str) -> list[Vector]:
+    found = [vector for vector in VECTORS if key in vector and vector["result"] == result]
+    assert found
+    return found
 
 
-def test_the_vectors_have_each_kind_of_expectation() -> None:
-    """REQUEST-1 to REQUEST-5: the next test compares a field only if the entry has it."""
-    assert {"status", "value", "error"} <= {key for each in VALID for entry in each["entries"] for key in entry}
+class Member:
+    """Both states of a member that begins with this snapshot."""
+
+    def __init__(self, snapshot: bytes | None = None) -> None:
+        self.store = Store()
+        self.dictionary: KeyValue | None = None
+        if snapshot is None:
+            return
+
+        def read(offset: int, size: int) -> bytes:
+            return snapshot[offset : offset + size]
+
+        contents = read_contents(read, len(snapshot))
+        self.store.load(read_chunks(read, *contents.store))()
+        if contents.callback is not None:
+            self.dictionary = KeyValue()
+            self.dictionary.restore(read(*contents.callback))
+
+    def apply(self, data: bytes) -> None:
+        entry = Entry(Term(1), EntryKind.COMMAND, data)
+        if is_batch(entry):
+            self.store.apply(data)
+            return
+        if self.dictionary is None:
+            self.dictionary = KeyValue()
+        _, value = value_of(Index(2), entry)
+        self.dictionary.apply(checked(value_codec().decode(value)))
+
+    def snapshot(self) -> bytes:
+        callback = None if self.dictionary is None else self.dictionary.snapshot
+        return SnapshotData(self.store.snapshot(), callback).whole()
 
 
-@pytest.mark.parametrize("vector", VALID, ids=id_of)
-async def test_each_entry_of_the_vectors_has_its_response(vector: Vector) -> None:
-    """REQUEST-1 to REQUEST-5, SESSION-1 to SESSION-6: with a snapshot restored between any two entries."""
-    state: bytes | None = None
+@pytest.mark.parametrize("vector", having("entries", "valid"), ids=id_of)
+def test_each_log_has_its_snapshot(vector: Vector) -> None:
+    """REQUEST-1, REQUEST-3, REQUEST-5, RESTORE-2, REPLICA-2, REPLICA-3, REPLICA-5: with a snapshot restored
+    after each entry."""
+    member = Member()
     for entry in vector["entries"]:
-        applied, state = await run(entry["index"], bytes.fromhex(entry["data"]), state)
-        assert applied is not None
-        if "status" in entry:
-            assert applied.response.status == entry["status"], entry
-        if "value" in entry:
-            assert value_codec().decode(applied.response.data) == plain(entry["value"]), entry
-        if "error" in entry:
-            assert cast("Any", value_codec().decode(applied.response.data))["code"] == entry["error"]
-    assert state is not None
-    assert state.hex() == vector["snapshot"]
+        data = bytes.fromhex(entry["data"])
+        if "batch" in entry:
+            assert Batch.decode(data).encode() == data
+        member.apply(data)
+        member = Member(member.snapshot())
+    assert member.snapshot().hex() == vector["snapshot"]
 
 
-@pytest.mark.parametrize("vector", INVALID, ids=id_of)
-async def test_a_member_ends_at_invalid_data(vector: Vector) -> None:
-    """REQUEST-1, REQUEST-2, REQUEST-5, SESSION-6, COMMIT-5."""
-    command, snapshot = (
-        bytes.fromhex(vector[key]) if key in vector else None for key in ("command", "snapshot")
-    )
-    with pytest.raises(StorageError, match="cannot be"):
-        await run(2, command, snapshot)
+def test_timers_and_stored_messages_have_their_bytes() -> None:
+    """REPLICA-6: the library reads them, and writes the same keys again. Cases check the other kinds."""
+    [vector] = [each for each in VECTORS if each["id"] == "STORE-KINDS"]
+    data = Member(bytes.fromhex(vector["snapshot"])).store.data
+    writes = Writes()
+    for key, value in data.with_prefix(layout.TIMERS):
+        layout.Timer.decode(key, value).write_to(writes)
+    for space, kind in ((layout.OUTBOX, layout.OutboxMessage), (layout.DEAD, layout.DeadLetter)):
+        for key, value in data.with_prefix(space):
+            writes.keys[layout.Channel.of(key).prefix(space) + key[-16:]] = kind.decode(value).encode()
+    assert writes.keys == {key: value for space in b"diotx" for key, value in data.with_prefix(bytes([space]))}
+    assert len(writes.keys) == 7
+
+
+@pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)
+def test_table_keys_have_their_bytes(vector: Vector) -> None:
+    """REPLICA-7."""
+    keys = [sort_key(value_codec().decode(bytes.fromhex(row["data"]))).hex() for row in vector["keys"]]
+    assert keys == [row["key"] for row in vector["keys"]] == sorted(keys)
+
+
+@pytest.mark.parametrize("vector", [each for each in VALID if "SESSION-8" in each["rules"]], ids=id_of)
+def test_requests_and_responses_keep_their_bytes(vector: Vector) -> None:
+    """SESSION-8."""
+    [(field, data)] = plain(vector["frame"]["payload"]).items()
+    assert (RequestFrame.decode(data).encode() if field == "requests" else pack(decode_answers(data))) == data
+
+
+READERS: dict[str, Callable[[bytes], object]] = {
+    "command": lambda data: Member().apply(data),
+    "snapshot": Member,
+    "requests": RequestFrame.decode,
+    "responses": decode_answers,
+}
+
+
+@pytest.mark.parametrize("vector", [vector for key in READERS for vector in having(key, "invalid")], ids=id_of)
+def test_invalid_data_is_refused(vector: Vector) -> None:
+    """REQUEST-1, REQUEST-5, RESTORE-2, REPLICA-2, REPLICA-5, SESSION-8."""
+    [key] = READERS.keys() & vector.keys()
+    with pytest.raises((ValueError, SerializationError, ProtocolError)):
+        READERS[key](bytes.fromhex(vector[key]))

@@ -85,7 +85,8 @@ local STRUCTS = {
   ["server"] = { form = "array", fields = { { "node_id", "str" }, { "store_id", "bin16" } } },
   ["entry"] = { form = "map", fields = { { "term", "u63" }, { "kind", "str" }, { "data", "bin" } } },
   ["configuration"] = { form = "map", fields = { { "cluster_id", "bin16" }, { "voters", "list<server>" }, { "outgoing", "list<server>" }, { "learners", "list<server>" }, { "newcomers", "list<server>" }, { "ancestors", "bin" }, { "version", "u63" } } },
-  ["request"] = { form = "array", fields = { { "time", "u63" }, { "machine", "str" }, { "session", "u63" }, { "serial", "u63" }, { "first_open", "u63" }, { "after", "u63" } } },
+  ["batch"] = { form = "array", fields = { { "previous", "bin" }, { "stamp", "bin16" }, { "time", "u63" }, { "ranges", "list<range>" }, { "keys", "value" } } },
+  ["range"] = { form = "array", fields = { { "start", "bin" }, { "stop", "bin" } } },
   ["peer"] = { form = "array", fields = { { "node_id", "str" }, { "address", "str" } } },
   ["boot"] = { form = "array", fields = { { "boot_id", "bin16" }, { "revision", "u63" } } },
 }
@@ -111,7 +112,6 @@ local EXTENSIONS = {
 local FIELDS = {
   ["actor_class"] = { "string", "module:qualname of its class, if found" },
   ["address"] = { "string", "host:port or [v6]:port under which others can dial this node" },
-  ["after"] = { "uint64", "The serial that must have taken effect before, or 0" },
   ["ancestors"] = { "bytes", "Those of the member's configuration (RESTORE-1)" },
   ["boot_id"] = { "bytes", "Drawn at each start of the process" },
   ["boots"] = { "string", "The directory's latest boots, newest first and this one included; at most boots_max" },
@@ -130,13 +130,13 @@ local FIELDS = {
   ["entries"] = { "string", "From prev_log_index + 1 on" },
   ["error_type"] = { "string", "With a code: the class name of the exception" },
   ["expected_size"] = { "uint64", "How many members the cluster is to have. members_max + 1 means that the node never forms one, and waits to be added" },
-  ["first_open"] = { "uint64", "The lowest serial that the client still waits for" },
   ["formation"] = { "bool", "true while the candidate has no log" },
   ["found"] = { "bool", "Whether the actor lives on the answering node" },
   ["frame_max"] = { "uint64", "The member's limit for frames, in bytes, if it is lower than frame_bytes_max. A client can then refuse a command that would close the connection" },
   ["id"] = { "uint64", "Chosen by the asker, unique among its open lookups on this connection" },
   ["impaired"] = { "bool", "In a report: true if the member is impaired (REQUEST-8)" },
   ["installed"] = { "bool", "Whether the follower's state is durable up to last_included_index" },
+  ["keys"] = { "string", "A map from each key to its new value, both bins, or to nil for a deletion" },
   ["kind"] = { "string", "Entry 1 is of kind members" },
   ["lane"] = { "string", "What the dialler will send on this connection; the acceptor repeats it" },
   ["last_included_index"] = { "uint64", "The snapshot replaces all entries up to and including this one" },
@@ -148,7 +148,6 @@ local FIELDS = {
   ["learners"] = { "string", "They get the log, but do not vote" },
   ["leaving"] = { "bool", "True if the node is shutting down (PEER-17)" },
   ["light"] = { "bool", "true from a light client, and in the answer of a node that serves it (CLIENT-3)" },
-  ["machine"] = { "string", "The state machine that gets the command" },
   ["margin"] = { "uint64", "In a report: the bytes of the reserve that are not for the next snapshot (REQUEST-9)" },
   ["match_index"] = { "uint64", "The log is durable and equal to the leader's up to here; at most prev_log_index + len(entries)" },
   ["member"] = { "bool", "false for clients and extra nodes; true where absent" },
@@ -162,23 +161,26 @@ local FIELDS = {
   ["pong"] = { "bool", "false in the question, true in the answer" },
   ["prev_log_index"] = { "uint64", "Index of the entry before the new ones" },
   ["prev_log_term"] = { "uint64", "Term of that entry; 0 if prev_log_index is 0" },
+  ["previous"] = { "bytes", "The stamp of the batch before it; empty for the first one" },
+  ["ranges"] = { "string", "The keys in them are deleted first" },
   ["replicated"] = { "bool", "True for a replicated actor (REPLICA-13)" },
   ["request_term"] = { "uint64", "The request's term" },
   ["requests"] = { "string", "The version of REQUESTS and RESPONSES: 2. From a light client, and in the answer of a node that serves it (CLIENT-3)" },
-  ["responses"] = { "bytes", "msgpack of an array of [id, index, status, data]" },
+  ["responses"] = { "bytes", "msgpack of an array of [id, status, data]" },
   ["revision"] = { "uint64", "The revision of the data directory (HELLO-10); absent if there is none" },
   ["room"] = { "uint64", "In a report: the free bytes of the member's disk beyond its reserve (REQUEST-9)" },
   ["rule"] = { "string", "The rule that was broken" },
   ["seq"] = { "uint64", "Unique per boot of the sender" },
-  ["serial"] = { "uint64", "Counts the requests of the session" },
-  ["session"] = { "uint64", "The client's session, or 0" },
   ["shortfall"] = { "uint64", "In a report with the room 0: the bytes that the member's reserve lacks (REQUEST-9)" },
   ["size"] = { "uint64", "Bytes in the whole snapshot" },
+  ["stamp"] = { "bytes", "Its own stamp (REPLICA-4)" },
+  ["start"] = { "bytes", "The lowest key in the range" },
+  ["stop"] = { "bytes", "The lowest key above the range" },
   ["store_id"] = { "bytes", "Identifies the data directory of this node" },
   ["success"] = { "bool", "Whether the follower had the entry at prev_log_index" },
   ["term"] = { "uint64", "The candidate's term, in which it votes for itself" },
   ["text"] = { "string", "With a code: a sentence for people" },
-  ["time"] = { "uint64", "Milliseconds since 1970 by the leader's clock" },
+  ["time"] = { "uint64", "Milliseconds since 1970 (REQUEST-3)" },
   ["timeout_ms"] = { "uint64", "How long the asker still waits; absent: without limit" },
   ["value"] = { "string", "The reply; nil is a reply" },
   ["values"] = { "bytes", "msgpack of a map from names to user values; at most context_bytes_max" },
@@ -200,6 +202,9 @@ local fields = {
   form = ProtoField.string("casty.form", "form"),
   value = ProtoField.string("casty.value", "value"),
   unknown = ProtoField.string("casty.unknown", "unknown field"),
+  write = ProtoField.string("casty.write", "write"),
+  request = ProtoField.string("casty.request", "request"),
+  response = ProtoField.string("casty.response", "response"),
 }
 local own = {}
 for key, field in pairs(fields) do own[key] = field end
@@ -377,6 +382,8 @@ local function shown_value(tree, range, data, name, kind, node)
     tree:add(field, part, said(data, node, 0))
   elseif FITS[kind] ~= node.kind or node.negative or (node.kind == "int" and tostring(node.value):sub(1, 1) == "-") then
     tree:add(casty, part, name .. ": " .. said(data, node, 0)):add_proto_expert_info(malformed, "expected " .. kind .. ", got " .. node.kind)
+  elseif node.kind ~= "str" and FIELDS[name][1] == "string" then -- another field of this name has another type
+    return tree:add(field, part, said(data, node, 0))
   elseif node.kind == "int" then
     tree:add(field, part, node.value)
   elseif node.kind == "bool" then
@@ -404,15 +411,112 @@ local function shown_configuration(tree, range, data, node)
   end
 end
 
--- The header of a command, if it has one (REQUEST-1).
-local function shown_request(tree, range, data, node)
-  if data:byte(node.body + 1) ~= 0xc1 then return end
-  local fine, root = pcall(read, data, node.body + 5, 1)
-  if fine and root.to <= node.to then
-    shown_fields(tree, range, data, STRUCTS.request, root)
-  else
-    tree:add_proto_expert_info(malformed, "no header")
+-- Batches, requests and responses (spec/replicas.md). The functions with "lines" raise an error for another form.
+
+local function printable(text)
+  return (text:sub(1, 80):gsub("[^ -~]", function(byte) return string.format("\\x%02x", byte:byte()) end))
+end
+
+local function id_text(id)
+  return string.format("%02x%02x%02x%02x...", id:byte(1, 4))
+end
+
+local function stamp_text(stamp)
+  if stamp == "" then return "none" end
+  return tostring(number(stamp, 0, 8)) .. "." .. tostring(number(stamp, 8, 8))
+end
+
+-- The value that fills a bin; nil if there is none.
+local function encoded_text(text)
+  local fine, root = pcall(read, text, 0, 1)
+  return fine and root.to == #text and said(text, root, 0) or nil
+end
+
+local KEYS = {
+  a = "actor", r = "row", t = "timer", i = "time of timer", d = "due timer", o = "message", x = "dead letter",
+  h = "hand-over", s = "session", p = "replies of session", k = "last token",
+}
+
+local function key_text(key)
+  local letter, rest = key:sub(1, 1), key:sub(2)
+  if not KEYS[letter] then return printable(key) end
+  if (letter == "s" or letter == "p") and #rest >= 16 then return KEYS[letter] .. " " .. id_text(rest) end
+  if letter == "d" then return KEYS.d .. " " .. printable(rest:sub(25)) end
+  return KEYS[letter] .. " " .. printable(rest:match("^[^\0]*"))
+end
+
+local function batch_lines(tree, range, data, root)
+  assert(root.kind == "array" and #root.children == 5)
+  local previous, stamp, time, ranges, keys = table.unpack(root.children)
+  assert(ranges.kind == "array" and keys.kind == "map")
+  tree:add(own.previous, range(previous.body, #previous.value)):set_text("previous: " .. stamp_text(previous.value))
+  tree:add(own.stamp, range(stamp.body, #stamp.value)):set_text("stamp: " .. stamp_text(stamp.value))
+  shown_value(tree, range, data, "time", "u63", time)
+  for _, each in ipairs(ranges.children) do
+    tree:add(own.write, range(each.from, each.to - each.from), "delete from " .. key_text(each.children[1].value))
   end
+  for i = 1, #keys.children, 2 do
+    local key, value = keys.children[i], keys.children[i + 1]
+    local text = value.kind == "nil" and "delete " .. key_text(key.value)
+      or key_text(key.value) .. " = " .. (encoded_text(value.value) or said(data, value, 0))
+    tree:add(own.write, range(key.from, value.to - key.from), text)
+  end
+end
+
+local ITEMS = {
+  open = { "id" },
+  close = { "id" },
+  message = { "id", "serial", "after", "address", "message", "context" },
+  renew = { "id", "address", "token" },
+  query = { "id", "address", "message", "context" },
+  forward = { "id", "address", "message", "context" },
+  observe = { "id", "address", "message", "context", "known" },
+}
+
+local function request_lines(tree, range, data, root)
+  assert(root.kind == "array" and #root.children == 4)
+  local kind, session, first_open, items = table.unpack(root.children)
+  local head = kind.value
+  if session.value ~= "" then head = head .. " session=" .. id_text(session.value) end
+  if kind.value == "message" then head = head .. " first_open=" .. tostring(first_open.value) end
+  tree:set_text("requests: " .. head)
+  for _, item in ipairs(items.children) do
+    local parts = { kind.value }
+    for i, name in ipairs(ITEMS[kind.value]) do
+      local field = item.children[i]
+      if field.kind == "bin" then
+        local text = name == "known" and stamp_text(field.value) or encoded_text(field.value)
+        parts[#parts + 1] = name .. "=" .. (text or said(data, field, 0))
+      elseif field.kind ~= "nil" then
+        parts[#parts + 1] = name .. "=" .. said(data, field, 0)
+      end
+    end
+    tree:add(own.request, range(item.from, item.to - item.from), table.concat(parts, " "))
+  end
+end
+
+local function response_lines(tree, range, data, root)
+  assert(root.kind == "array")
+  tree:set_text("responses: " .. #root.children)
+  for _, item in ipairs(root.children) do
+    local id, status, content = table.unpack(item.children)
+    local text = encoded_text(content.value)
+    if not text and status.value == "ok" and #content.value == 16 then text = "session=" .. id_text(content.value) end
+    local line = "id=" .. tostring(id.value) .. " " .. status.value .. " " .. (text or printable(content.value))
+    tree:add(own.response, range(item.from, item.to - item.from), (line:gsub(" $", "")))
+  end
+end
+
+-- Shows the value that fills a bin from an offset on.
+local function shown_packed(tree, range, data, node, offset, lines, name)
+  local fine, root = pcall(read, data, node.body + offset, 1)
+  if not (fine and root.to == node.to and pcall(lines, tree, range, data, root)) then
+    tree:add_proto_expert_info(malformed, "no " .. name)
+  end
+end
+
+local function is_batch(data)
+  return data:byte(1) == 0xc1 and data:byte(2) ~= 0xc1
 end
 
 function shown_fields(tree, range, data, struct, node)
@@ -438,7 +542,9 @@ function shown_fields(tree, range, data, struct, node)
       if item and value.kind == "bin" then
         local kind = key.value == "data" and value_of(node, "kind")
         if key.value == "configuration" or kind == "members" then shown_configuration(item, range, data, value) end
-        if kind == "command" then shown_request(item, range, data, value) end
+        if kind == "command" and is_batch(value.value) then shown_packed(item, range, data, value, 1, batch_lines, "batch") end
+        if key.value == "requests" then shown_packed(item, range, data, value, 0, request_lines, "requests") end
+        if key.value == "responses" then shown_packed(item, range, data, value, 0, response_lines, "responses") end
       end
       seen[key.value] = value
     else

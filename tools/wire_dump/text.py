@@ -12,7 +12,7 @@ from conformance.trace.record import Closed, Marked, Opened
 from conformance.wire.describe import details, hexdump, tree
 from conformance.wire.frame import Frame
 from conformance.wire.problem import PayloadError
-from conformance.wire.replicas import run_lines
+from conformance.wire.replicas import batch_lines
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.traces import Clock
 
@@ -103,7 +103,7 @@ class Lines:
         if detail >= 2:
             yield from self._fields(frame)
             if decoded is not None and not isinstance(decoded, PayloadError):
-                yield from (f"            {self._cut(line)}" for line in run_lines(decoded))
+                yield from (f"            {self._cut(line)}" for line in batch_lines(decoded))
         if detail >= 3:
             yield from self._bytes(frame)
 

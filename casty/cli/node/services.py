@@ -1,13 +1,15 @@
-"""The actors of `casty node`: `$echo`, `$sleep`, `$kv`, `$raft` and probes (spec/launch.md)."""
+"""The actors of `casty node`: `$echo`, `$sleep`, `$kv`, `$counter`, `$raft` and probes (spec/launch.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+from dataclasses import dataclass
 from typing import Any
 
 from casty.actor import Actor, Context
 from casty.base import platform
+from casty.base._protocol import FRAME_BYTES_MAX
 from casty.base.text import shown
 from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
@@ -24,6 +26,7 @@ from casty.errors import (
 from casty.log.callbacks import LogPosition
 from casty.raft.types import Index, ServerId, Term
 from casty.remote.service import Service
+from casty.replicated.actor import Query, ReplicatedActor, ReplicatedContext
 
 CAPABILITIES = (
     "introspect",
@@ -102,6 +105,34 @@ class Probes(Actor[dict[str, Any]]):
 
     def on_error(self, exc: Exception) -> bool:
         return True
+
+
+@dataclass(frozen=True, slots=True)
+class Get(Query[int]):
+    """Asks a counter for its value."""
+
+
+class Counter(ReplicatedActor[list[Any] | Get]):
+    """`$counter/KEY`, the replicated actor for the conformance suite (spec KV-9)."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    async def receive(self, msg: list[Any] | Get, ctx: ReplicatedContext[list[Any] | Get]) -> None:
+        match msg:
+            case Get():
+                ctx.reply(self.value)
+            case ["add", int(amount)]:
+                self.value += amount
+                ctx.reply(self.value)
+            case ["fail"]:
+                self.value += 1
+                raise ValueError("as it was told")
+            case ["large", int(size)] if 0 <= size <= FRAME_BYTES_MAX:
+                self.value += 1
+                ctx.reply(bytes(size))
+            case _:
+                raise ValueError(f"a counter takes add, fail and large, not {shown(msg)}")
 
 
 type Result = tuple[Scalar | BadRequestError, LogPosition]
@@ -300,6 +331,8 @@ def _server(server: ServerId | None) -> list[Any] | None:
 async def offer(system: DistributedActorSystem) -> Replica:
     """Spawns all actors of this module. Returns the store."""
     replica = Replica(system)
+    system.register_type(Get, "counter:Get")
+    parts_of(system).replicas.add("$counter", Counter, {})
     await system.spawn(Echo, name="$echo")
     await system.spawn(Sleep, name="$sleep")
     await system.spawn(KV, name="$kv", system=system, replica=replica)

@@ -1,13 +1,35 @@
-"""A client: a connection with `member: false` that asks actors and looks them up."""
+"""A client: a connection with `member: false` that asks actors, looks them up, and sends requests."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeGuard
+from typing import Any, Final, NamedTuple, TypeGuard
 
 from conformance.harness.connection import Connection, Received
 from conformance.harness.peer.peer import Peer
+from conformance.outcome import ExpectationFailed
+from conformance.wire.describe import response_text
 from conformance.wire.message import message
+from conformance.wire.msgpack_reader import PackedError
+from conformance.wire.value import Dataclass, pack, value_in
+
+COUNTER_QUERY: Final = pack(Dataclass("counter:Get", {}))
+"""The message that asks a `$counter` for its value (KV-9)."""
+
+
+class Response(NamedTuple):
+    """The answer to a request for a replicated actor (SESSION-3)."""
+
+    status: str
+    data: bytes = b""
+
+    @property
+    def value(self) -> Any:
+        """The reply in the data. Raises `ExpectationFailed` if there is none."""
+        try:
+            return value_in(self.data)
+        except PackedError as error:
+            raise ExpectationFailed("a response with an encoded reply (REPLICA-1)", str(error)) from None
 
 
 class Client:
@@ -17,6 +39,9 @@ class Client:
         self.peer = peer
         self.connection = connection
         self._id = 0
+        self._responses: dict[int, Response] = {}
+        self._seen = 0
+        """How many messages of the connection were searched for responses."""
 
     def next_id(self) -> int:
         """An id that no earlier request of this connection has used."""
@@ -45,6 +70,53 @@ class Client:
                 f"a reply of {actor} to {value!r}", f"{received['code']}: {received.get('text')}"
             )
         return received.get("value")
+
+    def send_requests(
+        self, kind: str, *items: Sequence[object], session: bytes = b"", first_open: int = 0
+    ) -> list[int]:
+        """Sends a REQUESTS frame (SESSION-8). It puts a new id before each item, and returns these ids."""
+        ids = [self.next_id() for _ in items]
+        numbered = [[id, *item] for id, item in zip(ids, items, strict=True)]
+        self.connection.send(message("REQUESTS", "", requests=pack([kind, session, first_open, numbered])))
+        return ids
+
+    async def request(self, kind: str, *item: object, session: bytes = b"", first_open: int = 0) -> Response:
+        """Sends one request, and returns its response."""
+        [id] = self.send_requests(kind, item, session=session, first_open=first_open)
+        return await self.response(id)
+
+    async def response(self, id: int) -> Response:
+        """Waits for the response to the request with this id. Responses may come in any order."""
+        self._read_responses()
+        while id not in self._responses:
+            await self.connection.receive("RESPONSES")
+            self._read_responses()
+        return self._responses.pop(id)
+
+    async def expect_no_response(self, *ids: int) -> None:
+        """Raises `ExpectationFailed` if one of these requests has a response, after the node has read all that
+        this client has sent."""
+        await self.connection.ping()
+        self._read_responses()
+        for id in ids:
+            if id in self._responses:
+                raise ExpectationFailed(f"no response to request {id} yet", response_text(*self._responses[id]))
+
+    def _read_responses(self) -> None:
+        new = self.connection.inbox.all[self._seen :]
+        self._seen += len(new)
+        for received in new:
+            if received.kind != "RESPONSES":
+                continue
+            try:
+                for id, status, data in value_in(received["responses"]):
+                    if (type(id), type(status), type(data)) != (int, str, bytes):
+                        raise TypeError(f"[{id!r}, {status!r}, {data!r:.40}]")
+                    self._responses[id] = Response(status, data)
+            except (PackedError, TypeError, ValueError) as error:
+                raise received.failure(
+                    "an array of [id, status, data] (SESSION-8)", str(error), "responses"
+                ) from None
 
     async def kv(self, op: str, key: str, **rest: Any) -> dict[str, Any]:
         """Sends a request to `$kv` and returns its answer, successful or not (KV-2)."""

@@ -39,7 +39,6 @@ KINDS: Final = {
         *map(Kind, (following.reconfigure, campaigning.split_vote)),
         Kind(leading.straggle, ("snapshot", "introspect")),
         Kind(following.supplant, ("snapshot",)),
-        Kind(leading.execute, ("sessions",)),
         Kind(leading.change, ("members",)),
         Kind(leading.transfer, ("members",)),
         Kind(crashing.compact, ("snapshot", "introspect")),

@@ -47,7 +47,7 @@ def grow(play: Play, dice: Dice, reign: Reign) -> None:
     """The leader appends some entries, and perhaps commits."""
     peers = [peer.server for peer in play.peers]
     for number in range(dice.pick("new entries", 0, 1, 1, 2, 3)):
-        reign.log += (play.world.entry(dice.part(number), reign, peers, sessions=play.plan.sessions),)
+        reign.log += (play.world.entry(dice.part(number), reign, peers, batches=play.plan.batches),)
     own = next(index for index, entry in enumerate(reign.log, 1) if entry.term == reign.term)
     if dice.chance("commit", 0.3):
         play.world.commit(reign, max(own, len(reign.log) - dice.pick("uncommitted", 0, 0, 1, 2)))

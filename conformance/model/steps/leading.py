@@ -22,14 +22,12 @@ from conformance.model.basics import (
 )
 from conformance.model.clients import Ask
 from conformance.model.leader import Leadership
-from conformance.model.machine import SESSIONS, Machine
 from conformance.model.plan import Dice
 from conformance.model.play import Debt, Follower, Play, judging
 from conformance.model.steps.campaigning import some_quorum, win
 from conformance.model.steps.crashing import compact, restart_hasty
 from conformance.model.world import KEYS
 from conformance.wire.describe import said
-from conformance.wire.value import pack
 
 APPEND_SECONDS = 0.05
 """How long a step gives the leader to append a command. A leader may take longer."""
@@ -281,7 +279,7 @@ async def read(play: Play, dice: Dice) -> None:
 
 
 async def _read(play: Play, dice: Dice) -> None:
-    if "sessions" in play.caps and dice.chance("read index", 0.4):
+    if "replicas" in play.caps and dice.chance("read index", 0.4):
         await _ask(play, "$log", {"op": "read"})
     else:
         await _ask(play, "$kv", {"op": "get", "key": dice.pick("key", *KEYS)})
@@ -295,17 +293,6 @@ async def misdirected(play: Play, dice: Dice) -> None:
         await _read(play, dice)
     else:
         await _ask(play, "$kv", play.world.operation(dice, is_unique=True))
-
-
-async def execute(play: Play, dice: Dice) -> None:
-    """A client opens a session, or uses one."""
-    await lead(play, dice)
-    state = Machine(play.server.log)
-    is_opening = not state.sessions or dice.chance("opening", 0.1)
-    numbers = (0, 0, 0, 0) if is_opening else play.world.request(dice, state)
-    header = dict(zip(("session", "serial", "first_open", "after"), numbers, strict=True))
-    data = pack(None if is_opening else play.world.operation(dice, is_unique=True))
-    await _ask(play, "$log", {"op": "execute", "machine": SESSIONS * is_opening, **header, "command": data})
 
 
 async def change(play: Play, dice: Dice) -> None:

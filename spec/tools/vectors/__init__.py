@@ -20,7 +20,6 @@ from spec.tools.vectors import (
     messaging,
     raft,
     replicas,
-    requests,
     values,
 )
 from spec.tools.vectors.vector import Group
@@ -44,7 +43,6 @@ GROUPS: Final[tuple[Group, ...]] = (
     invalid_semantics.RAFT,
     invalid_semantics.VALUES,
     kv.KV,
-    requests.REQUESTS,
     replicas.REPLICAS,
 )
 
@@ -55,9 +53,19 @@ RETIRED: Final = frozenset(
         "BAD-TYPE-20",
         "BAD-TYPE-21",
         *(f"BAD-SNAPSHOT-REQ-CLUSTER-ID-{why}" for why in ("MISSING", "NIL", "STR", "SHORT", "LONG")),
+        "REQUESTS-TWO",
+        "RESPONSES-TWO",
+        "BAD-LIMITS",
+        *(f"BAD-SNAPSHOT-{why}" for why in ("FIELDS", "TIME", "SESSIONS")),
+        *(
+            f"BAD-BATCH-{why}"
+            for why in ("CALL", "ORIGIN", "SERIAL", "PREFIX", "RECORD", "ACTOR", "VALUE", "STATUS")
+        ),
     }
 )
 """Ids of removed vectors. They are never used again, because lists of expected failures may still name them."""
+RETIRED_FAMILIES: Final = ("LOG-", "RUNS-", "BAD-HEADER-")
+"""All ids that began so are removed."""
 
 
 def files() -> Iterator[tuple[str, str]]:
@@ -65,7 +73,7 @@ def files() -> Iterator[tuple[str, str]]:
     counts = Counter(vector["id"] for group in GROUPS for vector in group.vectors)
     if repeated := [id for id, count in counts.items() if count > 1]:
         raise ValueError(f"vectors: more than one has the id {', '.join(repeated)}")
-    if retired := RETIRED & counts.keys():
+    if retired := {id for id in counts if id in RETIRED or id.startswith(RETIRED_FAMILIES)}:
         raise ValueError(f"vectors: the ids {', '.join(sorted(retired))} belonged to removed vectors")
     for group in GROUPS:
         yield group.path, _text(group)

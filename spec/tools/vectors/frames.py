@@ -107,6 +107,14 @@ CONTROL = Group(
             "ERROR-1",
         ),
         valid(
+            "ERROR-NOT-PERMITTED",
+            16,
+            "",
+            fields(code=text("FRAME_NOT_PERMITTED"), rule=text("HELLO-15"), text=text("web is no member")),
+            "The role of the receiver does not allow a frame that it has sent",
+            "HELLO-15",
+        ),
+        valid(
             "ERROR-UNKNOWN-CODE",
             16,
             "",

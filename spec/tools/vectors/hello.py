@@ -16,7 +16,7 @@ TYPES = {
     "shop:Pay": array(array(text("amount")), array(text("note"))),
     "shop:Rights": uint(3),
 }
-COMMANDS = array(array(text(""), text("orders")), fields(**TYPES))
+COMMANDS = array(array(text(""), text("$store")), fields(**TYPES))
 
 
 def hello_fields(**changes: Value | None) -> dict[str, Value]:
@@ -62,6 +62,7 @@ HELLO = Group(
             address=text("0.0.0.0:9"),
             member=FALSE,
             light=TRUE,
+            requests=uint(2),
         ),
         hello("HELLO-MEMBER-SAID", "member true may be present", "PAYLOAD-7", member=TRUE, canonical=False),
         hello("HELLO-IPV6", "An IPv6 address has brackets", "HELLO-1", address=text("[::1]:8001")),
@@ -121,7 +122,7 @@ HELLO = Group(
             4,
             "n1",
             fields(peers=array(), commands=binary(COMMANDS.wire)),
-            "Two state machines, and an enum, a dataclass and flags that commands may hold",
+            "A callback and a store, and an enum, a dataclass and flags that commands may hold",
             "PEER-16",
         ),
         valid(
@@ -139,6 +140,23 @@ HELLO = Group(
             fields(peers=array(), clock=uint(1_800_000_000_000), room=uint(5 << 30)),
             "A report: the sender's clock, and 5 GiB of room on its disk",
             "PEER-21",
+            "REQUEST-9",
+        ),
+        valid(
+            "PEERS-FULL",
+            4,
+            "n1",
+            fields(
+                peers=array(),
+                clock=uint(1_800_000_000_000),
+                impaired=TRUE,
+                room=uint(0),
+                shortfall=uint(1 << 20),
+                margin=uint(64 << 20),
+            ),
+            "A report of an impaired member that has used 1 MiB of its margin",
+            "PEER-21",
+            "REQUEST-8",
             "REQUEST-9",
         ),
         valid("PEERS-NONE", 4, "n1", fields(peers=array()), "No other node is known", "PEER-1"),

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from spec.tools.vectors.msgpack_encoder import (
     NIL,
     TRUE,
@@ -17,6 +19,7 @@ from spec.tools.vectors.msgpack_encoder import (
     text,
     uint,
 )
+from spec.tools.vectors.replicas import CALL, SESSION, stamp
 from spec.tools.vectors.vector import Group, valid
 
 
@@ -25,17 +28,25 @@ def dataclass(name: str, /, **values: Value) -> Value:
     return extension(1, array(text(f"shop.orders:{name}"), fields(**values)))
 
 
-def request(number: int, timeout: Value, serial: int) -> Value:
-    """A request of session 12 with the command nil."""
-    return array(
-        uint(number), timeout, text("orders"), *map(uint, (12, serial, 1, serial - 1)), binary(b"\xc0")
+def requests(
+    kind: str, comment: str, rule: str, *items: Value, session: bytes = b"", first_open: int = 0
+) -> Any:
+    """A REQUESTS frame (SESSION-8)."""
+    content = array(text(kind), binary(session), uint(first_open), array(*items))
+    return valid(
+        f"REQUESTS-{kind.upper()}", 22, "", fields(requests=binary(content.wire)), comment, "SESSION-8", rule
     )
 
 
-def response(number: int, index: int, status: str, data: bytes) -> Value:
-    return array(uint(number), uint(index), text(status), binary(data))
+def responses(id: str, comment: str, rule: str, *answers: tuple[str, bytes]) -> Any:
+    """A RESPONSES frame with the ids from 7 on (SESSION-8)."""
+    rows = (array(uint(number), text(status), binary(data)) for number, (status, data) in enumerate(answers, 7))
+    return valid(
+        f"RESPONSES-{id}", 23, "", fields(responses=binary(array(*rows).wire)), comment, "SESSION-8", rule
+    )
 
 
+GET = (text("$counter/a"), binary(extension(1, array(text("counter:Get"), fields())).wire), NIL)
 FAILURES = (
     ("ACTOR_NOT_FOUND", "", "no actor is called counter"),
     ("ACTOR_STOPPED", "", "counter stopped before it answered"),
@@ -43,7 +54,7 @@ FAILURES = (
     ("MAILBOX_FULL", "", "1000 messages wait"),
     ("UNKNOWN_TYPE", "", "type 'shop.orders:Refund' is not admitted"),
     ("BAD_MESSAGE", "", "shop.orders:Order lacks its field 'id'"),
-    ("NOT_PERMITTED", "", "spawn needs the role administrator"),
+    ("NOT_PERMITTED", "", "change needs the role administrator"),
     ("BAD_REPLY", "", "cannot send a value of type socket.socket"),
     ("REPLY_TOO_LARGE", "", "ASK_RES frame of 20,000,000 bytes; the limit is 16,777,216"),
 )
@@ -149,25 +160,53 @@ ASKS = Group(
             "What travels with the next message",
             "MSG-13",
         ),
-        valid(
-            "REQUESTS-TWO",
-            22,
-            "",
-            fields(requests=binary(array(request(7, uint(5000), 1), request(8, NIL, 2)).wire)),
-            "The first two commands of session 12. The second has no timeout",
-            "SESSION-8",
+        requests("open", "A client opens a session", "SESSION-1", array(uint(7))),
+        requests("close", "It ends its session", "SESSION-1", array(uint(7)), session=SESSION),
+        requests(
+            "message",
+            "A message, and the empty request after it. The client has given up serial 3",
+            "SESSION-9",
+            array(uint(7), uint(2), uint(1), *CALL),
+            array(uint(8), uint(4), uint(2), text(""), binary(b""), NIL),
+            session=SESSION,
+            first_open=2,
         ),
-        valid(
-            "RESPONSES-TWO",
-            23,
-            "",
-            fields(
-                responses=binary(
-                    array(response(8, 0, "overloaded", b"later"), response(7, 41, "ok", b"\xc0")).wire
-                )
-            ),
-            "A refusal, and the response to an earlier request",
-            "SESSION-8",
+        requests("renew", "A renewal has no session", "LEASE-4", array(uint(7), text("$lease/job"), uint(41))),
+        requests("query", "A query has no session", "REPLICA-11", array(uint(7), *GET)),
+        requests("forward", "A member passes a query on", "REPLICA-11", array(uint(7), *GET)),
+        requests(
+            "observe",
+            "One observer knows no version, and the other waits for a change",
+            "REPLICA-11",
+            array(uint(7), *GET, NIL),
+            array(uint(8), *GET, binary(stamp(6))),
+        ),
+        responses(
+            "SESSION",
+            "A new session, a reply, a failure, and the statuses without data",
+            "SESSION-3",
+            ("ok", SESSION),
+            ("ok", uint(5).wire),
+            ("failed", b"ValueError: sold out"),
+            *((status, b"") for status in ("expired", "outdated", "early")),
+        ),
+        responses(
+            "REFUSED",
+            "Each refusal, and an unknown outcome. The data is a text for people",
+            "SESSION-3",
+            ("not_executed", b"n1 does not lead"),
+            ("overloaded", b"too many requests wait"),
+            ("invalid", b"the address has a zero byte"),
+            ("disk_full", b"the disks of n1 and n2 are full"),
+            ("unsupported", b"n3 applies no batches"),
+            ("uncertain", b"the term has ended"),
+        ),
+        responses(
+            "OBSERVED",
+            "An observer gets a version with the reply, or learns that nothing has changed",
+            "REPLICA-11",
+            ("ok", array(binary(stamp(6)), binary(uint(5).wire)).wire),
+            ("unchanged", b""),
         ),
     ),
 )

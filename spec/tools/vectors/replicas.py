@@ -1,4 +1,4 @@
-"""Vectors of `$replicas`: batches with their responses and the state after them, and table keys (REPLICA-*)."""
+"""Vectors of replicated actors: logs with the snapshot after them, table keys, and what is invalid."""
 
 from __future__ import annotations
 
@@ -12,72 +12,63 @@ from spec.tools.vectors.msgpack_encoder import (
     binary,
     extension,
     fields,
+    mapping,
     sint,
     text,
     uint,
 )
-from spec.tools.vectors.requests import counts
 from spec.tools.vectors.vector import Group
 
-type Step = tuple[Value, str]
-"""A run and its response: a status without data, or "ok:" or "failed:" and the data in hex."""
+type Step = dict[str, Any]
 
-ACTOR = b"aevent/x"
-CHANNEL = b"opayments\0\0event/x\0"
-OWN = array()
+MARK = b"\xc1"
+SESSION = bytes.fromhex("5e551011") * 4
 TUPLE, DATETIME, DATE, UUID = 3, 7, 8, 12
 
 
-def stamp(number: int, term: int = 1) -> bytes:
-    return term.to_bytes(8) + number.to_bytes(8)
+def stamp(number: int, first_index: int = 2) -> bytes:
+    return first_index.to_bytes(8) + number.to_bytes(8)
 
 
-def record(number: int, free: int) -> bytes:
-    """A version, and the one attribute of the actor (REPLICA-6)."""
-    return stamp(number) + fields(free=binary(uint(free).wire)).wire
+def bins(*parts: bytes) -> Value:
+    return array(*map(binary, parts))
 
 
-def bins(*parts: bytes | None) -> Value:
-    return array(*(NIL if part is None else binary(part) for part in parts))
+def batch_fields(
+    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Value, time: int = 1000
+) -> list[Value]:
+    writes = ((binary(key), NIL if value is None else binary(value)) for key, value in keys.items())
+    return [binary(previous), binary(own), uint(time), array(*ranges), mapping(*writes)]
 
 
-def request(serial: int, session: int = 2) -> Value:
-    return counts(session, serial, 1, serial - 1)
+def batch(
+    previous: bytes, own: bytes, keys: dict[bytes, bytes | None], *ranges: Value, time: int = 1000
+) -> Step:
+    content = array(*batch_fields(previous, own, keys, *ranges, time=time))
+    return {"data": (MARK + content.wire).hex(), "batch": content.json}
 
 
-def run(
-    origin: Value,
-    read: bytes | None = b"",
-    new: bytes | None = None,
-    *writes: Value,
-    actor: bytes = ACTOR,
-    status: str = "ok",
-    reply: bytes = NIL.wire,
-) -> Value:
-    old, changed = (NIL if part is None else binary(part) for part in (read, new))
-    return array(origin, binary(actor), old, changed, array(*writes), text(status), binary(reply))
+def command(value: Value, before: bytes = b"") -> Step:
+    return {"data": (before + value.wire).hex(), "command": value.json}
 
 
-def writing(origin: Value, *writes: Value) -> Value:
-    """A run without an actor."""
-    return run(origin, b"", None, *writes, actor=b"")
+def state(last: bytes, time: int, *keys_and_values: bytes) -> bytes:
+    """REPLICA-5."""
+    return b"".join(binary(part).wire for part in (last, time.to_bytes(8), *keys_and_values))
 
 
-def state(*parts: bytes) -> bytes:
-    return b"".join(binary(part).wire for part in parts)
+def snapshot(store: bytes, callback: bytes | None = None, *, size: int | None = None) -> bytes:
+    """REQUEST-5. `size` replaces the right one."""
+    head = MARK + (len(store) if size is None else size).to_bytes(8)
+    return head + (b"\0" + store if callback is None else b"\1" + store + callback)
 
 
 def vector(id: str, comment: str, rules: tuple[str, ...], result: str, **content: Any) -> Any:
     return {"id": id, "comment": comment, "rules": list(rules), "result": result, **content}
 
 
-def log(id: str, comment: str, *batches: list[Step], after: bytes, rules: tuple[str, ...]) -> Any:
-    def entry(steps: list[Step]) -> Any:
-        runs = array(*(each for each, _ in steps))
-        responses = [response.partition(":")[::2] for _, response in steps]
-        return {"data": runs.wire.hex(), "runs": runs.json, "responses": responses}
-
-    return vector(f"RUNS-{id}", comment, rules, "valid", batches=list(map(entry, batches)), state=after.hex())
+def log(id: str, comment: str, *steps: Step, after: bytes, rules: tuple[str, ...]) -> Any:
+    return vector(f"STORE-{id}", comment, rules, "valid", entries=list(steps), snapshot=after.hex())
 
 
 def keys(id: str, comment: str, *pairs: tuple[Value, str]) -> Any:
@@ -87,91 +78,129 @@ def keys(id: str, comment: str, *pairs: tuple[Value, str]) -> Any:
     return vector(f"KEYS-{id}", comment, ("REPLICA-7",), "valid", keys=rows)
 
 
-def bad_batch(id: str, comment: str, batch: Value) -> Any:
-    return vector(f"BAD-BATCH-{id}", comment, ("REPLICA-2",), "invalid", batch=batch.wire.hex())
+def bad(id: str, comment: str, rule: str, **data: bytes) -> Any:
+    """A vector of one `command`, `snapshot`, `requests` or `responses` that no node can read."""
+    [(kind, content)] = data.items()
+    return vector(f"BAD-{id}", comment, (rule,), "invalid", **{kind: content.hex()})
 
 
-def bad_run(id: str, comment: str, wrong: Value) -> Any:
-    """The batch begins with a valid run."""
-    return bad_batch(id, comment, array(writing(OWN), wrong))
+def bad_batch(id: str, comment: str, place: int, *wrong: Value) -> Any:
+    """A batch in which these values replace one field."""
+    content = batch_fields(b"", stamp(1), {})
+    content[place : place + 1] = wrong
+    return bad(f"BATCH-{id}", comment, "REPLICA-2", command=MARK + array(*content).wire)
 
 
 def bad_state(id: str, comment: str, data: bytes) -> Any:
-    return vector(f"BAD-STATE-{id}", comment, ("REPLICA-5",), "invalid", state=data.hex())
+    return bad(f"STATE-{id}", comment, "REPLICA-5", snapshot=snapshot(data))
 
 
-OK = "ok:c0"
-ONE, TWO = CHANNEL + stamp(1), CHANNEL + stamp(2)
-LETTER = (1000).to_bytes(8) + bins(uint(5).wire, None, bytes(16)).wire
+def bad_requests(id: str, comment: str, kind: str, session: bytes, *item: Value) -> Any:
+    content = array(text(kind), binary(session), uint(1), array(array(*item)))
+    return bad(f"REQUESTS-{id}", comment, "SESSION-8", requests=content.wire)
+
+
+PUT = fields(op=text("put"), key=text("a"), value=uint(1))
+DICTIONARY = array(array(text("a"), uint(1))).wire
+EMPTY = state(stamp(1), 1000)
+ADD = binary(array(text("add"), uint(5)).wire)
+CALL = (text("$counter/a"), ADD, NIL)
+DUE = (9000).to_bytes(8)
+SENT = (1000).to_bytes(8)
+LEASE = {
+    "token": uint(7),
+    "owner": text("client:web"),
+    "holder": text("web"),
+    "store": binary(bytes(16)),
+    "boot": binary(bytes(16)),
+    "millis": uint(10_000),
+    "renewals": uint(0),
+}
+EACH_KIND: dict[bytes, bytes] = {
+    b"a$lease/job": stamp(1) + fields(**{name: binary(value.wire) for name, value in LEASE.items()}).wire,
+    b"aevent/x": stamp(6) + fields(free=binary(uint(9).wire), holds=uint(0)).wire,
+    b"d" + DUE + stamp(2) + b"event/x": b"",
+    b"d" + DUE + stamp(3) + b"event/x": b"",
+    b"h\x12\x34\x56\x78": SENT,
+    b"ievent/x\0e" + stamp(3): DUE,
+    b"k": (7).to_bytes(8),
+    b"opayments\0\0event/x\0" + stamp(4): SENT + array(ADD, NIL, binary(bytes(16))).wire,
+    b"p" + SESSION + (1).to_bytes(8): array(array(uint(1), text("ok"), binary(uint(9).wire))).wire,
+    b"revent/x\0\0\0sann\0\0": bins(text("ann").wire, uint(2).wire).wire,
+    b"s" + SESSION: array(text("client:web"), uint(1), uint(1000)).wire,
+    b"tevent/x\0" + DUE + stamp(2): array(ADD, NIL, text("o"), uint(0)).wire,
+    b"tevent/x\0" + DUE + stamp(3): array(ADD, NIL, text("e"), uint(8000)).wire,
+    b"xpayments\0\0event/x\0" + stamp(5): SENT + array(ADD, NIL, text("KeyError: 5")).wire,
+}
+"""In the order of the keys."""
 
 REPLICAS = Group(
     "replicas.json",
-    "Batches with their responses and the state after them, table keys, and what is invalid",
+    "Logs with the snapshot after them, table keys, and what is invalid",
     (
         log(
-            "EMPTY", "An empty batch, and a state without keys", [], after=b"", rules=("REPLICA-2", "REPLICA-5")
+            "UNUSED",
+            "Without a batch, the snapshot is the state of the callback",
+            command(PUT),
+            after=DICTIONARY,
+            rules=("REQUEST-1", "REQUEST-5"),
         ),
         log(
-            "VERSION",
-            "A run needs the version that it has read, also if it writes nothing. Its serial stays open",
-            [
-                (run(request(1), b"", record(1, 9)), OK),
-                (run(request(2), b"", record(2, 8)), "early"),
-                (run(request(2), stamp(1, term=2), record(3, 7)), "early"),
-                (run(request(2), stamp(3)), "early"),
-                (run(request(2), None), "early"),
-            ],
-            [(run(request(2), stamp(1), record(4, 6), reply=b"\x06"), "ok:06")],
-            after=state(ACTOR, record(4, 6)),
+            "EMPTY",
+            "A batch without writes changes the stamp and the time. The callback has got no command",
+            batch(b"", stamp(1), {}),
+            after=snapshot(EMPTY),
+            rules=("REPLICA-2", "REPLICA-5", "REQUEST-5"),
+        ),
+        log(
+            "BOTH",
+            "A user's value between two batches is no part of their chain",
+            batch(b"", stamp(1), {b"z": b"1"}),
+            command(PUT),
+            batch(stamp(1), stamp(2), {b"y": b"2"}),
+            after=snapshot(state(stamp(2), 1000, b"y", b"2", b"z", b"1"), DICTIONARY),
+            rules=("REQUEST-1", "REQUEST-5"),
+        ),
+        log(
+            "RECOVERED",
+            "A user's value from before a recovery has its old index, 14",
+            command(PUT, MARK + MARK + (14).to_bytes(8)),
+            after=DICTIONARY,
+            rules=("RESTORE-2",),
+        ),
+        log(
+            "CHAIN",
+            "A batch that does not name the stamp of the store changes nothing, and neither does its successor",
+            batch(stamp(9), stamp(10), {b"v": b""}),
+            batch(b"", stamp(11), {b"w": b""}),
+            batch(b"", stamp(12), {b"x": b""}, time=5000),
+            batch(stamp(12), stamp(13), {b"y": b""}),
+            batch(stamp(11), stamp(1, first_index=6), {b"z": b""}),
+            after=snapshot(state(stamp(1, first_index=6), 1000, b"w", b"", b"z", b"")),
             rules=("REPLICA-3", "REPLICA-4"),
         ),
         log(
-            "SESSION",
-            "The session is asked first. It stores the response, also of a message that has failed",
-            [
-                (run(request(2), b"", record(1, 9)), "early"),
-                (run(request(1, session=3), b"", record(2, 8)), "expired"),
-                (run(request(1), status="failed", reply=b"No"), "failed:4e6f"),
-                (run(request(1), b"", record(3, 7)), "failed:4e6f"),
-                (run(counts(2, 3, 1, 1), b"", record(4, 6)), OK),
-            ],
-            [(run(request(2), stamp(4), record(5, 5)), "outdated"), (run(request(3), None), OK)],
-            after=state(ACTOR, record(4, 6)),
-            rules=("REPLICA-3", "REPLICA-4"),
-        ),
-        log(
-            "FIRST",
-            "A stored message takes effect only if it is the first of its channel, and so only once",
-            [(writing(OWN, bins(ONE, LETTER), bins(TWO, LETTER)), OK)],
-            [
-                (writing(bins(CHANNEL, TWO), bins(TWO)), "early"),
-                (run(bins(CHANNEL, ONE), stamp(9), None, bins(ONE)), "early"),
-                (writing(bins(CHANNEL, ONE), bins(ONE)), OK),
-                (writing(bins(CHANNEL, ONE), bins(TWO)), "early"),
-            ],
-            after=state(TWO, LETTER),
-            rules=("REPLICA-3", "REPLICA-6"),
-        ),
-        log(
-            "RECORD",
-            "An empty record deletes the actor, a version alone keeps its attributes, and nil keeps all",
-            [
-                (run(OWN, b"", record(1, 9)), OK),
-                (run(OWN, stamp(1), b""), OK),
-                (run(OWN, b"", record(2, 8)), OK),
-                (run(OWN, stamp(2), stamp(3)), OK),
-                (run(OWN, stamp(3)), OK),
-            ],
-            after=state(ACTOR, record(3, 8)),
-            rules=("REPLICA-4",),
+            "TIME",
+            "The time of the store is the highest one",
+            batch(b"", stamp(1), {}, time=3000),
+            batch(stamp(1), stamp(2), {}, time=2000),
+            after=snapshot(state(stamp(2), 3000)),
+            rules=("REQUEST-3",),
         ),
         log(
             "WRITES",
-            "Writes apply in order, a range excludes its stop, and the state has the order of unsigned bytes",
-            [(writing(OWN, *(bins(key, b"") for key in (b"z\xff", b"z\0", b"z", b"y", b"w", b"v"))), OK)],
-            [(writing(OWN, bins(b"v", None, b"y"), bins(b"w", b"1"), bins(b"y"), bins(b"y")), OK)],
-            after=state(b"w", b"1", b"z", b"", b"z\0", b"", b"z\xff", b""),
-            rules=("REPLICA-4", "REPLICA-5"),
+            "Ranges come first and exclude their stop. The state has the order of unsigned bytes",
+            batch(b"", stamp(1), dict.fromkeys((b"z\xff", b"z\0", b"z", b"y", b"w", b"v", b"u"), b"")),
+            batch(stamp(1), stamp(2), {b"w": b"1", b"u": None, b"q": None}, bins(b"v", b"y")),
+            after=snapshot(state(stamp(2), 1000, b"w", b"1", b"y", b"", b"z", b"", b"z\0", b"", b"z\xff", b"")),
+            rules=("REPLICA-3", "REPLICA-5"),
+        ),
+        log(
+            "KINDS",
+            "One key of each kind, and a lease",
+            batch(b"", stamp(7), {**EACH_KIND}),
+            after=snapshot(state(stamp(7), 1000, *(part for pair in EACH_KIND.items() for part in pair))),
+            rules=("REPLICA-6", "SESSION-5", "LEASE-1"),
         ),
         keys(
             "INTEGERS",
@@ -202,23 +231,55 @@ REPLICAS = Group(
             (extension(TUPLE, array(text("a"), uint(1))), "74 73610000 698101 00"),
             (extension(UUID, bytes(range(16))), "75 000102030405060708090a0b0c0d0e0f"),
         ),
-        bad_batch("NIL", "The batch is no array", NIL),
-        bad_batch("CALL", "The command of a client is no batch", array(text("event"), binary(NIL.wire), NIL)),
-        bad_run("FIELDS", "The reply is missing", array(OWN, *[binary(b"")] * 2, NIL, array(), text("ok"))),
-        bad_run("ORIGIN", "A request has three numbers", run(counts(2, 1, 1))),
-        bad_run("SERIAL", "The serial is 2^63", run(request(2**63))),
-        bad_run("PREFIX", "The prefix is a str", run(array(text("o"), binary(ONE)))),
-        bad_run("RECORD", "The record is shorter than a version", run(OWN, b"", stamp(1)[1:])),
-        bad_run("ACTOR", "A record has no actor", run(OWN, b"", record(1, 9), actor=b"")),
-        bad_run("KEY", "A key is empty", writing(OWN, bins(b"", b"1"))),
-        bad_run("VALUE", "A value is nil", writing(OWN, bins(b"k", None))),
-        bad_run("RANGE", "A range is empty", writing(OWN, bins(b"k", None, b"k"))),
-        bad_run("STATUS", "Only the members answer early", run(OWN, status="early")),
-        bad_state("ORDER", "The keys are not in order", state(b"b", b"", b"a", b"")),
-        bad_state("TWICE", "A key is there twice", state(b"a", b"", b"a", b"")),
-        bad_state("KEY", "A key is empty", state(b"", b"1")),
-        bad_state("STR", "A key is a str", text("a").wire + state(b"")),
-        bad_state("END", "The last key has no value", state(b"a")),
-        bad_state("CUT", "The last key is incomplete", state(b"a", b"", b"bcd")[:-1]),
+        bad("COMMAND-MARK", "Nothing follows the mark", "REQUEST-1", command=MARK),
+        bad("RECOVERED-INDEX", "The old index is incomplete", "RESTORE-2", command=MARK + MARK + bytes(7)),
+        bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + NIL.wire),
+        bad_batch("FIELDS", "The keys are missing", 4),
+        bad_batch("MORE", "There is one field more", 5, NIL),
+        bad_batch("PREVIOUS", "The previous stamp is too short", 0, binary(stamp(1)[1:])),
+        bad_batch("STAMP", "The stamp is empty", 1, binary(b"")),
+        bad_batch("TIME", "The time is negative", 2, sint(-1)),
+        bad_batch("TIME-BOOL", "The time is true", 2, TRUE),
+        bad_batch("TIME-LARGE", "The time is 2^63", 2, uint(2**63)),
+        bad_batch("RANGE", "A range is empty", 3, array(bins(b"k", b"k"))),
+        bad_batch("KEY", "A key is empty", 4, mapping((binary(b""), binary(b"1")))),
+        bad_batch("KEY-STR", "A key is a str", 4, fields(k=binary(b"1"))),
+        bad_batch("VALUE-STR", "A value is a str", 4, mapping((binary(b"k"), text("1")))),
+        bad("SNAPSHOT-HEAD", "The byte after the size is missing", "REQUEST-5", snapshot=MARK + bytes(8)),
+        bad("SNAPSHOT-FLAG", "The byte after the size is 2", "REQUEST-5", snapshot=MARK + bytes(8) + b"\2"),
+        bad(
+            "SNAPSHOT-SIZE",
+            "The state is shorter than its size",
+            "REQUEST-5",
+            snapshot=snapshot(EMPTY, size=99),
+        ),
+        bad("SNAPSHOT-REST", "Bytes follow the only state", "REQUEST-5", snapshot=snapshot(EMPTY) + DICTIONARY),
+        bad_state("STAMP", "The stamp is too short", state(stamp(1)[1:], 1000)),
+        bad_state("TIME", "The time is missing", binary(stamp(1)).wire),
+        bad_state("ORDER", "The keys are not in order", state(stamp(1), 1000, b"z", b"", b"y", b"")),
+        bad_state("TWICE", "A key is there twice", state(stamp(1), 1000, b"z", b"", b"z", b"")),
+        bad_state("KEY", "A key is empty", state(stamp(1), 1000, b"", b"1")),
+        bad_state("STR", "A key is a str", EMPTY + text("z").wire + binary(b"").wire),
+        bad_state("END", "The last key has no value", state(stamp(1), 1000, b"z")),
+        bad_state("CUT", "The last key is incomplete", state(stamp(1), 1000, b"y", b"", b"zzz")[:-1]),
+        bad(
+            "REQUESTS-FIELDS",
+            "The items are missing",
+            "SESSION-8",
+            requests=array(text("open"), binary(b""), uint(0)).wire,
+        ),
+        bad_requests("KIND", "There is no such kind", "swap", b"", uint(1)),
+        bad_requests("SESSION", "A message has no session", "message", b"", uint(1), uint(1), uint(0), *CALL),
+        bad_requests("ITEM", "A query has no context", "query", b"", uint(1), *CALL[:2]),
+        bad_requests("ID", "The id is negative", "open", b"", sint(-1)),
+        bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, uint(1), uint(2**63), uint(0), *CALL),
+        bad_requests("AFTER", "after is true", "message", SESSION, uint(1), uint(1), TRUE, *CALL),
+        bad_requests("ADDRESS", "The address is a bin", "query", b"", uint(1), binary(b"event"), ADD, NIL),
+        bad(
+            "RESPONSES-DATA",
+            "The data is missing",
+            "SESSION-8",
+            responses=array(array(uint(1), text("ok"))).wire,
+        ),
     ),
 )

@@ -165,22 +165,32 @@ def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
 
 
 @pytest.mark.needs("tshark")
-def test_the_dissector_opens_the_headers_of_commands(tmp_path: Path) -> None:
-    """REQUEST-1, REQUEST-2: a command without one has no session."""
-    from conformance.wire.header import with_header
+def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> None:
+    """REQUEST-1, REPLICA-2, SESSION-8: only the entry with 0xc1 alone is malformed."""
+    from conformance.wire.batch import Batch, stamp
     from conformance.wire.message import Entry, encode, message
     from tests.tools.wire_dump.packets import Talk
-    from tests.tools.wire_dump.samples import hello
+    from tests.tools.wire_dump.samples import hello, vectors, wire_of
 
-    data = (with_header([1700, "orders", 12, 7, 6, 5], b"\x01"), b"\x01", b"\xc1\0\0\0\x01\x01")
+    keys = {b"aevent/x": bytes(17), b"s" + b"\x07" * 16: None}
+    data = (Batch(b"", stamp(2, 1), 1700, [(b"rshop\0", b"rshop\1")], keys).encode(), b"\x01", b"\xc1")
     entries = tuple(Entry(3, "command", each) for each in data)
     fields = {"term": 3, "seq": 5, "prev_log_index": 7, "prev_log_term": 2, "leader_commit": 7}
-    frame = encode(message("APPEND_ENTRIES_REQ", "n1", entries=entries, **fields)).encode()
+    talk = Talk().open().say(hello("n1"))
+    talk.say(encode(message("APPEND_ENTRIES_REQ", "n1", entries=entries, **fields)).encode())
+    for id in ("HELLO-LIGHT", "REQUESTS-OBSERVE", "RESPONSES-SESSION"):
+        talk.say(wire_of(vectors("valid")[id]))
     path = tmp_path / "requests.pcap"
-    path.write_bytes(Talk().open().say(hello("n1")).say(frame).end().file())
-    assert dissected(path, "casty.machine", "casty.session", "casty.serial", only="casty.session") == [
-        ["orders", "12", "7"]
-    ]
+    path.write_bytes(talk.end().file())
+    writes = "delete from row shop,actor event/x = bin of 17,delete session 07070707..."
+    assert dissected(path, "casty.time", "casty.write", only="casty.stamp") == [["1700", writes]]
+    query = 'address="$counter/a" message=dataclass ["counter:Get", {}]'
+    requests = f"observe id=7 {query},observe id=8 {query} known=2.6"
+    assert dissected(path, "casty.request", only="casty.request") == [[requests]]
+    [[responses]] = dissected(path, "casty.response", only="casty.response")
+    assert responses.startswith(
+        "id=7 ok session=5e551011...,id=8 ok 5,id=9 failed ValueError: sold out,id=10 ex"
+    )
     assert len(dissected(path, "casty.type", only="casty.malformed")) == 1
 
 

@@ -13,12 +13,10 @@ from uuid import UUID
 
 import pytest
 
-from casty.cluster.system import parts_of
-from casty.replicated.store import Batch, Run
+from casty.replicated.store import Store
 from conformance.wire.describe import details
-from conformance.wire.header import with_header
 from conformance.wire.message import Entry, Message, encode, message
-from conformance.wire.replicas import run_lines
+from conformance.wire.replicas import batch_lines
 from conformance.wire.value import Dataclass, pack
 from tests.replicated.scripts import Context, Scripted, World, do, in_world
 from tests.support import ROOT
@@ -32,7 +30,7 @@ class Hold:
 
 
 def append(batch: bytes) -> Message:
-    entry = Entry(1, "command", with_header([0, "$replicas", 0, 0, 0, 0], batch))
+    entry = Entry(1, "command", batch)
     fields = {"prev_log_index": 6, "prev_log_term": 1, "leader_commit": 6}
     return message("APPEND_ENTRIES_REQ", "n1", term=1, seq=1, entries=[entry], **fields)
 
@@ -46,56 +44,61 @@ async def reserve(self: Scripted, ctx: Context) -> int:
     return 7
 
 
-RUNS = """\
-entry 7, run 1: session 2, serial 1; it/a, version none → 1.3
-  notes = []
-  value = 9
-  rows = table 0
-  table 0[-300] = 1
-  table 0['a'] = Hold(who='ann', seats?=1)
-  table 0[00000000-0000-0000-0000-000000000001] = 2
-  timer 1.1 at TIME: Do
-  repeating timer 1.2 at TIME: Do, interval 3,600,000 ms
-  message 1.4 from it/a to it/b at TIME: Do
-  reply 7
-entry 7, run 2: message 1.4 from it/a to it/b; it/b, version none
-  delete message 1.4 from it/a to it/b
-  dead letter 1.4 from it/a to it/b at TIME: Do, error 'ZeroDivisionError: division by zero'
-entry 7, run 3: timer 1.1; it/a, version 1.3 → 1.5
-  delete table 0[-300]
-  delete table 0['a']
-  delete table 0[00000000-0000-0000-0000-000000000001]
-  delete timer 1.1
-entry 7, run 4: session 2, serial 2; it/a, version 1.5 → deleted
-  delete all rows of it/a
-  delete all timers of it/a
-  reply nil
-"""
+WRITES = {
+    "actor it/a, version STAMP",
+    "  value = 9",
+    "  rows = table 0",
+    "it/a table 0[-300] = 1",
+    "it/a table 0['a'] = Hold(who='ann', seats?=1)",
+    "it/a table 0[00000000-0000-0000-0000-000000000001] = 2",
+    "timer STAMP of it/a at TIME: Do",
+    "timer STAMP of it/a at TIME, every 3,600,000 ms: Do",
+    "session ID: owner '', last serial 1, used at TIME",
+    "replies of session ID up to serial 1",
+    "  serial 1: ok 7",
+    "delete message STAMP from it/a to it/b",
+    "dead letter STAMP from it/a to it/b at TIME: Do, error 'ZeroDivisionError: division by zero'",
+    "delete it/a table 0[-300]",
+    "delete it/a table 0['a']",
+    "delete it/a table 0[00000000-0000-0000-0000-000000000001]",
+    "delete timer STAMP of it/a at TIME",
+    "delete all timers of it/a",
+    "delete actor it/a",
+    "delete replies of session ID up to serial 1",
+}
+PLACEHOLDERS = {
+    "Do": r"[\w.]+:Do\(script=\d+\)",
+    "TIME": r"\d{4}-\S+Z",
+    "STAMP": r"\d+\.\d+",
+    "ID": "[0-9a-f]{8}…",
+}
 
 
 @in_world
-async def test_the_runs_of_a_leader_are_readable(world: World) -> None:
-    """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14: each kind of origin and of write. Damage raises nothing."""
+async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14: no key is left undecoded."""
+    batches: list[bytes] = []
+    apply = Store.apply
+
+    def record(store: Store, data: bytes, decoded: Any = None) -> bool:
+        batches.append(data)
+        return apply(store, data, decoded)
 
     def setup(system: Any) -> None:
         system.register_type(Hold, "Hold")
         system.replicate("it", Scripted)
 
+    monkeypatch.setattr(Store, "apply", record)
     await world.start(setup)
-    runs: list[Run] = []
-    leader = world.cluster.systems[await world.cluster.leader()]
-    parts_of(leader).raft_host.applier.machines.actors.on_effect = runs.append
     await world.ask("it/a", do(reserve))
     await asyncio.sleep(2)
     await world.ask("it/a", do(lambda self, ctx: ctx.stop()))
-    batch, random = Batch.of(runs, [run.encode() for run in runs]), Random(1)
-    text = "".join(f"{line}\n" for line in run_lines(append(batch)))
-    text = re.sub(r"[\w.]+:Do\(script=\d+\)", "Do", re.sub(r"\d{4}-\S+Z", "TIME", text))
-    term = int.from_bytes((runs[0].record or b"")[:8])
-    assert text == RUNS.replace(" 1.", f" {term}.").replace("session 2", f"session {runs[0].origin[0]!r}")
-    for at in range(len(batch)):
-        damaged = append(batch[:at] + random.randbytes(1) + batch[at + 1 :])
-        assert all(line.isprintable() for line in (details(damaged), *run_lines(damaged)))
+    text = "\n".join(line for batch in batches for line in batch_lines(append(batch)))
+    for name, pattern in PLACEHOLDERS.items():
+        text = re.sub(pattern, name, text)
+    assert text.startswith("entry 7: batch STAMP after none, at TIME\n")
+    assert WRITES - {line.removeprefix("  ") for line in text.splitlines()} == set()
+    assert "bin " not in text
 
 
 def shown(frame: Message, capsys: pytest.CaptureFixture[str], *options: str) -> str:
@@ -103,40 +106,59 @@ def shown(frame: Message, capsys: pytest.CaptureFixture[str], *options: str) -> 
     return capsys.readouterr().out
 
 
-def test_the_tool_counts_the_runs_and_lists_them_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+def batch_with_each_kind() -> bytes:
     vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text())["vectors"]
-    [vector] = [each for each in vectors if each["id"] == "RUNS-VERSION"]
-    frame = append(bytes.fromhex(vector["batches"][0]["data"]))
-    assert "+1 entry 7 requests 7 (5 runs) commit=6" in shown(frame, capsys, "-d1")
-    assert "entry 7, run 5: session 2, serial 2; not run\n" in shown(frame, capsys, "-d2")
+    [vector] = [each for each in vectors if each["id"] == "STORE-KINDS"]
+    return bytes.fromhex(vector["entries"][0]["data"])
+
+
+def test_the_tool_counts_the_writes_and_lists_them_on_request(capsys: pytest.CaptureFixture[str]) -> None:
+    frame = append(batch_with_each_kind())
+    assert "+1 entry 7 batches 7 (2.7 after none, 14 writes) commit=6" in shown(frame, capsys, "-d1")
+    lines = [line.strip() for line in shown(frame, capsys, "-d2").splitlines()]
+    assert "message 2.4 from event/x to payments at 1970-01-01T00:00:01.000Z: ['add', 5]" in lines
+    assert "hand-over of the code 12345678 at 1970-01-01T00:00:01.000Z" in lines
+    assert "last token = 7" in lines
+
+
+def test_a_damaged_batch_raises_nothing() -> None:
+    batch, random = batch_with_each_kind(), Random(1)
+    for at in range(len(batch)):
+        damaged = append(batch[:at] + random.randbytes(1) + batch[at + 1 :])
+        assert all(line.isprintable() for line in (details(damaged), *batch_lines(damaged)))
+
+
+def requests(kind: str, *item: object, session: bytes = b"") -> Message:
+    return message("REQUESTS", "", requests=pack([kind, session, 3, [[5, *item]]]))
+
+
+def responses(data: bytes) -> Message:
+    return message("RESPONSES", "", responses=pack([[5, "ok", data]]))
 
 
 PAY = pack(Dataclass("shop:Pay", {"card": "4111"}))
-CALL, SHOWN = pack(["it/a", PAY, None]), "shop:Pay(card='4111')"
-EXECUTE = {"op": "execute", "machine": "$replicas", "session": 3, "serial": 1, "command": CALL}
-RELAY = {"op": "relay", "kind": "ask", "actor": "it", "node": None, "message": PAY, "context": None}
+CALL = ("it/a", PAY, None)
+VERSION = (2).to_bytes(8) + (6).to_bytes(8)
 FRAMES = {
-    "session=3 serial=1 it/a ←": message("ASK_REQ", "$log", id=1, message=EXECUTE),
-    "query it/a ←": message("ASK_REQ", "$replicas", id=1, message={"op": "query", "command": CALL}),
-    "id=5 session=3 serial=1 it/a ←": message(
-        "REQUESTS", "", requests=pack([[5, None, "$replicas", 3, 1, 1, 0, CALL]])
+    "message session=00000000… first_open=3 id=5 serial=4 after=2 it/a ← PAY": requests(
+        "message", 4, 2, *CALL, session=bytes(16)
     ),
-    "id=5 query it/a ←": message("REQUESTS", "", requests=pack([[5, None, "$replicas", 0, 0, 0, 0, CALL]])),
-    "relay ask it ←": message("ASK_REQ", "$actors", id=1, message=RELAY),
-    "relayed from n2": message("ASK_RES", "", id=1, value={"node": "n2", "value": PAY}),
-    "id=5 index=9 ok": message("RESPONSES", "", responses=pack([[5, 9, "ok", PAY]])),
+    "query id=5 it/a ← PAY": requests("query", *CALL),
+    "observe id=5 it/a ← PAY known=2.6": requests("observe", *CALL, VERSION),
+    "id=5 ok PAY": responses(PAY),
+    "id=5 ok PAY version=2.6": responses(pack([VERSION, PAY])),
 }
 
 
 @pytest.mark.parametrize("text", FRAMES)
-def test_commands_and_responses_are_decoded_unless_they_are_redacted(
+def test_requests_and_responses_are_decoded_unless_they_are_redacted(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """REPLICA-1, SESSION-8, SESSION-9, CLIENT-5."""
+    """REPLICA-1, REPLICA-11, SESSION-8."""
     file = tmp_path / "frame"
     file.write_bytes(encode(FRAMES[text]).encode())
     assert main([str(file)]) == 0
-    assert f"{text} {SHOWN}" in capsys.readouterr().out
+    assert text.replace("PAY", "shop:Pay(card='4111')") in capsys.readouterr().out
     assert main([str(file), "--redact", "it/a.card"]) == 0
     said = capsys.readouterr().out
     assert FRAMES[text].kind in said

@@ -3,8 +3,7 @@
 The option is ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. A reply does not
 name the actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
 contain earlier messages in the application's format, so any --redact hides their data. It also hides the
-encoded commands in asks to `$log` and `$replicas`, the encoded messages in asks to `$actors` and their replies,
-and the content of REQUESTS and RESPONSES.
+encoded messages in asks to `$actors`, and the content of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
 
-from conformance.wire.describe import relayed_reply
 from conformance.wire.frame import Frame
 from conformance.wire.message import Message, message
 from conformance.wire.message import encode as encoded
@@ -58,13 +56,10 @@ def _without(event: Seen, marks: Sequence[tuple[str, str]]) -> Frame:
     match content.kind:
         case "ACTOR_MSG" | "ASK_REQ":
             hide = {field for actor, field in marks if actor in ("*", content.name)}
-            hide |= {"command"} if content.name in ("$log", "$replicas") else set[str]()
             hide |= {"message", "context"} if content.name == "$actors" else set[str]()
             fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]
         case "ASK_RES":
-            hide = {field for _, field in marks} | (
-                {"value"} if relayed_reply(content) is not None else set[str]()
-            )
+            hide = {field for _, field in marks}
             fields |= {name: _hidden(fields[name], hide) for name in ("value",) if name in fields}
             fields |= {name: HIDDEN for name in ("text",) if name in fields}
         case "APPEND_ENTRIES_REQ":

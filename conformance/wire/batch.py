@@ -1,0 +1,130 @@
+"""Batches, the store that they change, and its place in a snapshot (REPLICA-2 to REPLICA-5, REQUEST-5)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Self
+
+from conformance.wire.msgpack_reader import PackedError
+from conformance.wire.msgpack_writer import is_dict, is_list
+from conformance.wire.value import pack, value_in
+
+MARK: Final = b"\xc1"
+"""The first byte of a batch, and of a snapshot with a store. No msgpack value begins with it."""
+RECOVERED: Final = MARK + MARK
+"""The first bytes of a user's value from before a recovery (RESTORE-2)."""
+STORE: Final = "$store"
+"""A member that applies batches tells this name (PEER-16)."""
+STAMP_BYTES: Final = 16
+TIME_BYTES: Final = 8
+
+
+def stamp(first_index: int, number: int) -> bytes:
+    """The stamp of a leader whose term began at this index (REPLICA-4)."""
+    return first_index.to_bytes(8) + number.to_bytes(8)
+
+
+def is_batch(data: bytes) -> bool:
+    """Whether the data of a command must be read as a batch (REQUEST-1)."""
+    return data.startswith(MARK) and not data.startswith(RECOVERED)
+
+
+class Batch(NamedTuple):
+    """The fields of REPLICA-2. A value of None deletes its key."""
+
+    previous: bytes
+    stamp: bytes
+    time: int
+    ranges: Sequence[Sequence[bytes]]
+    keys: Mapping[bytes, bytes | None]
+
+    def encode(self) -> bytes:
+        """The data of its entry."""
+        ranges = [[*each] for each in self.ranges]
+        return MARK + pack([self.previous, self.stamp, self.time, ranges, dict(self.keys)])
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Raises `ValueError` unless the data is a batch."""
+        try:
+            fields = value_in(data[1:]) if is_batch(data) else None
+        except PackedError as error:
+            raise ValueError(f"expected a batch (REPLICA-2): {error}") from None
+        match fields:
+            case [bytes(previous), bytes(own), int(time), ranges, keys] if (
+                is_list(fields)
+                and len(previous) in (0, STAMP_BYTES)
+                and len(own) == STAMP_BYTES
+                and not isinstance(time, bool)
+                and 0 <= time < 2**63
+                and _are_ranges(ranges)
+                and _are_writes(keys)
+            ):
+                return cls(previous, own, time, ranges, keys)
+            case _:
+                raise ValueError(f"expected a batch (REPLICA-2), not {data[:80].hex()}")
+
+
+def _are_ranges(ranges: object) -> bool:
+    return is_list(ranges) and all(
+        is_list(each) and [*map(type, each)] == [bytes, bytes] and each[0] < each[1] for each in ranges
+    )
+
+
+def _are_writes(keys: object) -> bool:
+    return is_dict(keys) and all(
+        isinstance(key, bytes) and key and isinstance(value, bytes | None) for key, value in keys.items()
+    )
+
+
+@dataclass(slots=True)
+class Store:
+    """The sorted map of a member, with the stamp and the time of its batches."""
+
+    stamp: bytes = b""
+    time: int = 0
+    keys: dict[bytes, bytes] = field(default_factory=dict[bytes, bytes])
+
+    def apply(self, batch: Batch) -> bool:
+        """Returns whether the batch has named the stamp of this store, and so has changed it (REPLICA-3)."""
+        if batch.previous != self.stamp:
+            return False
+        self.stamp = batch.stamp
+        self.time = max(self.time, batch.time)
+        for start, stop in batch.ranges:
+            self.keys = {key: value for key, value in self.keys.items() if not start <= key < stop}
+        for key, written in batch.keys.items():
+            if written is None:
+                self.keys.pop(key, None)
+            else:
+                self.keys[key] = written
+        return True
+
+    def state(self) -> bytes:
+        """Its bytes in a snapshot (REPLICA-5)."""
+        if not self.stamp:
+            return b""
+        pairs = (pack(key) + pack(self.keys[key]) for key in sorted(self.keys))
+        return pack(self.stamp) + pack(self.time.to_bytes(TIME_BYTES)) + b"".join(pairs)
+
+
+def join_snapshot(store: bytes, callback: bytes | None) -> bytes:
+    """The data of a snapshot with these states (REQUEST-5). None leaves out that of the callback."""
+    if not store and callback is not None and not callback.startswith(MARK):
+        return callback
+    return MARK + len(store).to_bytes(8) + bytes([callback is not None]) + store + (callback or b"")
+
+
+def split_snapshot(data: bytes) -> tuple[bytes, bytes | None]:
+    """The reverse of `join_snapshot`. Raises `ValueError` for data of another form."""
+    if not data.startswith(MARK):
+        return b"", data
+    size = int.from_bytes(data[1:9])
+    has_callback = data[9:10]
+    states = data[10:]
+    if has_callback == b"\1" and size <= len(states):
+        return states[:size], states[size:]
+    if has_callback == b"\0" and size == len(states):
+        return states, None
+    raise ValueError(f"expected a snapshot as REQUEST-5 says, not {len(data)} bytes from {data[:10].hex()} on")

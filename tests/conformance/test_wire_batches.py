@@ -1,0 +1,33 @@
+"""The suite reads batches and snapshots as the golden vectors say."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from conformance.wire.batch import Batch, Store, is_batch, join_snapshot, split_snapshot
+from tests.wire.vectors import SPEC, Vector, id_of
+
+VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text())["vectors"]
+
+
+@pytest.mark.parametrize("vector", [each for each in VECTORS if "entries" in each], ids=id_of)
+def test_each_log_has_its_store(vector: Vector) -> None:
+    """REPLICA-3, REPLICA-5, REQUEST-5."""
+    store = Store()
+    for entry in vector["entries"]:
+        data = bytes.fromhex(entry["data"])
+        assert is_batch(data) == ("batch" in entry)
+        if is_batch(data):
+            assert Batch.decode(data).encode() == data
+            store.apply(Batch.decode(data))
+    snapshot = bytes.fromhex(vector["snapshot"])
+    assert join_snapshot(store.state(), split_snapshot(snapshot)[1]) == snapshot
+
+
+@pytest.mark.parametrize("vector", [each for each in VECTORS if "command" in each], ids=id_of)
+def test_an_invalid_batch_is_refused(vector: Vector) -> None:
+    """REPLICA-2."""
+    with pytest.raises(ValueError, match="expected a batch"):
+        Batch.decode(bytes.fromhex(vector["command"]))
