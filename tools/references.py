@@ -90,20 +90,21 @@ def _subclasses(cls: type[Exception], depth: int = 0) -> Iterator[tuple[type[Exc
 
 def errors() -> Iterator[str]:
     """The docstring of `casty.errors` has a row for each class."""
-    rows = re.findall(r"(\w+Error) +(no|yes|maybe|-) +(.*)", casty.errors.__doc__ or "")
+    rows = re.findall(r"(\w+Error) +(no|yes|maybe) +(.*)", casty.errors.__doc__ or "")
     said = {name: (effect, meaning) for name, effect, meaning in rows}
     yield "# Errors\n"
     yield "All errors derive from `CastyError`. An arrow marks a subclass of the error above its group."
     yield "[The API](api/exceptions.md) has their whole texts and attributes.\n"
-    yield "The column *effect* says whether the message or command of the failed call took effect:\n"
+    yield "`error.effect` says whether the message or command of the failed call took effect:\n"
     yield "- **no**: it did not, and never will. You can repeat the call."
     yield "- **maybe**: it did, or did in part, or may do so later. Repeat the call only if twice does no harm."
     yield "- **yes**: it did, or the log has it. Do not repeat the call.\n"
+    yield "The table has the usual value. A single error may know more, so read its attribute.\n"
     lines: list[Sequence[str]] = []
     for cls, depth in list(_subclasses(CastyError))[1:]:
         effect, meaning = said[cls.__name__]
         also = "".join(f" (also `{of.__name__}`)" for of in cls.__bases__ if not issubclass(of, CastyError))
-        lines.append((f"{'↳&nbsp;' * (depth - 1)}`{cls.__name__}`", effect.strip("-"), meaning + also))
+        lines.append((f"{'↳&nbsp;' * (depth - 1)}`{cls.__name__}`", effect, meaning + also))
     yield from table(("error", "effect", "meaning"), lines)
 
 

@@ -29,7 +29,7 @@ def test_the_first_result_counts_and_ends_the_job() -> None:
     """Both workers are slow. One job waits again when its result comes, and the other runs again."""
 
     async def scenario() -> None:
-        queue = await (await Cluster().start(3, jobs.setup)).lookup("queue/words", Queue)
+        queue = (await Cluster().start(3, jobs.setup)).ref("queue/words", Queue)
         first, second = [Job(await queue.ask(Submit(text)), text) for text in "ab"]
         assert [await queue.ask(Take()) for _ in range(3)] == [first, second, None]
         await asyncio.sleep(jobs.WORK_SECONDS + 1)

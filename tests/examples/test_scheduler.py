@@ -32,7 +32,7 @@ async def test_another_node_continues_the_reports(tmp_path: Path) -> None:
 def test_an_earlier_scheduler_begins_no_run() -> None:
     async def scenario() -> None:
         system = await Cluster().start(3, scheduler.setup)
-        runs = await system.lookup("runs/other", scheduler.Runs)
+        runs = system.ref("runs/other", scheduler.Runs)
         assert [await runs.ask(scheduler.Begin(token)) for token in (1, 2, 1, 2)] == [1, 2, None, 3]
 
     run(scenario)

@@ -61,7 +61,7 @@ def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
     async def scenario() -> None:
         cluster = Cluster()
         system = await cluster.start(3, lambda system: tickets.setup(system, slow_provider))
-        jazz = await system.lookup("event/jazz", Event)
+        jazz = system.ref("event/jazz", Event)
         holds = [Hold(0, "ann"), Hold(1, "bob"), Hold(0, "bob"), Hold(96, "bob")]
         assert [await jazz.ask(hold) for hold in holds] == [True, True, False, False]
         assert [await jazz.ask(Pay(0, name)) for name in ("bob", "ann", "ann")] == [False, True, False]

@@ -8,12 +8,12 @@ import re
 from tests.support import DOCS, ROOT, syntax_tree
 
 RULE = re.compile(r"\[(ACTOR-\d+)\]")
+PAGE = (DOCS / "reference" / "guarantees.md").read_text()
 
 
 def rules() -> list[str]:
     """The rules of the page, in its order."""
-    page = (DOCS / "reference" / "guarantees.md").read_text()
-    return re.findall(r"^\*\*\[(ACTOR-\d+)\]", page, flags=re.MULTILINE)
+    return re.findall(r"^\*\*\[(ACTOR-\d+)\]", PAGE, flags=re.MULTILINE)
 
 
 def cited() -> set[str]:
@@ -32,5 +32,8 @@ def test_every_rule_is_cited_by_a_test_and_every_citation_is_a_rule() -> None:
 
 
 def test_the_rules_are_numbered_in_order() -> None:
-    """So that one finds them."""
-    assert rules() == [f"ACTOR-{number}" for number in range(1, len(rules()) + 1)]
+    """So that one finds them. Only the numbers that the page calls withdrawn are missing."""
+    (listed,) = re.findall(r"These rules are withdrawn: (.*)\.", PAGE)
+    withdrawn = {int(number) for number in listed.split(",")}
+    numbers = range(1, len(rules()) + len(withdrawn) + 1)
+    assert rules() == [f"ACTOR-{number}" for number in numbers if number not in withdrawn]

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import chdir, closing
+from contextlib import chdir, closing, suppress
 from dataclasses import dataclass
 from datetime import date
 from io import BytesIO
@@ -18,7 +18,7 @@ from pathlib import Path
 from random import Random
 from types import ModuleType
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import pytest
 
@@ -30,7 +30,7 @@ from casty.log.skips import name_of
 from casty.raft.events import Proposed
 from casty.raft.types import Index
 from tests.cli.page import SECONDS, settled, with_output
-from tests.cluster.harness import client, cluster, leader_of, others, pair, until
+from tests.cluster.harness import pair
 from tests.support import DOCS, ROOT, run
 from tests.testing.test_backups import make_backup, version
 
@@ -62,6 +62,8 @@ def namespace(code: str, **more: object) -> dict[str, Any]:
         "dataclass": dataclass,
         "date": date,
         "json": json,
+        "suppress": suppress,
+        "uuid4": uuid4,
     } | more
     program = code.replace("asyncio.run(main())", "")
     exec(compile(program, "<docs>", "exec", dont_inherit=True), names)
@@ -88,7 +90,7 @@ async def test_a_running_node_shows_only_what_the_manual_describes() -> None:
     code = " ".join(re.findall(r"```.*?```|`[^`]+`", "".join(map(Path.read_text, pages)), re.DOTALL))
     async with loopback("", 0, []) as system:
         public = {name for name in dir(system) if not name.startswith("_")}
-    assert "execute" in public
+    assert "replicate" in public
     assert public - set(re.findall(r"\w+", code)) == set()
 
 
@@ -195,7 +197,7 @@ async def guide_groups() -> None:
     names = namespace(blocks(GUIDE)["groups"][0])
     async with pair() as (a, b):
         for system in (a, b):
-            names["setup"](system)
+            await names["setup"](system)
         assert await names["resize"](a, ["a", "b"], ["cat", "dog"]) == ["small cat", "small dog"]
         assert {ref.node_id for ref in a.group("resizers").refs} == {"a", "b"}
 
@@ -208,73 +210,12 @@ async def guide_register() -> None:
         assert system._parts.node.wire.values.decode(system._parts.node.wire.values.encode(order)) == order
 
 
-async def guide_store() -> None:
-    names = namespace(blocks(GUIDE)["store"][0])
-    async with loopback("", 0, []) as system:
-        store = names["Store"]()
-        system.replicate("store", store)
-        assert await names["use_store"](system, store) == 2
-        assert await system.create_snapshot()
-        store.restore(store.snapshot())
-        assert store.values == {"x": 2}
-
-
-async def guide_leases() -> None:
-    """The last holder may write, and those before it may not."""
-    names = namespace(blocks(GUIDE)["leases"][0])
-    async with loopback("", 0, []) as system:
-        journal = names["Journal"]()
-        names["Journal"] = lambda: journal
-        await names["setup"](system)
-        assert await names["schedule"](system, "a job") is True
-        await names["report"](system)  # its lease is younger, so its token is higher
-        assert await names["schedule"](system, "another job") is True
-        late = names["Write"]("reports", journal.tokens["reports"] - 1, "late")
-        assert await system.execute(late, to="journal") is False
-        journal.restore(journal.snapshot())
-        assert journal.lines == ["a job", "a report", "another job"]
-
-
-async def guide_queue() -> None:
-    names = namespace(blocks(GUIDE)["queue"][0])
-    async with loopback("", 0, []) as system:
-        queue = names["Queue"]()
-        system.replicate("queue", queue)
-        first, second = await system.execute_many([names["Add"]("a"), names["Add"]("b")], to="queue")
-        take = names["Take"]
-        jobs = await system.execute_many([take(0.0), take(60.0), take(60.0), take(60.0)], to="queue")
-        assert jobs == [(first, "a"), (first, "a"), (second, "b"), None]
-        queue.restore(queue.snapshot())
-        done = [await system.execute(names["Done"](number), to="queue") for number in (first, first, second)]
-        assert (done, queue.jobs) == ([True, False, True], {})
-
-
-async def guide_bank() -> None:
-    """The leader dies while all nodes transfer money: each transfer is made once, and none is lost."""
-    names = namespace(blocks(GUIDE)["bank"][0])
-    async with cluster(3) as nodes, client(nodes[0]) as outside:
-        for each in nodes:
-            names["setup"](each)
-        bank = await outside.lookup("bank/north")
-        await bank.ask(names["Open"]("ann", 1000))
-        await bank.ask(names["Open"]("bob", 1000))
-        leader = await leader_of(nodes)
-        callers = [*others(nodes, leader), outside]
-        paying = [asyncio.ensure_future(names["pay"](each, "ann", "bob", 50)) for each in callers]
-        await until(lambda: leader.last_applied > 25)  # at least 50 entries follow the first ones
-        leader._parts.raft_host.end(casty.SystemStoppedError("gone"), casty.CommitUncertainError("gone"))
-        await leader.shutdown()
-        assert await asyncio.gather(*paying) == [2000] * 3
-        assert await bank.ask(names["Transfer"]("ann", "bob", 851)) is False
-        assert await bank.ask(names["Transfer"]("ann", "bob", 850)) is True
-
-
 async def guide_log() -> None:
     names = namespace(blocks(GUIDE)["log"][0])
     async with loopback("", 0, []) as system:
         state: dict[str, Any] = {}
         assert await names["replicate"](system, state) == "committed, and applied here"
-        assert state == {"x": 42}
+        assert await names["read"](system, state, "x") == 42
 
 
 async def guide_snapshot() -> None:
@@ -299,13 +240,26 @@ async def guide_disk() -> None:
         for number in range(2):
             pairs = names["Pairs"](Path(directory, "state"))
             system = loopback("", 0, [], persistence_dir=Path(directory, "log"))
-            system.replicate("pairs", pairs)
+            names["keep"](system, pairs)
             async with system:
-                await system.execute((f"k{number}", "v"), to="pairs")
+                await system.wait_ready()
+                assert await system.append_command((f"k{number}", "v"))
                 assert await system.create_snapshot()
                 found.append(pairs.db.execute("SELECT * FROM pairs").fetchall())
             pairs.db.close()
     assert found == [[("k0", "v")], [("k0", "v"), ("k1", "v")]]
+
+
+async def guide_outside() -> None:
+    """A node that is no member reaches the singleton of the other guide."""
+
+    def outside(_: str, port: int, seeds: list[str], **options: Any) -> DistributedActorSystem:
+        return DistributedActorSystem("127.0.0.1", port, seeds, **options)
+
+    names = namespace(blocks(GUIDE)["leases"][0] + blocks(GUIDE)["outside"][0], DistributedActorSystem=outside)
+    async with loopback("", 0, []) as system:
+        await names["setup"](system)
+        assert await names["ask_the_scheduler"]([str(system.listen)], "a job") is True
 
 
 async def guide_skip() -> None:
@@ -345,7 +299,7 @@ def guide_virtual_time() -> None:
 
 
 def guide_test_cluster() -> None:
-    in_virtual_time("store", "test_cluster", "test_the_store_survives_its_leader")
+    in_virtual_time("model", "test_cluster", "test_sales_survive_the_leader")
 
 
 def guide_faults() -> None:
@@ -355,8 +309,8 @@ def guide_faults() -> None:
         assert len(seeds) == 100
         casty.testing.run_with_faults(*call, seeds=[1], seconds=3)
 
-    names = namespace(blocks(GUIDE)["store"][0] + blocks(GUIDE)["faults"][0], run_with_faults=run_one)
-    names["test_the_store_survives_faults"]()
+    names = namespace(blocks(GUIDE)["model"][0] + blocks(GUIDE)["faults"][0], run_with_faults=run_one)
+    names["test_no_event_is_oversold"]()
 
 
 README_TESTS = {"run"}
@@ -376,13 +330,10 @@ GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
     "node": guide_node,
     "groups": guide_groups,
     "register": guide_register,
-    "store": guide_store,
-    "leases": guide_leases,
-    "queue": guide_queue,
-    "bank": guide_bank,
     "log": guide_log,
     "snapshot": guide_snapshot,
     "disk": guide_disk,
+    "outside": guide_outside,
     "skip": guide_skip,
     "tls": guide_tls,
 }

@@ -22,8 +22,8 @@ def test_a_node_shows_the_methods_of_its_mixins_with_their_source() -> None:
     """Those of `ActorSystem` are on its own page."""
     shown = api.members("casty.DistributedActorSystem").keys() | api.members("casty.ActorSystem")
     assert shown == {name for name in dir(DistributedActorSystem) if not name.startswith("_")}
-    file, line = api.source_of("casty", "DistributedActorSystem.execute")
-    assert "def execute" in (ROOT / file).read_text().splitlines()[line - 1]
+    file, line = api.source_of("casty", "DistributedActorSystem.replicate")
+    assert "def replicate" in (ROOT / file).read_text().splitlines()[line - 1]
 
 
 def test_a_signature_shows_values_and_keywords_instead_of_private_names() -> None:
@@ -31,7 +31,7 @@ def test_a_signature_shows_values_and_keywords_instead_of_private_names() -> Non
     assert "max_frame_size: int=16777216" in text
     assert "connect(seeds: Iterable[str], *, tls: TLS | None = ..., " in text
     assert "when_full: Literal['wait', " in text
-    assert "{py:method} spawn_on[T](node_id: str, " in text
+    assert "{py:method} singleton[T](name: str, " in text
 
 
 def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:

@@ -32,7 +32,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot apply commands"
-          reason: The node stores the log, but its state is old or wrong. It serves no reads.
+          reason: The node stores the log, but lacks a callback for it. So the state of its apply callback is old.
           remedy: >-
             `casty status` names the cause. Often the node runs another version of your program than the others.
 
@@ -63,8 +63,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has not applied {{ $value }} committed entries"
-          reason: The node has the log, but its state machines are slow or blocked. Its reads wait for them.
-          remedy: Check what `apply` waits for, and whether the node has enough CPU time.
+          reason: The node has the log, but applies it slowly or not at all. Its read barriers and snapshots wait.
+          remedy: Check what the apply callback waits for, and whether the node has enough CPU time.
 
       - alert: CastySlowFsync
         # The second part finds a write that never ends, because the histogram counts only finished ones.
@@ -96,8 +96,10 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is below its reserve"
-          reason: If that is so on a majority of the voters, commands fail with `DiskFullError`.
-          remedy: Enlarge the disk, or delete other files on it. The cluster then resumes by itself.
+          reason: If that is so on a majority of the voters, all that adds data fails with `DiskFullError`.
+          remedy: >-
+            Enlarge the disk, delete other files on it, or let replicated actors delete data. The cluster then resumes
+            by itself.
 
       - alert: CastySnapshotsFail
         expr: increase(casty_snapshot_failures_total[1h]) > 0

@@ -60,7 +60,7 @@ async def seats() -> StreamingResponse:
     return StreamingResponse(changes(), media_type="text/event-stream")
 
 
-@app.exception_handler(casty.ActorUnavailableError)
+@app.exception_handler(casty.NotExecutedError)
 @app.exception_handler(casty.AskTimeoutError)
 async def unavailable(request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"error": str(error)}, status_code=503)

@@ -16,6 +16,6 @@ app = Flask(__name__)
 def visit(page: str) -> tuple[dict[str, object], int]:
     try:
         number = client.ref(f"page/{page}", Page).ask(Visit(), timeout=20)
-    except (casty.ActorUnavailableError, casty.AskTimeoutError) as error:
+    except (casty.NotExecutedError, casty.AskTimeoutError) as error:
         return {"error": str(error)}, 503
     return {"visit": number, "worker": os.getpid()}, 200
