@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
 from typing import Any, Final
 
 from casty.base import platform
@@ -212,13 +211,14 @@ class LeaseClient:
         """Returns 0, or the token of an earlier boot of this node. Meanwhile `holders` has the present
         holder."""
         me = self.endpoint.identity
-        async with aclosing(self._actors.responses(PREFIX + name, LOOK, None)) as responses:
-            while True:
-                found = self._actors.reply_in(await anext(responses), PREFIX + name, [])
-                holder = None if found is None else Holder(*found)
-                holders[:] = [] if holder is None else [holder.node_id]
-                if holder is None or (holder.store_id == me.store_id and holder.boot_id != me.boot_id):
-                    break
+        version: bytes | None = None
+        while True:
+            version, response = await self._actors.next_response(PREFIX + name, LOOK, None, version)
+            found = self._actors.reply_in(response, PREFIX + name, [])
+            holder = None if found is None else Holder(*found)
+            holders[:] = [] if holder is None else [holder.node_id]
+            if holder is None or (holder.store_id == me.store_id and holder.boot_id != me.boot_id):
+                break
         while self._is_left_out() and self._ended is None:
             await asyncio.sleep(JOIN_SECONDS)
         return 0 if holder is None else holder.token

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing
 from functools import partial
 from typing import Any, cast
 
@@ -181,22 +180,27 @@ class ReplicaClient:
         data, context = self._encode(query)
         await self._endpoint.require_running("observe()")
         await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
-        async with aclosing(self.responses(address, data, context)) as responses:
-            async for response in responses:
-                yield self.reply_in(response, address, query)
+        version: bytes | None = None
+        while True:
+            version, response = await self.next_response(address, data, context, version)
+            yield self.reply_in(response, address, query)
 
-    async def responses(self, address: str, query: bytes, context: bytes | None) -> AsyncGenerator[Response]:
-        """The response to a query now, and again after each change of the actor."""
-        known: bytes | None = None
+    async def next_response(
+        self, address: str, query: bytes, context: bytes | None, known: bytes | None
+    ) -> tuple[bytes | None, Response]:
+        """The version of the actor and its response to a query, as soon as the version is not `known`.
+
+        This is no generator, because Python 3.12 cannot close one whose waiting task is destroyed.
+        """
         while True:
             await self._endpoint.require_running("observe()")
             request = Request(OBSERVE, (address, query, context, known), _size_of(address, query, context))
             response = await self.route.leader.retry(partial(self.route.attempt, request), None)
             if response.data.startswith(LOST.encode()):  # it has no version, because it fits no frame
-                yield response
-            elif response.status != UNCHANGED:
-                known, data = cast("list[bytes]", unpack(response.data))
-                yield Response(response.status, data)
+                return known, response
+            if response.status != UNCHANGED:
+                version, data = cast("list[bytes]", unpack(response.data))
+                return version, Response(response.status, data)
 
     async def keys(self, name: str, prefix: str, seconds: float) -> AsyncGenerator[str]:
         """See `LogReplicationMixin.keys`."""
