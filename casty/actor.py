@@ -244,8 +244,8 @@ class ActorRef[M](ABC):
         TypeError or ValueError for a wrong timeout, and RuntimeError outside the event loop of the ref's
         system.
 
-        The fault of load or network: AskTimeoutError, NodeUnreachableError, MailboxFullError. After the first
-        two, the message may have been handled.
+        The fault of load or network: NotExecutedError if the message was not handled, and AskTimeoutError or
+        NodeUnreachableError if it may have been. `error.effect` says which, for every error.
         """
         # `checked_timeout` accepts all of these, too; this saves most callers the call.
         if timeout is not None and not (timeout.__class__ is float and 0.0 <= timeout <= SECONDS_MAX):

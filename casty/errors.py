@@ -123,7 +123,7 @@ class AskTimeoutError(CastyError, TimeoutError):
 
 
 class ReentrancyError(CastyError):
-    """An actor asked itself in `receive`, or a state machine's callback awaits an operation that waits for it.
+    """An actor asked itself in `receive`, or the apply callback awaits an operation that waits for it.
 
     The callback may do so through an actor that it has asked. Such a call would never return. The caller's
     fault; nothing was sent or appended.

@@ -184,7 +184,7 @@ def _add_certificates(parser: argparse.ArgumentParser) -> None:
     for option, value, text in (
         ("--member", "NAME", "node ids of members"),
         ("--administrator", "NAME", "they may change the members, back up and spawn"),
-        ("--client", "NAME", "they may call actors and state machines"),
+        ("--client", "NAME", "they may call actors and hold leases"),
         ("--host", "HOST", "more names or addresses for each certificate; {name} stands for its name"),
     ):
         parser.add_argument(option, nargs="+", action="extend", default=[], metavar=value, help=text)

@@ -206,8 +206,8 @@ class ElectionMixin(ClusterSystem):
 
         After the return `is_leader` and `leader_id` name the leader. This is not a linearizable read: a leader
         that was deposed and does not know it yet does not know what its successor has committed. If it is cut
-        off from the majority, it continues to lead for about two election timeouts. If that matters, append a
-        command.
+        off from the majority, it continues to lead for about two election timeouts. If that matters, use
+        `read_barrier`.
 
         If the node is still starting, the call waits for the start. `timeout` is in seconds; None means no
         limit. Raises:
@@ -216,7 +216,7 @@ class ElectionMixin(ClusterSystem):
         - HandshakeError if no leader is known and all seeds and this node refuse each other, because they
           differ in cluster, size or version, or because the node id is in use; also if a member reports that
           this node's data directory is an older copy;
-        - ReentrancyError in a callback of the state machine;
+        - ReentrancyError in the apply callback or a snapshot callback;
         - RuntimeError on a node with `member=False`, and the common errors (see `DistributedActorSystem`).
         """
         await self._parts.raft_host.readiness.wait(checked_timeout(timeout))
@@ -229,7 +229,7 @@ class ElectionMixin(ClusterSystem):
 
         - ChangeRefusedError if that node does not take over in time; the old leader leads on;
         - CommitUncertainError if the outcome is not known after `timeout` seconds;
-        - ReentrancyError in a callback of the state machine;
+        - ReentrancyError in the apply callback or a snapshot callback;
         - the common errors (see `DistributedActorSystem`).
         """
         target = checked_node_id(checked_text("to", to)) if to is not None else None
@@ -383,7 +383,8 @@ class LogReplicationMixin(ClusterSystem):
         - NotExecutedError if some member has replicated actors, but no apply callback;
         - SerializationError if some member could not read the command, and MessageTooLargeError if it does not
           fit a frame;
-        - ReentrancyError in a callback of the state machine, because the call would wait for that callback;
+        - ReentrancyError in the apply callback or a snapshot callback, because the call would wait for it;
+        - RuntimeError if this node has replicated actors, but no apply callback;
         - the common errors (see `DistributedActorSystem`).
         """
         return await self._parts.raft_host.proposals.append(command, checked_timeout(timeout))
@@ -444,12 +445,12 @@ class LogReplicationMixin(ClusterSystem):
 
 
 class SnapshotMixin(ClusterSystem):
-    """Snapshots of the state machine, which replace old log entries."""
+    """Snapshots of the store and of the apply callback's state, which replace old log entries."""
 
     def set_snapshot_callbacks(
         self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
     ) -> None:
-        """Sets the functions that save the state machine as bytes and load it again. Each may be async.
+        """Sets the functions that save the callback's state as bytes and load it again. Each may be async.
 
         `create` is called between two commands and returns the bytes. If that takes long, it should copy the
         state and return a function that makes the bytes of the copy: this function runs in another thread,
@@ -469,7 +470,7 @@ class SnapshotMixin(ClusterSystem):
         )
 
     async def create_snapshot(self) -> bool:
-        """Saves the state of the state machine between two commands, and drops the log entries before it.
+        """Saves the replicated state between two commands, and drops the log entries before it.
 
         Any member may do this. If the node is still starting, the call waits for the start. Returns False if
         nothing was applied since the last snapshot. Raises:
@@ -477,7 +478,7 @@ class SnapshotMixin(ClusterSystem):
         - the exception of the callback, TypeError if it returns no bytes, and ValueError if it returns more
           than the members accept;
         - OSError if the disk cannot store the snapshot; the log is unchanged and Raft continues;
-        - ReentrancyError in a callback of the state machine;
+        - ReentrancyError in the apply callback or a snapshot callback;
         - RuntimeError without callbacks or on a node with `member=False`, and the common errors (see
           `DistributedActorSystem`).
         """

@@ -78,7 +78,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     - `election_timeout` is in seconds. A member that hears no leader for one to two times this starts an
       election.
     - `snapshot_every` compacts the log by itself after at most so many entries, or after 64 MiB of commands, or
-      as many as the last snapshot had if that is more. It needs snapshot callbacks. None means never.
+      as many as the last snapshot had if that is more. An apply callback needs snapshot callbacks for
+      this. None means never.
     - `kept_entries` is how many entries stay in the log behind a snapshot, for nodes that lack only a few.
     - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
       Otherwise `change_members` does that. Without directories the cluster always does it.

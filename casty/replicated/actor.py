@@ -36,7 +36,7 @@ def is_query(message: object) -> TypeGuard[Query[Any]]:
 class ReplicatedActor[M](Receiver[M], ABC):
     """An actor whose state survives the loss of any minority of the members. It takes messages of type M.
 
-    `system.replicate("account", Account)` declares the class on every member. Then `lookup("account/42")` on
+    `system.replicate("account", Account)` declares the class on every member. Then `ref("account/42")` on
     any node gives the ref of one account, and its first message creates it.
 
     The attributes are the state. The constructor sets all of them, to values that a message may contain or to a
