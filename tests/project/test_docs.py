@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+from argparse import Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import chdir, closing, suppress
 from dataclasses import dataclass
@@ -26,13 +27,12 @@ import casty.events
 import casty.testing
 import casty.types
 from casty import ActorSystem, DistributedActorSystem
+from casty.cli.admin.backup import back_up
 from casty.log.skips import name_of
-from casty.raft.events import Proposed
 from casty.raft.types import Index
 from tests.cli.page import SECONDS, settled, with_output
 from tests.cluster.harness import pair
 from tests.support import DOCS, ROOT, run
-from tests.testing.test_backups import make_backup, version
 
 README = (ROOT / "README.md").read_text()
 PAGES = sorted([*DOCS.glob("guides/*.md"), *DOCS.glob("operations/*.md")])
@@ -229,6 +229,8 @@ async def guide_snapshot() -> None:
         state = {"later": "gone"}
         async with loopback("", 0, [], persistence_dir=directory) as system:
             assert await names["compact"](system, state) is False  # nothing is new
+            system.set_apply_callback(lambda command: pytest.fail("the snapshot has this command"))
+            await system.wait_ready()
     assert state == {"x": 42}
 
 
@@ -268,9 +270,9 @@ async def guide_skip() -> None:
     with tempfile.TemporaryDirectory() as directory:
         async with loopback("", 0, [], persistence_dir=directory) as system:
             await system.wait_ready()
-            outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            system._parts.raft_host.loop.post(Proposed(outcome, b"\xc1"))
-            assert await outcome
+            outcome = asyncio.Future[casty.CastyError | None]()
+            system._parts.raft_host.proposals.propose(b"\xc7", outcome.set_result)  # a value that is cut short
+            assert await outcome is None
             assert system._parts.raft_host.raft is not None
             index = Index(system.commit_index)
             entry = name_of(index, system._parts.raft_host.raft.log.entry(index))
@@ -318,9 +320,16 @@ README_TESTS = {"run"}
 
 
 def guide_check_backup() -> None:
+    names = namespace(blocks(GUIDE)["model"][0] + blocks(GUIDE)["check_backup"][0])
+
+    async def make_backup() -> None:
+        system = await casty.testing.Cluster().start(1, names["setup"])
+        await names["buy"](system, "jazz", 1)
+        assert await back_up(system, Namespace(file="monday.casty")) == 0
+
     with tempfile.TemporaryDirectory() as directory, chdir(directory):
-        make_backup(Path(directory, "monday.casty"))
-        namespace(blocks(GUIDE)["check_backup"][0], setup=version())["test_the_new_version_reads_the_backup"]()
+        casty.testing.run(make_backup)
+        names["test_the_new_version_reads_the_backup"]()
 
 
 GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
