@@ -1,4 +1,4 @@
-"""The calls that depend on a running callback of the state machine, and the deadlocks among them."""
+"""The calls that depend on a running apply or snapshot callback, and the deadlocks among them."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class CallbackCalls:
     def refuse_itself(self, call: str) -> None:
         """Raises ReentrancyError if a callback makes the call itself."""
         if self._task is not None and self._task is asyncio.current_task():
-            msg = f"a callback of the state machine awaits {call}, which waits for the callback"
+            msg = f"an apply or snapshot callback awaits {call}, which waits for the callback"
             raise ReentrancyError(msg)
 
     @contextmanager
@@ -125,7 +125,7 @@ class CallbackCalls:
                 await within.over.wait()
         except TimeoutError:
             msg = (
-                f"a task that a callback of the state machine has started calls {call}, which waits for the "
+                f"a task that an apply or snapshot callback has started calls {call}, which waits for the "
                 f"callback; that has not returned within {CALLBACK_SECONDS:g} s"
             )
             raise ReentrancyError(msg) from None

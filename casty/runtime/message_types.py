@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import sys
 import types
 import typing
@@ -35,17 +34,6 @@ def message_hint(actor_class: Any) -> object:
         return _evaluate(hint, actor_class) if isinstance(hint, (str, ForwardRef)) else hint
     except _AnythingError:
         return Any
-
-
-def argument_types(function: Any) -> Types | None:
-    """The classes of the first argument of a function; None if it accepts any, as for `message_types`."""
-    try:
-        first = next(iter(inspect.signature(function).parameters.values()), None)
-        if first is None or first.annotation is first.empty:
-            return None
-        return tuple(dict.fromkeys(_flatten(first.annotation, function, ())))
-    except (_AnythingError, TypeError, ValueError):
-        return None
 
 
 def class_name(actor_class: type) -> str:
@@ -137,7 +125,7 @@ def _alias_value(alias: Any) -> Any:
 
 
 def _evaluate(annotation: str | ForwardRef, owner: Any) -> Any:
-    """Evaluates an annotation in quotes in the module of the actor class or function."""
+    """Evaluates an annotation in quotes in the module of the actor class."""
     text = annotation if isinstance(annotation, str) else annotation.__forward_arg__
     module = sys.modules.get((typing.get_origin(owner) or owner).__module__)
     try:

@@ -169,15 +169,6 @@ def split_map(data: bytes) -> Iterator[tuple[bytes, bytes]]:
         yield data[start:middle], data[middle : unpacker.tell()]
 
 
-def split_array(data: bytes) -> Iterator[bytes]:
-    """The elements of a packed array, each still packed."""
-    unpacker = _reader(data)
-    for _ in range(unpacker.read_array_header()):
-        start = unpacker.tell()
-        unpacker.skip()
-        yield data[start : unpacker.tell()]
-
-
 def packed_field(data: bytes, name: str) -> bytes | None:
     """The packed value of that key; None if `data` is not a map, lacks the key, or is invalid before it."""
     try:
