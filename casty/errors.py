@@ -231,8 +231,7 @@ class ApplyError(CastyError):
 class ResultLostError(CastyError):
     """The actor has handled the message, but its reply cannot be returned. Do not repeat the call.
 
-    The text says why: the reply cannot be encoded or decoded, it is too large, or the cluster has forgotten
-    it.
+    The text says why: the reply cannot be encoded or decoded, or it is too large.
     """
 
     effect = "yes"

@@ -226,7 +226,7 @@ def _end_send(end: End, outcome: Response | CastyError) -> None:
     if isinstance(outcome, Response):
         end(None if outcome.status == OK else outcome.data.decode(errors="replace").removeprefix("$"), False)
     else:
-        end(None if outcome.effect == "yes" else str(outcome), isinstance(outcome, CommitUncertainError))
+        end(str(outcome), isinstance(outcome, CommitUncertainError))
 
 
 class Proxy:
@@ -278,8 +278,6 @@ def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
             return NotSentError(f"the message was not handled: {text}")
         case CommitUncertainError():
             return AskTimeoutError(text)
-        case ResultLostError():
-            return ResultLostError(text)
         case StorageError():
             return ActorStoppedError(text).with_effect("no")  # an open call ends as uncertain
         case _:

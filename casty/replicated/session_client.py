@@ -34,7 +34,6 @@ from casty.errors import (
     DiskFullError,
     MessageTooLargeError,
     NotExecutedError,
-    ResultLostError,
     SerializationError,
 )
 from casty.log.leader_route import PAUSE_SECONDS
@@ -200,7 +199,7 @@ class SessionClient:
         """Sends a message after those that began before. `done` may be called before this returns.
 
         It gets a response with the status OK or FAILED, or one of these errors: CommitUncertainError if the
-        message may take effect, ResultLostError if it has, and otherwise an error without effect.
+        message may take effect, or may have done so, and otherwise an error without effect.
         """
         loop, session = self._endpoint.loop, self._session
         call, deadline = Call(address, message, context, seconds, done), loop.time() + seconds
@@ -368,7 +367,7 @@ class SessionClient:
             self._expire(call)
         elif outcome.status == OUTDATED:  # a later message has run, which waits for this one
             text = "the message has taken effect or has failed, but the cluster no longer has its reply"
-            self._finish(call, ResultLostError(text), outcome)
+            self._finish(call, CommitUncertainError(text), outcome)
         else:
             self._finish(call, outcome, outcome)
 
