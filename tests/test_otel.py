@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from opentelemetry import baggage, context, trace
@@ -26,12 +27,10 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     Request,
-    StateMachine,
 )
 from casty.cluster.system import parts_of
 from casty.otel import Spans
 from casty.testing import Cluster
-from casty.types import LogPosition
 from tests.project.test_docs import blocks, namespace
 from tests.support import DOCS
 
@@ -93,20 +92,8 @@ class Mail(Actor[str]):
         ctx.reply(baggage.get_baggage("tenant"))
 
 
-class Stock(StateMachine[int, int]):
-    def apply(self, command: int, at: LogPosition) -> int:
-        return command
-
-    def snapshot(self) -> bytes:
-        return b""
-
-    def restore(self, data: bytes) -> None:
-        pass
-
-
 def setup(system: DistributedActorSystem) -> None:
     system.replicate("account", Account)
-    system.replicate("stock", Stock())
 
 
 async def spawn_mail(system: DistributedActorSystem) -> None:
@@ -125,20 +112,17 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
     await cluster.run_on(host, spawn_mail)
 
     async def request(system: Any) -> None:
-        if caller == "client":
-            mail, account = system.ref("mail", Mail), system.ref("account/1", Account)
-        else:
-            mail, account = await system.lookup("mail"), await system.lookup("account/1")
+        account = system.ref("account/1", Account)
         async with system.lease("no span"):
             token = context.attach(baggage.set_baggage("tenant", "ann"))
             with traces.span("request"):
-                assert await mail.ask("hello") == "ann"
-                await mail.send("hello")
+                if caller != "client":
+                    mail = await system.lookup("mail")
+                    assert await mail.ask("hello") == "ann"
+                    await mail.send("hello")
                 await account.ask(Pay("account/2"))
                 await account.send(Pay("account/2"))
                 assert await account.ask(Count()) == 2
-                assert await system.execute(1, to="stock") == 1
-                assert await system.execute_many(iter([2, 3]), to="stock") == [2, 3]
             context.detach(token)
 
     if caller == "client":
@@ -148,16 +132,14 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
         await cluster.run_on(leader if caller == "leader" else follower, request)
     await asyncio.sleep(2)
     await cluster.restart(follower)
-    assert traces.paths() == [
+    expected = [
         "request > ask account/{key} > process account/{key}",
         f"request > ask {PAYMENT}",
-        "request > ask mail > process mail",
-        "request > execute stock",
-        "request > execute_many stock",
         f"request > send {PAYMENT}",
-        "request > send mail > process mail",
     ]
-    assert traces.named("execute stock").kind is trace.SpanKind.CLIENT
+    if caller != "client":
+        expected += ["request > ask mail > process mail", "request > send mail > process mail"]
+    assert traces.paths() == sorted(expected)
 
 
 async def test_the_outbox_keeps_the_trace_for_the_next_leader(cluster: Cluster, traces: Traces) -> None:
@@ -182,7 +164,7 @@ async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, t
             await cluster.restart(name)
             await account.ask(Pay("mail"))
             await asyncio.sleep(1)
-            stores = [parts_of(each).raft_host.applier.machines.actors for each in cluster.systems.values()]
+            stores = [parts_of(each).replicas.store for each in cluster.systems.values()]
             first, second, third = (list(store.data.items(b"", b"\xff")) for store in stores)
             assert first == second == third
             assert any(b"traceparent" in value for _, value in first)
@@ -195,7 +177,7 @@ def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
     """So the garbage collector ends a task whose event loop is closed."""
 
     async def call() -> None:
-        with traces.spans.around_execute("execute", "", int):
+        with traces.spans("ask", Mock(address="mail", node_id=None), "hello"):
             await asyncio.sleep(0)
 
     begun = call()
@@ -206,12 +188,12 @@ def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
 
 @pytest.mark.parametrize("sent", [7, {"traceparent": 7, 7: ""}, {"traceparent": "00-wrong", "baggage": [1]}])
 async def test_a_wrong_context_costs_no_message(cluster: Cluster, traces: Traces, sent: object) -> None:
-    await cluster.start(1, spawn_mail, interceptor=traces.spans)
+    await cluster.start(1, setup, interceptor=traces.spans)
     variable = ContextVar[object]("opentelemetry")
     variable.set(sent)
     async with cluster.connect(context=[variable]) as client:
-        assert await client.ref("mail", Mail).ask("hello") is None
-    assert traces.paths() == ["process mail"]
+        assert await client.ref("account/1", Account).ask(Count()) == 0
+    assert traces.paths() == ["process account/{key}"]
 
 
 async def test_spans_follow_the_conventions_for_messaging(traces: Traces) -> None:

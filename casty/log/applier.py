@@ -104,7 +104,9 @@ class Applier:
         self.activate()
         self._wake()
 
-    def set_snapshot_callbacks(self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool) -> None:
+    def set_snapshot_callbacks(
+        self, create: CreateSnapshot, restore: RestoreSnapshot, *, chunks: bool = False
+    ) -> None:
         """See `Callbacks.set_snapshots`."""
         self.callbacks.set_snapshots(create, restore, takes_chunks=chunks)
         self._wake()

@@ -76,9 +76,12 @@ class LogService(Service):
 
     async def _answer(self, message: dict[str, Any]) -> dict[str, Any]:
         try:
-            if message.get("op") != "read":
-                what = f"{ACTOR} takes only the op read, not {shown(message.get('op'))}"
-                raise SerializationError(f"{what}; a caller with Casty 0.2 needs the version of the members")
-            return {"index": await self._host.read_index()}
+            match message:
+                case {"op": "read"}:
+                    return {"index": await self._host.read_index()}
+                case _:
+                    what = f"{ACTOR} takes only the op read, not {shown(message.get('op'))}"
+                    advice = "a caller with Casty 0.2 needs the version of the members"
+                    raise SerializationError(f"{what}; {advice}")
         except CastyError as error:
             return refusal_of(error)

@@ -35,8 +35,8 @@ from tests.cli.page import COMMAND
 from tests.support import DOCS
 
 EVIL = "\x1b[2J\x9b\x7f\r\u202e"
-VARYING = re.compile(r"\S+Z|\d+ s|(?<=here or on ).*")
-"""Times, and the nodes that the leader has asked."""
+VARYING = re.compile(r"\S+Z|\d+ s|\b1\.\d+|(?<=here or on ).*")
+"""Times, stamps, and the nodes that the leader has asked."""
 
 
 @dataclass(frozen=True)

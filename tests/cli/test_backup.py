@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import io
 import os
+import shutil
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from casty.cli.main import main
 from casty.log.new_cluster import begin_new_cluster
-from casty.log.requests import REPLICAS
-from casty.log.snapshot_data import SnapshotData, State
+from casty.log.snapshot_data import SnapshotData
 from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, ServerId, Snapshot, StoreId, Term
-from casty.replicated.lease_table import LEASES
-from casty.replicated.store import ActorStore
+from casty.replicated.store import Batch, Store, Writes
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
+from tests.cluster.harness import BOUND, append, node
+from tests.log.members import Lines, Members, Notes
 from tests.support.snapshots import with_data
 
 OLD = (ServerId(NodeId("n1"), StoreId(bytes(16))), ServerId(NodeId("n2"), StoreId(bytes(16))))
@@ -120,6 +122,28 @@ def test_a_recovery_needs_the_id_of_the_node(
     assert "left by an earlier recovery" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_after_a_recovery_the_callback_sees_the_old_indexes(has_snapshot: bool, tmp_path: Path) -> None:
+    """RESTORE-2: also after a second one. The store keeps its state, and new indexes are higher."""
+    place, members = tmp_path / "n1", Members()
+    indexes: list[int] = []
+    for number in range(3):
+        members(system := node(size=1, node_id="n1", persistence_dir=place))
+        async with system:
+            await system.wait_ready(BOUND)
+            assert members["n1"].indexes == indexes[has_snapshot:]
+            notes = system.ref("notes", Notes)
+            await notes.ask(number, timeout=BOUND)
+            await append([system], number)
+            indexes.append(members["n1"].indexes[-1])
+            assert await notes.ask(Lines(), timeout=BOUND) == members["n1"].seen == list(range(number + 1))
+            if has_snapshot and number == 0:
+                assert await system.create_snapshot()
+        assert main(["recover", str(place), "--new-cluster", "--yes"]) == 0
+        shutil.rmtree(tmp_path / "n1.before-recovery")
+    assert indexes == sorted(set(indexes))
+
+
 def test_only_the_directory_of_a_node_is_recovered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Another one is not even locked."""
     (tmp_path / "file").touch()
@@ -168,8 +192,16 @@ def test_the_new_files_belong_to_the_owner_of_the_directory(tmp_path: Path) -> N
     assert place.stat().st_mode & 0o777 == 0o750
 
 
-def backup_of(path: Path, states: dict[str, State]) -> bytes:
-    data = SnapshotData(Millis(86_400_000), None, states).whole()
+def store_with(keys: dict[bytes, bytes | None]) -> Iterator[bytes] | None:
+    writes = Writes()
+    writes.keys = keys
+    store = Store()
+    store.apply(Batch(b"", bytes(16), Millis(86_400_000), writes).encode())
+    return store.snapshot()
+
+
+def backup_of(path: Path, store: Iterator[bytes] | None, callback: bytes | None = None) -> bytes:
+    data = SnapshotData(store, callback).whole()
     file = snapshots.begin_file(path, snapshot := with_data(SNAPSHOT, data))
     file.append(data)
     snapshots.name_file(path, file, snapshot)
@@ -177,34 +209,32 @@ def backup_of(path: Path, states: dict[str, State]) -> bytes:
 
 
 def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    actors = ActorStore()
-    actors.data.extend([b"acart/1", b"acart/2", b"astock"], [b""] * 3)
-    backup_of(tmp_path / "backup", {"orders": bytes(2048), REPLICAS: actors.snapshot()})
+    keys = [b"acart/1", b"acart/2", b"astock", b"a$lease/reports", b"s1", b"s2"]
+    backup_of(tmp_path / "backup", store_with(dict.fromkeys(keys, b"")), bytes(2048))
     assert main(["backup", "--verify", str(tmp_path / "backup")]) == 0
     first, _, *rest = capsys.readouterr().out.splitlines()
     assert first == "backup is intact: the state after entry 7"
     assert rest == [
-        "last command: 1970-01-02 00:00:00 UTC",
+        "last write of a replicated actor: 1970-01-02 00:00:00 UTC",
         f"cluster: {'0' * 32}, voters n1, n2",
-        "state machine 'orders': 2.0 KiB",
+        "apply callback: 2.0 KiB",
         "replicated actors 'cart': 2",
         "replicated actors 'stock': 1",
         "outbox: 0 waiting messages, 0 dead letters, 0 timers",
-        "leases: 0",
+        "leases: 1, sessions: 2",
     ]
 
 
 def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    path, actors = tmp_path / "backup", ActorStore()
-    actors.data.extend([b"oletter"], [b"\x01"])
-    good = backup_of(path, {"orders": b"state"})
-    invalid: list[dict[str, State]] = [{REPLICAS: b"\xc1"}, {LEASES: b"\xc1"}, {REPLICAS: actors.snapshot()}]
+    path = tmp_path / "backup"
+    good = backup_of(path, None, b"state")
+    invalid = [iter([b"\xc1"]), store_with({b"oletter": b"\x01"})]
     for content, text in [
         (good[:-1], "the file is cut short"),
         (b"a letter\n" * 100, "no backup"),
         *((good[:size], "no backup") for size in range(0, len(good), 17)),
         *((good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :], "damaged") for at in (0, 40, len(good) - 1)),
-        *((backup_of(path, states), "but its content is not") for states in invalid),
+        *((backup_of(path, store), "but its content is not") for store in invalid),
     ]:
         path.write_bytes(content)
         assert main(["backup", "--verify", str(path)]) == 78

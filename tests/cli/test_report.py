@@ -163,16 +163,6 @@ def test_the_table_shows_a_member_without_answer_in_red() -> None:
     ]
 
 
-def test_a_member_with_another_state_is_named() -> None:
-    """REQUEST-7: only an operator can say which of the two is wrong."""
-    nodes = cluster("n1", "n2", "n3")
-    nodes["n3"] |= {"difference": "the result of entry 7 was not the same on n3 as on n1"}
-    assert Report(nodes).troubles == {"n3": State.DIFFERS}
-    assert "n3 has another state. The result of entry 7 was not the same on n3 as on n1. Find" in text(
-        Report(nodes)
-    )
-
-
 def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
     """HELLO-11: it would never do so. It knows the reason itself."""
     nodes = cluster("n1", "n2", "n3", members=rows("n1", "n2", "n3", away="n3"))
@@ -190,11 +180,9 @@ def test_a_member_that_the_leader_refuses_is_not_said_to_catch_up() -> None:
     ("more", "state", "words"),
     [
         ({"impaired": "it needs a type", "applied": 2}, State.IMPAIRED, "It needs a type. It stores the log"),
-        ({"impaired": "it differs", "difference": "entry 7"}, State.IMPAIRED, "It differs."),
         ({"skew": -2.5}, State.SKEWED, "It is 2.5 s behind the other voters."),
         ({"stuck": 7.0, "applied": 2}, State.STUCK, "It has applied nothing for 7 s."),
         ({"damage": "/data/1.log: corrupt"}, State.DAMAGED, "/data/1.log: corrupt. It cannot restart"),
-        ({"difference": "entry 7 differs"}, State.DIFFERS, "Entry 7 differs."),
         ({"applied": 2}, State.BEHIND, "Its lag is 7."),
     ],
 )

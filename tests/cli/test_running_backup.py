@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from argparse import Namespace
 from pathlib import Path
 from typing import Any
@@ -13,28 +14,26 @@ from casty import DistributedActorSystem
 from casty.cli.admin.backup import back_up
 from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.cluster.system import parts_of
-from casty.log.snapshot_data import read_contents
 from casty.log.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_again
-from casty.replicated.lease_table import LEASES
 from casty.storage import snapshots
 from casty.testing import Cluster, run
-from tests.cli.test_status import Notes
+from tests.log.appliers import states_in
+from tests.log.members import Members, Notes, Values, commit
 
 NEW = {"op": "snapshot", "backup": None, "offset": 0}
 
 
-class Large(Notes):
-    def snapshot(self) -> bytes:
-        return super().snapshot().ljust(2 * PART_BYTES)
+class Large(Values):
+    async def create(self) -> bytes:
+        return (await super().create()).ljust(2 * PART_BYTES)
 
 
-async def states_in_backup(system: DistributedActorSystem, path: Path) -> dict[str, bytes]:
-    """Makes a backup, and returns the state of each machine in it."""
+async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[bytes, object]:
+    """Makes a backup. Returns the keys and values of its store, and the values of its callback."""
     assert await back_up(system, Namespace(file=str(path))) == 0
-    data = b"".join(snapshots.read_file(path)[1])
-    contents = read_contents(lambda offset, size: data[offset : offset + size], len(data))
-    return {name: data[offset : offset + size].rstrip() for name, (offset, size) in contents.states.items()}
+    store, state = states_in(b"".join(snapshots.read_file(path)[1]))
+    return b"".join(map(b"".join, store.data.items(b"", b"\xff"))), state and json.loads(state)
 
 
 def test_several_backups_run_at_once(tmp_path: Path) -> None:
@@ -42,12 +41,12 @@ def test_several_backups_run_at_once(tmp_path: Path) -> None:
 
     async def main() -> None:
         cluster = Cluster()
-        system = await cluster.start(1, lambda node: node.replicate("notes", Large()))
-        await system.execute("old", to="notes")
+        system = await cluster.start(1, Members(Large))
+        await commit(cluster, "old")
         slow, _abandoned = [await ask_again(parts_of(system), "n1", NEW, 5) for _ in range(2)]
-        await system.execute("new", to="notes")
+        await commit(cluster, "new")
         copies = (states_in_backup(system, tmp_path / name) for name in ("hourly", "daily", "daily"))
-        assert await asyncio.gather(*copies) == [{"notes": b"new"}] * 3
+        assert await asyncio.gather(*copies) == [(b"", ["old", "new"])] * 3
         last = await ask_again(
             parts_of(system), "n1", NEW | {"backup": slow["backup"], "offset": 2 * PART_BYTES}, 5
         )
@@ -61,38 +60,38 @@ def test_several_backups_run_at_once(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["daily", "hourly"]
 
 
-def test_a_cluster_without_state_machines_is_backed_up(tmp_path: Path) -> None:
+def test_a_cluster_without_an_application_is_backed_up(tmp_path: Path) -> None:
     """With its leases, if it has any."""
 
     async def main() -> None:
         cluster = Cluster()
         system = await cluster.start(3)
-        assert await states_in_backup(system, tmp_path / "empty") == {}
+        assert await states_in_backup(system, tmp_path / "empty") == (b"", None)
 
-        async def hold(node: DistributedActorSystem) -> dict[str, bytes]:
+        async def hold(node: DistributedActorSystem) -> tuple[bytes, object]:
             async with node.lease("reports"):
                 return await states_in_backup(node, tmp_path / "leases")
 
-        assert b"reports" in (await cluster.run_on("n1", hold))[LEASES]
+        assert b"reports" in (await cluster.run_on("n1", hold))[0]
 
     run(main)
 
 
-def test_a_leader_that_lacks_a_state_machine_gives_no_backup(tmp_path: Path) -> None:
-    """Its state ends before the first command for that machine. Another member gives the backup."""
+def test_a_leader_that_lacks_the_callback_gives_no_backup(tmp_path: Path) -> None:
+    """Its state ends before the first value. Another member gives the backup."""
 
     def setup(node: DistributedActorSystem) -> None:
         if node.node_id != "n3":
-            node.replicate("notes", Notes())
+            Values(node)
 
     async def main() -> None:
         cluster = Cluster()
         system = await cluster.start(3, setup)
         await system.transfer_leadership("n1")
-        await system.execute("committed", to="notes")
+        await commit(cluster, "committed")
         await system.transfer_leadership("n3")
-        assert "replicate('notes'" in (await ask_again(parts_of(system), "n3", NEW, 60))["reason"]
-        assert await states_in_backup(system, tmp_path / "backup") == {"notes": b"committed"}
+        assert "set_apply_callback()" in (await ask_again(parts_of(system), "n3", NEW, 60))["reason"]
+        assert await states_in_backup(system, tmp_path / "backup") == (b"", ["committed"])
 
     run(main)
 
@@ -107,8 +106,9 @@ def test_a_damaged_snapshot_replaces_no_backup(
         return read(*arguments).replace(b"intact", b"broken")
 
     async def main() -> None:
-        system = await Cluster().start(1, lambda node: node.replicate("notes", Notes()))
-        await system.execute("intact", to="notes")
+        cluster = Cluster()
+        system = await cluster.start(1, Members())
+        await commit(cluster, "intact")
         await states_in_backup(system, file)
         before = file.read_bytes()
         monkeypatch.setattr(SnapshotFiles, "read", damaged)
@@ -117,3 +117,24 @@ def test_a_damaged_snapshot_replaces_no_backup(
 
     run(main)
     assert "n1: its snapshot is damaged" in capsys.readouterr().err
+
+
+def test_a_backup_does_not_take_an_older_snapshot_that_is_being_made(tmp_path: Path) -> None:
+    """The store goes on while the callback makes its state, so that snapshot lacks committed writes."""
+
+    class Slow(Values):
+        async def create(self) -> bytes:
+            await asyncio.sleep(10)
+            return await super().create()
+
+    async def main() -> None:
+        cluster = Cluster()
+        system = await cluster.start(1, Members(Slow))
+        await commit(cluster, "value")
+        older = asyncio.create_task(cluster.run_on("n1", lambda node: node.create_snapshot()))
+        await asyncio.sleep(1)
+        await system.ref("notes", Notes).ask("committed")
+        store, values = await states_in_backup(system, tmp_path / "backup")
+        assert (b"committed" in store, values, await older) == (True, ["value"], True)
+
+    run(main)

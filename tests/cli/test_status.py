@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, StateMachine
+from casty import CommitUncertainError, DistributedActorSystem
 from casty.cli.admin.status import look, shown
 from casty.monitoring.report import State
 from casty.network.duplicates import FORGET_SECONDS
@@ -18,25 +18,20 @@ from casty.testing.cluster import PORT
 from casty.testing.sim.process import Host
 from casty.testing.virtual_time import ADDRESS
 from casty.types import LogPosition
+from tests.log.members import Members, Notes, Values, commit
 
 
-class Notes(StateMachine[str, Any]):
+class Faulty(Values):
     """Its commands make it fail in the ways that they name."""
 
-    def __init__(self) -> None:
-        self.last = ""
+    async def apply(self, command: Any, at: LogPosition) -> None:
+        self.is_held = command == "hang"
+        await super().apply(command, at)
 
-    def apply(self, command: str, at: LogPosition) -> Any:
-        self.last = command
-        return asyncio.Event().wait() if command == "hang" else command
-
-    def snapshot(self) -> bytes:
-        if self.last == "no snapshots":
-            raise ValueError(self.last)
-        return self.last.encode()
-
-    def restore(self, data: bytes) -> None:
-        self.last = data.decode()
+    async def create(self) -> bytes:
+        if self.seen[-1:] == ["no snapshots"]:
+            raise ValueError("no snapshots")
+        return await super().create()
 
 
 def in_cluster(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> Callable[[], None]:
@@ -44,7 +39,7 @@ def in_cluster(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]
 
     async def main() -> None:
         cluster = Cluster()
-        system = await cluster.start(3, lambda node: node.replicate("notes", Notes()))
+        system = await cluster.start(3, Members(Faulty))
         await system.transfer_leadership("n1")
         assert (await look(system)).exit_status == 0
         await test(cluster, system)
@@ -118,7 +113,7 @@ async def test_members_that_cannot_reach_each_other_are_cut_off(
 async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
     """Also if the write has only just begun. Its member does not count for a majority."""
     host_of(cluster, "n3").disk.stalled_until = cluster.computers.clock.now + 20
-    await system.execute("a", to="notes")
+    await commit(cluster, "a")
     report = await look(system)
     assert (report.exit_status, report.troubles, report.spare) == (1, {"n3": State.HANGS}, 0)
     await asyncio.sleep(20)
@@ -131,39 +126,37 @@ async def test_a_disk_that_hangs_is_named(cluster: Cluster, system: DistributedA
 async def test_a_failed_snapshot_is_reported_until_the_next_one(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    await system.execute("no snapshots", to="notes")
+    await commit(cluster, "no snapshots")
     with pytest.raises(ValueError, match="no snapshots"):
         await cluster.run_on("n1", lambda node: node.create_snapshot())
     report = await look(system)
     assert (report.exit_status, report.troubles, report.spare) == (1, {"n1": State.UNSAVED}, 1)
     assert "The last one raised ValueError('no snapshots')." in shown(report, "")
-    await system.execute("a", to="notes")
+    await commit(cluster, "a")
     await cluster.run_on("n1", lambda node: node.create_snapshot())
     assert (await look(system)).exit_status == 0
 
 
 @in_cluster
-async def test_a_member_that_lacks_a_state_machine_is_named(
-    cluster: Cluster, system: DistributedActorSystem
-) -> None:
+async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: DistributedActorSystem) -> None:
     async def add(node: DistributedActorSystem) -> None:
-        node.replicate("more", Notes())
+        node.replicate("more", Notes)
 
     for node in ("n1", "n2"):
         await cluster.run_on(node, add)
     report = await look(system)
     assert (report.exit_status, report.troubles) == (1, {"n3": State.MISSING_CODE})
-    assert "n3 lacks a state machine. Other members have 'more'." in shown(report, "")
+    assert "n3 lacks code. Other members have the replicated actors 'more'." in shown(report, "")
     await cluster.run_on("n3", add)
     assert (await look(system)).exit_status == 0
 
 
 @in_cluster
-async def test_a_state_machine_that_hangs_does_not_catch_up(
+async def test_a_callback_that_hangs_does_not_catch_up(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    with pytest.raises(Exception, match="10 s"):
-        await system.execute("hang", to="notes", timeout=10)
+    with pytest.raises(CommitUncertainError, match="10 s"):
+        await commit(cluster, "hang", timeout=10)
     report = await look(system)
     assert (report.exit_status, {*report.troubles.values()}) == (2, {State.STUCK})
 

@@ -1,27 +1,78 @@
-"""A `Applier` without a cluster: tests feed it entries, and check what it did."""
+"""An `Applier` without a cluster: tests feed it entries, and check what it did."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import pickle
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
+from random import Random
 from typing import Any
 
+from casty.base.futures import fail
 from casty.base.threads import run_in_thread
-from casty.errors import StorageError
+from casty.errors import CastyError, StorageError
 from casty.log.applier import Applier
-from casty.log.snapshot_data import SnapshotData
+from casty.log.backlog import Proposal, ReadEntries
+from casty.log.callback_applier import Sources
+from casty.log.skips import Skips
+from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
+from casty.log.snapshotter import SnapshotSchedule
 from casty.raft.events import Committed, Restored, Stored
-from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Snapshot, Term
+from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Millis, Snapshot, Term
+from casty.replicated.store import Batch, Store, Writes
 from tests.cluster.harness import until
 from tests.support.snapshots import DATA, with_data
 
 
-class Bench:
-    """A machine whose commands are pickles, and what it did."""
+def entry_of(command: object) -> Entry:
+    """None is a no-op, and an entry stays as it is."""
+    if command is None:
+        return Entry(Term(1), EntryKind.NOOP, b"")
+    if isinstance(command, Entry):
+        return command
+    data = command.encode() if isinstance(command, Batch) else pickle.dumps(command)
+    return Entry(Term(1), EntryKind.COMMAND, data)
 
-    def __init__(self, **options: Any) -> None:
+
+def batch(previous: int, number: int) -> Batch:
+    """It has the stamp `number`, and adds that as a key. The stamp 0 is that of an empty store."""
+    writes = Writes()
+    writes.keys[number.to_bytes(2)] = b""
+    return Batch(previous.to_bytes(16) if previous else b"", number.to_bytes(16), Millis(number), writes)
+
+
+def states_in(data: bytes) -> tuple[Store, bytes | None]:
+    """The store in the data of a snapshot, and the state of the callback."""
+
+    def read(offset: int, size: int) -> bytes:
+        return data[offset : offset + size]
+
+    contents = read_contents(read, len(data))
+    store = Store()
+    store.load(read_chunks(read, *contents.store))()
+    return store, None if contents.callback is None else read(*contents.callback)
+
+
+def _settle(future: asyncio.Future[bool], error: CastyError | None) -> None:
+    if error is None:
+        future.set_result(True)
+    else:
+        fail(future, error)
+
+
+class Bench:
+    """An applier whose values are pickles, and what it did."""
+
+    def __init__(
+        self,
+        snapshot_every: int | None = None,
+        random: Random | None = None,
+        skips: Iterable[str] = (),
+        decode: Callable[[bytes], object] = pickle.loads,
+        read: ReadEntries | None = None,
+    ) -> None:
         self.saved: list[tuple[int, bytes]] = []
         self.fatal: list[StorageError] = []
         self.may_save = asyncio.Event()
@@ -30,13 +81,17 @@ class Bench:
         self.is_overtaken = False
         """By a snapshot of the leader's, which is on its way to the disk."""
         self.stored: tuple[Entry, ...] = ()
-        """The log of the store, from entry 1 on."""
-        self.applier = Applier(
-            pickle.loads, pickle.dumps, self.read, self.save, self.read_chunk, self.fatal.append, **options
-        )
+        """The log on the disk, from entry 1 on."""
+        self.read_error: StorageError | None = None
+        self.map = Store()
+        sources = Sources(read or self.read, self.read_chunk, decode, Skips(skips))
+        schedule = SnapshotSchedule(snapshot_every, random)
+        self.applier = Applier(self.map, sources, schedule, self.save, self.fatal.append)
 
     async def read(self, first: Index, bytes_max: int) -> tuple[Entry, ...]:
         """One entry at a time, as if each took `bytes_max`."""
+        if self.read_error is not None:
+            raise self.read_error
         return self.stored[first - 1 : first]
 
     async def save(self, index: Index, data: SnapshotData) -> bool:
@@ -52,33 +107,28 @@ class Bench:
         return DATA[snapshot][offset : offset + size]
 
     def commit(self, first: int, *commands: Any) -> list[asyncio.Future[bool]]:
-        """Commits them from index `first` on; None is a no-op."""
+        """Commits them from index `first` on (see `entry_of`). A future is True when its command is applied."""
         futures: list[asyncio.Future[bool]] = [asyncio.get_running_loop().create_future() for _ in commands]
-        entries = tuple(
-            Entry(Term(1), EntryKind.NOOP, b"")
-            if command is None
-            else Entry(Term(1), EntryKind.COMMAND, pickle.dumps(command))
-            for command in commands
-        )
-        proposals = {Index(first + n): future for n, future in enumerate(futures)}
+        entries = tuple(map(entry_of, commands))
+        proposals = {Index(first + n): Proposal(partial(_settle, future)) for n, future in enumerate(futures)}
         self.applier.submit(Committed(Index(first), entries, dict(proposals)))
         return futures
 
     def follow(self, index: int) -> None:
-        """Another node's command, which is its index, is committed. The store has it, too."""
+        """Another node's command, which is its index, is committed. The disk has it, too."""
         entry = Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index))
         self.stored += (entry,)
         self.applier.submit(Committed(Index(index), (entry,), {}))
 
     def store(self, first: int, last: int) -> None:
-        """Hands over committed entries that are in the store: the commands are their indexes."""
+        """Hands over committed entries that are on the disk: the commands are their indexes."""
         self.stored = tuple(
             Entry(Term(1), EntryKind.COMMAND, pickle.dumps(index)) for index in range(1, last + 1)
         )
         self.applier.submit(Stored(Index(first), Index(last)))
 
     async def applied(self, index: int) -> None:
-        """Waits until the machine has come so far."""
+        """Waits until both states have come so far."""
         await until(lambda: self.applier.last_applied == index)
 
     async def ready_for_snapshots(self) -> None:
@@ -97,11 +147,12 @@ class Bench:
 
 @contextlib.asynccontextmanager
 async def bench(**options: Any) -> AsyncIterator[Bench]:
-    """A machine at work."""
+    """An applier at work."""
     made = Bench(**options)
-    working = asyncio.create_task(made.applier.run())
+    working = [asyncio.create_task(run()) for run in (made.applier.run_store, made.applier.run_callbacks)]
     try:
         yield made
     finally:
-        working.cancel()
-        await asyncio.gather(working, return_exceptions=True)
+        for task in working:
+            task.cancel()
+        await asyncio.gather(*working, return_exceptions=True)

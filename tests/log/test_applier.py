@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from casty.errors import ApplyError, CommitUncertainError, StorageError, SystemStoppedError
-from casty.log.applier import YIELD_EVERY
+from casty.log.callback_applier import YIELD_EVERY
 from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
@@ -82,11 +82,7 @@ async def test_entries_that_the_store_no_longer_has_are_in_the_next_snapshot() -
 async def test_a_store_that_cannot_be_read_ends_raft() -> None:
     """STORE-24: a later entry must not be applied before an earlier one."""
     async with bench() as b:
-
-        async def fail(first: Index, bytes_max: int) -> tuple[Entry, ...]:
-            raise StorageError("entry 1 cannot be read")
-
-        b.applier._read = fail
+        b.read_error = StorageError("entry 1 cannot be read")
         b.store(1, 3)
         b.applier.set_apply_callback(lambda command: None)
         await until(lambda: b.fatal)
@@ -95,12 +91,12 @@ async def test_a_store_that_cannot_be_read_ends_raft() -> None:
 
 async def test_entries_that_wait_too_long_leave_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """STORE-22: on a node whose state machine is slow, or not there yet, while others go on."""
-    monkeypatch.setattr("casty.log.applier.AHEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr("casty.log.backlog.MEMORY_BYTES_MAX", 1000)
     async with bench() as b:
         seen: list[Any] = []
         for index in range(1, 200):
             b.follow(index)
-        assert b.applier._waiting_bytes < 1100
+        assert b.applier._callback.backlog.bytes < 1100
         b.applier.set_apply_callback(seen.append)
         await b.applied(199)
         assert seen == list(range(1, 200))
@@ -179,12 +175,11 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
     waiting: list[asyncio.Future[bool]] = []
 
     async def main() -> None:
-        async with bench() as b:
+        def fail(*args: Any) -> Any:
+            raise fatal
+
+        async with bench(decode=fail if where == "decode" else pickle.loads) as b:
             benches.append(b)
-
-            def fail(*args: Any) -> Any:
-                raise fatal
-
             b.applier.set_apply_callback(fail if where == "apply" else lambda command: None)
             b.applier.set_snapshot_callbacks(fail, fail)
             if where == "create":
@@ -193,7 +188,6 @@ def test_a_callback_that_ends_the_program_leaves_no_appender_waiting(
             elif where == "restore":
                 b.restored(9, b"state")
             else:
-                b.applier._decode = fail if where == "decode" else pickle.loads
                 waiting.extend(b.commit(1, "a"))
             try:
                 await asyncio.Event().wait()

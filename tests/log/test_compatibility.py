@@ -7,18 +7,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 from uuid import UUID, uuid4
-from zlib import crc32
 
 import pytest
 
 from casty.errors import NotExecutedError, SerializationError
 from casty.log.compatibility import Compatibility
-from casty.log.machines import StateMachines
 from casty.raft.types import ClusterId, Configuration, NodeId, ServerId, StoreId
 from casty.values.packing import pack
 from casty.values.types import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import BYTES_MAX, Bits, Fields, Schema, Values
+from casty.wire.member_schema import BYTES_MAX, CALLBACK, STORE, Bits, ClassSchema, Fields, Schema, Values
 
 N2, N3 = (ServerId(NodeId(name), StoreId(name.encode() * 8)) for name in ("n2", "n3"))
 CLUSTER = Configuration(ClusterId(bytes(16)), (N2, N3))
@@ -53,18 +51,16 @@ def registry() -> TypeRegistry:
 
 def compatibility(**schemas: Schema | None) -> tuple[Compatibility, Callable[[Any], object]]:
     """That of a leader whose followers have told these schemas, and what reads the commands it fits."""
-    types, machines = registry(), StateMachines()
-    machines.set_apply_callback(apply)
+    types = registry()
     codec = ValueCodec(CommonTypes(types), replicated=True)
-    made = Compatibility(types, machines)
+    made = Compatibility(lambda: Schema.of([CALLBACK, STORE], types.common_types()))
     made.follow(CLUSTER)
     for server in (N2, N3):
         if server.node_id in schemas:
-            schema = schemas[server.node_id]
-            made.learn(server, schema.encode() if schema is not None else None)
+            made.learn(server, schemas[server.node_id], 0)
 
     def check(command: Any) -> object:
-        made.check_types(codec.encode(command))
+        made.check_value(codec.encode(command))
         return codec.decode(codec.encode(command))
 
     return made, check
@@ -105,12 +101,11 @@ def test_an_invalid_schema_is_refused(data: bytes) -> None:
         Schema.decode(data)
 
 
-def test_a_member_that_says_nothing_stops_no_command() -> None:
-    """REQUEST-6: it was never heard of, is older, has no state machine yet, or does not tell its types."""
+def test_a_member_that_says_nothing_stops_no_value() -> None:
+    """REQUEST-6: it was never heard of, tells nothing, has no state yet, or does not tell its types."""
     for schemas in ({}, {"n2": None}, {"n2": Schema(frozenset(), {})}, {"n3": Schema(frozenset({""}), None)}):
-        made, check = compatibility(**schemas)
+        _, check = compatibility(**schemas)
         assert check([Rights.READ, 1]) == [Rights.READ, 1]
-        assert made.old_members == [name for name, schema in schemas.items() if schema is None]
 
 
 def test_only_members_count() -> None:
@@ -122,13 +117,25 @@ def test_only_members_count() -> None:
     check({Rights.READ: 1})
 
 
-def test_a_missing_state_machine_is_named() -> None:
-    """REQUEST-6."""
-    made, _ = compatibility(n2=Schema(frozenset({"x"}), None), n3=Schema(frozenset({"x", ""}), None))
-    made.check_machine("x")
-    made.check_machine("$sessions")
+def test_a_member_with_replicated_actors_and_no_callback_stops_values() -> None:
+    """REQUEST-6: it would be impaired by the first one."""
+    classes = {"a": ClassSchema("A", None, frozenset(), migrates=False)}
+    _, check = compatibility(
+        n2=Schema(frozenset({STORE}), None, classes), n3=Schema(frozenset({STORE, CALLBACK}), None, classes)
+    )
     with pytest.raises(NotExecutedError, match=r"no apply callback on n2$"):
-        made.check_machine("")
+        check(1)
+
+
+@pytest.mark.parametrize("told", [None, Schema(frozenset({CALLBACK}), None)])
+def test_a_member_without_a_store_stops_batches_while_it_is_a_member(told: Schema | None) -> None:
+    """REQUEST-6: also while it is away. One that was never heard of stops nothing."""
+    assert compatibility()[0].batch_refusal == ""
+    made, _ = compatibility(n2=told, n3=Schema(frozenset({STORE}), None))
+    made.keep([])
+    assert made.batch_refusal == "there is no store on n2"
+    made.follow(CLUSTER._replace(voters=(N3,)))
+    assert made.batch_refusal == ""
 
 
 def test_servers_that_are_gone_are_forgotten() -> None:
@@ -139,10 +146,3 @@ def test_servers_that_are_gone_are_forgotten() -> None:
     made.follow(CLUSTER)
     with pytest.raises(SerializationError, match=r"\(n3: no such type\)"):
         check(Rights.READ)
-
-
-def test_the_checksum_of_a_member_is_that_of_the_bytes_that_it_has_told() -> None:
-    """REPLICA-6, REPLICA-10: PEER-16 does not ask for sorted lists, and the member writes its own checksum."""
-    made, told = Compatibility(registry(), StateMachines()), pack([["b", "a"], None])
-    made.learn(N2, told)
-    assert (made.checksum_of(N2), made.checksum_of(N3)) == (crc32(told), 0)

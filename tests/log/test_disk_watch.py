@@ -26,14 +26,11 @@ from casty import (
 )
 from casty.cluster.admin import status
 from casty.cluster.system import parts_of
-from casty.errors import CastyError
-from casty.log.requests import ClientRequest
 from casty.monitoring.report import Report, State, conclusions, table
-from casty.raft.types import ClusterId, Index, NodeId
-from casty.replicated.session_client import SessionClient
-from casty.replicated.sessions import NOTHING, Applied, Done
+from casty.raft.types import NodeId
 from casty.storage.files import FileStorage
 from casty.testing import Cluster
+from tests.log.members import commit
 
 NAMES = ("n1", "n2", "n3")
 SIZE = 1 << 20
@@ -82,7 +79,8 @@ class Machines(dict[str, Numbers]):
 
 
 def report(cluster: Cluster) -> Report:
-    return Report({name: status(parts_of(system).raft_host) for name, system in cluster.systems.items()})
+    parts = {name: parts_of(system) for name, system in cluster.systems.items()}
+    return Report({name: status(each.raft_host, each.replicas) for name, each in parts.items()})
 
 
 def leave_free(cluster: Cluster, name: str, free: int) -> None:
@@ -98,7 +96,7 @@ def setup(system: DistributedActorSystem) -> None:
 
 async def fill(cluster: Cluster) -> None:
     """Makes the leader refuse commands. No compaction can end that."""
-    await cluster.run_on("n1", lambda each: each.execute(["state" * 40_000]))
+    await commit(cluster, ["state" * 40_000])
     await asyncio.sleep(1)
     for name in NAMES:
         await cluster.run_on(name, lambda each: each.create_snapshot())
@@ -110,12 +108,13 @@ async def fill(cluster: Cluster) -> None:
 async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) -> None:
     """REQUEST-9, PERSIST-8. `Cluster` fails the test if a node ends."""
     random, machines = Random(seed), Machines()
-    system = await cluster.start(3, machines)
+    await cluster.start(3, machines)
     outcomes: dict[int, type | None] = {}
 
     async def write(number: int) -> None:
         try:
-            outcomes[number] = await system.execute([number, bytes(random.choice((10, 8000, 60_000)))])
+            await commit(cluster, [number, bytes(random.choice((10, 8000, 60_000)))])
+            outcomes[number] = None
         except (NotExecutedError, CommitUncertainError) as error:
             outcomes[number] = type(error)
 
@@ -125,6 +124,7 @@ async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) ->
     for step in range(12):
         await asyncio.gather(*map(write, range(100 * step, 100 * step + random.randint(10, 60))))
         if step >= 4:
+            await asyncio.sleep(0.1)  # PERSIST-8 cannot save a write that has begun when the disk shrinks
             name = random.choice(NAMES)
             cluster.resize_disk(name, SIZE)
             if random.random() < 0.6:
@@ -133,7 +133,7 @@ async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) ->
     for name in NAMES:
         cluster.resize_disk(name, SIZE)
     await asyncio.sleep(8)
-    await system.execute([-1])
+    await commit(cluster, [-1])
     await asyncio.sleep(1)
     seen = machines["n1"].seen
     assert machines["n2"].seen == machines["n3"].seen == seen
@@ -146,7 +146,7 @@ async def test_disks_fill_up_and_are_freed_again(cluster: Cluster, seed: int) ->
 @pytest.mark.parametrize("small", [NAMES, ("leader",), ("follower",)], ids=["all", "leader", "follower"])
 async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, small: tuple[str, ...]) -> None:
     """REQUEST-9: one small disk refuses nothing. Small disks everywhere only slow the writer down."""
-    system = await cluster.start(3, machines := Machines())
+    await cluster.start(3, machines := Machines())
     leader = await cluster.leader()
     roles = {"leader": leader, "follower": next(name for name in NAMES if name != leader)}
     for name in small:
@@ -156,7 +156,7 @@ async def test_a_log_of_several_times_the_disk_is_compacted(cluster: Cluster, sm
     for number in range(200):
         while refused < 200:
             try:
-                await system.execute([number, bytes(20_000)])
+                await commit(cluster, [number, bytes(20_000)])
                 break
             except DiskFullError:
                 refused += 1
@@ -185,16 +185,15 @@ async def test_a_refusing_cluster_does_everything_else(
 
     async with cluster.connect() as client:
         for call in (
-            system.execute([1]),
-            client.execute([1]),
-            alarm.ask("ring"),
-            system.ref("alarm/a", node=follower).ask("ring"),
-            cluster.run_on(follower, lambda each: each.execute([1])),
+            client.ref("alarm/b").ask("ring"),
+            system.ref("alarm/b").ask("ring"),
+            system.ref("alarm/b", node=follower).ask("ring"),
+            cluster.run_on(follower, lambda each: each.ref("alarm/b").ask("ring")),
             cluster.run_on(leader, lambda each: each.append_command([1])),
         ):
             with pytest.raises(DiskFullError, match="too little disk space is left on n1, n2, n3"):
                 await call
-    assert parts_of(cluster.systems[leader]).node.refused == {"disk_full": 6}
+    assert parts_of(cluster.systems[leader]).node.refused == {"disk_full": 5}
     await cluster.run_on(follower, hold)
     await system.transfer_leadership(follower)
     assert await alarm.ask(Rings()) == 0
@@ -240,72 +239,55 @@ async def test_a_new_leader_delivers_to_ordinary_actors_while_it_refuses(cluster
 
 async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
     """REQUEST-9: the snapshot was taken while there was space, and no command has come since."""
-    system = await cluster.start(3, Machines())
+    await cluster.start(3, Machines())
     for number in range(20):
-        await system.execute([number, bytes(20_000)])
+        await commit(cluster, [number, bytes(20_000)])
     await asyncio.sleep(60)
     for name in NAMES:
         await cluster.run_on(name, lambda each: each.create_snapshot())
         leave_free(cluster, name, 300_000)
     await asyncio.sleep(70)
-    await system.execute([20])
+    await commit(cluster, [20])
 
 
 async def test_a_disk_that_stops_telling_its_space_has_room(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """REQUEST-9: the last measurement must not stay in force, neither here nor on the other members."""
-    system = await cluster.start(3, setup)
+    await cluster.start(3, setup)
     await fill(cluster)
     monkeypatch.setattr(FileStorage, "space", Mock(side_effect=OSError))
     for name in NAMES:
         cluster.resize_disk(name, 100 * SIZE)
     await asyncio.sleep(3)
-    await system.execute([1])
+    await commit(cluster, [1])
 
 
 async def test_equal_disks_do_not_pass_the_leadership_around(cluster: Cluster) -> None:
     """REQUEST-9: each of them is full for a moment before its compaction."""
-    system, random = await cluster.start(3, Machines()), Random(1)
+    _system, random = await cluster.start(3, Machines()), Random(1)
     for name in NAMES:
         cluster.resize_disk(name, SIZE)
     await asyncio.sleep(2)
     leaders = {await cluster.leader()}
     for number in range(300):
         with suppress(DiskFullError):
-            await system.execute([number, bytes(random.choice((10, 5000, 40_000)))])
+            await commit(cluster, [number, bytes(random.choice((10, 5000, 40_000)))])
         await asyncio.sleep(0.08)
         leaders.add(await cluster.leader())
     assert len(leaders) == 1
 
 
-async def test_a_refused_repetition_stays_uncertain(cluster: Cluster) -> None:
-    """The first attempt may be in the log, so DiskFullError would be a false promise."""
-    answers: list[Applied | CastyError] = [Applied(Index(1), NOTHING), CommitUncertainError(), DiskFullError()]
-
-    class Route:
-        home: ClusterId | None = None
-
-        def send(self, request: ClientRequest, seconds: float | None, done: Done) -> None:
-            asyncio.get_running_loop().call_soon(done, answers.pop(0))
-
-    session, outcomes = SessionClient(Route()), list[object]()
-    session.start(asyncio.get_running_loop())
-    session.begin(b"", "", 5, outcomes.append)
-    await asyncio.sleep(1)
-    assert (answers, list(map(type, outcomes))) == ([], [CommitUncertainError])
-
-
 async def test_a_slow_disk_and_a_nearly_full_one_are_reported(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    system = await cluster.start(3, Machines(), snapshot_every=None)
-    await system.execute([0, bytes(400_000)])
+    await cluster.start(3, Machines(), snapshot_every=None)
+    await commit(cluster, [0, bytes(400_000)])
     cluster.resize_disk("n2", SIZE)
     disk = cluster.computers.hosts[0].disk
     usual, disk.sync_seconds = disk.sync_seconds, (0.9, 0.9)
     await asyncio.sleep(1)
-    await system.execute([1])
+    await commit(cluster, [1])
     await asyncio.sleep(4)
     disk.sync_seconds = usual
     found = report(cluster)

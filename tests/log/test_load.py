@@ -10,7 +10,8 @@ import pytest
 
 from casty import DistributedActorSystem, OverloadedError, ReentrancyError, testing
 from casty.log import reentrancy as callback_calls
-from casty.log.applier import AHEAD_BYTES_MAX, AHEAD_MAX
+from casty.log.backlog import MEMORY_BYTES_MAX
+from casty.log.callback_applier import AHEAD_MAX
 from casty.log.snapshotter import SNAPSHOT_BYTES
 from tests.cluster.harness import BOUND, cluster, until, within
 from tests.log.appliers import bench
@@ -42,19 +43,15 @@ async def sleep_for(seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
-@pytest.mark.parametrize(
-    ("call", "where"),
-    [("append_command", "leader"), ("execute", "leader"), ("execute", "follower"), ("execute", "client")],
-)
-def test_under_lasting_overload_accepted_commands_succeed(call: str, where: str) -> None:
-    """COMMIT-4, SESSION-7: the others are refused. So no caller is left uncertain, on any node."""
+def test_under_lasting_overload_accepted_commands_succeed() -> None:
+    """COMMIT-4: the others are refused. So no caller is left uncertain."""
     outcomes = Counter[str]()
 
     async def repeat(system: DistributedActorSystem, start: float) -> None:
         await asyncio.sleep(start)
         for _ in range(4):
             try:
-                await getattr(system, call)(0.05, timeout=1)
+                await system.append_command(0.05, timeout=1)
                 outcomes["done"] += 1
             except OverloadedError:
                 outcomes["refused"] += 1
@@ -64,18 +61,13 @@ def test_under_lasting_overload_accepted_commands_succeed(call: str, where: str)
 
     async def load(system: DistributedActorSystem) -> None:
         for _ in range(30):
-            await getattr(system, call)(0.05)
+            await system.append_command(0.05)
         await asyncio.gather(*(repeat(system, number / 100) for number in range(40)))
 
     async def main() -> None:
         nodes = testing.Cluster()
-        client = await nodes.start(3, lambda system: system.set_apply_callback(sleep_for))
-        leader = await nodes.leader()
-        follower = next(name for name in nodes.systems if name != leader)
-        if where == "client":
-            await load(client)
-        else:
-            await nodes.run_on(leader if where == "leader" else follower, load)
+        await nodes.start(3, lambda system: system.set_apply_callback(sleep_for))
+        await nodes.run_on(await nodes.leader(), load)
 
     testing.run(main)
     assert outcomes.keys() == {"done", "refused"}, outcomes
@@ -90,7 +82,6 @@ def test_slow_commands_of_the_past_refuse_no_fast_ones(before: list[float]) -> N
         for seconds in before:
             await system.append_command(seconds)
         assert all(await asyncio.gather(*(system.append_command(0.0) for _ in range(100))))
-        assert await system.execute_many([0.0] * 100) == [None] * 100
 
     async def main() -> None:
         nodes = testing.Cluster()
@@ -113,7 +104,8 @@ async def test_the_commands_that_wait_to_be_applied_are_bounded() -> None:
         b.applier.refuse_load(AHEAD_MAX, None)
         with pytest.raises(OverloadedError, match="65,537 commands"):
             b.applier.refuse_load(AHEAD_MAX + 1, None)
-        b.commit(1, bytes(AHEAD_BYTES_MAX), "x")
+        b.commit(1, bytes(MEMORY_BYTES_MAX), "x")
+        await until(lambda: b.applier.in_store.value == 2)
         with pytest.raises(OverloadedError, match=r"2 commands, 67,1.* bytes"):
             b.applier.refuse_load(2, None)
         go.set()

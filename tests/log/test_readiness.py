@@ -285,7 +285,8 @@ async def test_an_ended_wait_leaves_nothing_open() -> None:
         assert follower._parts.raft_host.raft is not None
         raft = follower._parts.raft_host.raft
         await until(lambda: not raft._state.barriers)
-        assert not follower._parts.raft_host.applier._waiting
+        assert not follower._parts.raft_host.applier._callback.applied._waiting
+        assert not follower._parts.raft_host.applier.in_store._waiting
 
 
 async def test_a_callback_that_waits_for_its_own_node_gets_an_error() -> None:
@@ -332,7 +333,7 @@ async def test_a_failing_state_machine_ends_the_wait() -> None:
             appending = asyncio.create_task(alone.append_command("x", timeout=None))
             await until(lambda: alone.commit_index == 2)
             waiting = asyncio.create_task(alone.wait_ready())
-            await until(lambda: alone._parts.raft_host.applier._waiting)
+            await until(lambda: alone._parts.raft_host.applier._callback.applied._waiting)
             alone._parts.node.failure.happen(StorageError("no sense"))
             try:
                 await asyncio.sleep(BOUND)

@@ -88,7 +88,7 @@ async def test_a_deadlock_between_a_callback_and_an_actor_is_ended(call: str, er
         async def ask_when_busy() -> None:
             begun.set()
             await caller.is_busy.wait()
-            await until(lambda: len(node._parts.raft_host.applier.calls.open) == 2)
+            await until(lambda: len(node._parts.raft_host.applier.calls._open) == 2)
             await ref.ask("nothing", timeout=None)
 
         waits["begin"] = ask_when_busy
@@ -109,7 +109,7 @@ async def test_others_append_while_a_callback_waits_for_an_actor() -> None:
         appending = asyncio.create_task(node.append_command("begin", timeout=None))
         await within(mute.came.wait())
         asking = asyncio.create_task(other.ask("append", timeout=None))
-        await until(lambda: len(node._parts.raft_host.applier.calls.open) == 2)
+        await until(lambda: len(node._parts.raft_host.applier.calls._open) == 2)
         for _ in range(3):
             node._parts.node.tick()
         mute.asked[0].reply(None)

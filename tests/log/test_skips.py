@@ -16,7 +16,6 @@ import pytest
 from casty import ApplyError, DistributedActorSystem, SerializationError, StorageError
 from casty.base._protocol import EXT_DATACLASS
 from casty.log.skips import Skips, name_of
-from casty.raft.events import Committed, Proposed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from casty.values.types import wire_name
 from tests.cluster.harness import (
@@ -31,10 +30,10 @@ from tests.cluster.harness import (
     until,
     within,
 )
-from tests.log.appliers import bench
+from tests.log.appliers import batch, bench
 
-BAD = b"\xc1"
-"""What no member can read."""
+BAD = b"\x92\x01"
+"""A value that no member can read."""
 
 
 @dataclass
@@ -94,9 +93,9 @@ async def test_types_are_checked_before_a_callback_is_set() -> None:
 
 async def propose(leader: DistributedActorSystem, data: bytes) -> None:
     """Appends what `append_command` refuses: as another implementation may, or an earlier version."""
-    outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-    leader._parts.raft_host.loop.post(Proposed(outcome, data))
-    assert await within(outcome)
+    outcome: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+    leader._parts.raft_host.proposals.propose(data, outcome.set_result)
+    assert await within(outcome) is None
 
 
 async def with_bad_entry(directory: Path, size: int = 1) -> str:
@@ -217,8 +216,8 @@ async def test_no_op_and_members_entries_are_not_skipped() -> None:
     skips = Skips(["1:1:00000000"])
     for kind in (EntryKind.NOOP, EntryKind.MEMBERS):
         with pytest.raises(ValueError, match=f"entry 1 is not a command but a {kind} entry on this node"):
-            skips.skips(Index(1), Entry(Term(1), kind, b""))
-    assert skips.skips(Index(1), Entry(Term(1), EntryKind.COMMAND, b""))
+            skips.check(Index(1), Entry(Term(1), kind, b""))
+    skips.check(Index(1), Entry(Term(1), EntryKind.COMMAND, b""))
 
 
 async def test_a_skip_is_ignored_after_a_snapshot_replaced_the_entry(
@@ -283,21 +282,29 @@ async def test_a_member_that_gets_a_snapshot_needs_no_skip(tmp_path: Path) -> No
         assert restored == [b"before, after"]
 
 
-async def test_the_caller_of_a_skipped_command_gets_an_error() -> None:
+@pytest.mark.parametrize("data", [BAD, b"\xc1\x90", batch(0, 1).encode()], ids=["value", "no batch", "batch"])
+async def test_the_caller_of_a_skipped_command_gets_an_error(data: bytes) -> None:
     """COMMIT-4, COMMIT-5: the command is committed, but not applied."""
-    entry = Entry(Term(3), EntryKind.COMMAND, BAD)
+    entry = Entry(Term(3), EntryKind.COMMAND, data)
     name = name_of(Index(1), entry)
-    assert name == f"1:3:{crc32(BAD):08x}"
-    async with bench(skips=Skips([name])) as b:
+    assert name == f"1:3:{crc32(data):08x}"
+    async with bench(skips=[name]) as b:
         seen: list[Any] = []
         b.applier.set_apply_callback(seen.append)
-        outcome: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        b.applier.submit(Committed(Index(1), (entry,), {Index(1): outcome}))
+        outcome, after = b.commit(1, entry, "after")
         with pytest.raises(ApplyError, match="entry 1 is committed, but was skipped, as skip_entries says"):
             await within(outcome)
-        (after,) = b.commit(2, "after")
         assert await within(after)
-        assert (seen, b.applier.last_applied, b.fatal) == (["after"], 2, [])
+        assert (seen, b.map.stamp, b.applier.last_applied, b.fatal) == (["after"], b"", 2, [])
+
+
+async def test_a_batch_that_cannot_be_read_ends_raft_and_names_the_skip() -> None:
+    """COMMIT-5: also without a callback. No later batch is applied."""
+    entry = Entry(Term(3), EntryKind.COMMAND, b"\xc1\x90")
+    async with bench() as b:
+        b.commit(1, entry, batch(0, 2))
+        assert f"--skip-entries {name_of(Index(1), entry)}" in str(b.fatal[0])
+        assert (b.map.stamp, b.applier.in_store.value) == (b"", 0)
 
 
 @pytest.mark.parametrize(

@@ -44,7 +44,7 @@ async def test_a_snapshot_without_a_restore_callback_is_logged(caplog: pytest.Lo
         b.applier.set_apply_callback(print)
         b.restored(7, b"state")
         await until(lambda: "no callback to restore it" in caplog.text)
-        assert b.applier.lack == "a snapshot needs set_snapshot_callbacks()"
+        assert b.applier.missing == "a snapshot needs set_snapshot_callbacks()"
 
 
 async def test_a_restore_that_raises_is_fatal() -> None:

@@ -19,24 +19,24 @@ import pytest
 from casty import (
     DistributedActorSystem,
     NotExecutedError,
+    ReplicatedActor,
+    ReplicatedContext,
     SerializationError,
-    StateMachine,
     StorageError,
     UnusableStorageError,
 )
-from casty.cluster.admin import status
-from casty.log import divergence
+from casty.cluster.system import parts_of
 from casty.log.compatibility import Compatibility
 from casty.raft import configuration
-from casty.raft.types import Configuration, Index
+from casty.raft.types import Configuration
 from casty.wire import messages
+from casty.wire.member_schema import CALLBACK, Schema
 from tests.cluster.harness import (
     BOUND,
-    client,
+    append,
     cluster,
     durable,
     leader_of,
-    meshed,
     node,
     others,
     until,
@@ -84,17 +84,16 @@ class Rights2(enum.Flag):
     WRITE = 2
 
 
-class Ledger(StateMachine[Any, int]):
+class Ledger:
     """Counts the commands, and keeps those that it has seen itself."""
 
     def __init__(self) -> None:
         self.count = 0
         self.seen: list[Any] = []
 
-    def apply(self, command: Any, at: object) -> int:
+    def apply(self, command: Any) -> None:
         self.seen.append(command)
         self.count += 1
-        return self.count
 
     def snapshot(self) -> bytes:
         return self.count.to_bytes()
@@ -111,13 +110,29 @@ def with_ledger(each: DistributedActorSystem, types: Mapping[str, type]) -> Ledg
     ledger = Ledger()
     for name, cls in types.items():
         each.register_type(cls, name)
-    each.replicate("ledger", ledger)
+    each.set_apply_callback(ledger.apply)
+    each.set_snapshot_callbacks(ledger.snapshot, ledger.restore)
     return ledger
 
 
-async def executed(each: DistributedActorSystem, command: object, to: str = "ledger") -> Any:
-    """The result of a command, also on a machine with much else to do."""
-    return await each.execute(command, to=to, timeout=BOUND)
+async def append_on(each: DistributedActorSystem, command: object) -> None:
+    """Lets this node lead, and commits the command there."""
+    await within(each.wait_ready())
+    if not each.is_leader:
+        await within(each.transfer_leadership(each.node_id))
+    assert await each.append_command(command, timeout=BOUND)
+
+
+async def told(nodes: list[DistributedActorSystem]) -> None:
+    """Waits until each node has the present schemas of the others."""
+    known = [parts_of(each).raft_host.compatibility for each in nodes]
+    schemas = {each.node_id: own.here for each, own in zip(nodes, known, strict=True)}
+    await until(
+        lambda: all(
+            own.knows_all and all(schema == schemas[name] for name, schema in own.members.items())
+            for own in known
+        )
+    )
 
 
 async def mixed(nodes: list[DistributedActorSystem]) -> tuple[DistributedActorSystem, DistributedActorSystem]:
@@ -125,6 +140,7 @@ async def mixed(nodes: list[DistributedActorSystem]) -> tuple[DistributedActorSy
     leader = await leader_of(nodes)
     for each in nodes:
         with_ledger(each, NEW if each is leader else OLD)
+    await told(nodes)
     return leader, others(nodes, leader)[0]
 
 
@@ -143,36 +159,25 @@ async def test_a_command_that_some_member_cannot_read_is_not_appended(command: o
     """REQUEST-6: the error names the nodes, the type and the field."""
     async with cluster() as nodes:
         leader, _ = await mixed(nodes)
-        await executed(leader, "ready")
+        await append_on(leader, "ready")
         last = leader.commit_index
         with pytest.raises(SerializationError, match=why.replace("(", r"\(").replace(")", r"\)")):
-            await executed(leader, command)
-        assert await executed(leader, [Kind2.CARD, Rights2.READ]) == 2
+            await append_on(leader, command)
+        await append_on(leader, [Kind2.CARD, Rights2.READ])
         assert leader.commit_index == last + 1
 
 
 async def test_a_new_field_is_left_out_for_old_members_while_it_has_its_default() -> None:
-    """REQUEST-6, COMMIT-6: so new members can work beside old ones, with any leader."""
+    """REQUEST-6, COMMIT-6: so new members can work beside old ones."""
     async with cluster() as nodes:
         new = nodes[0]
         ledgers = [with_ledger(each, NEW if each is new else OLD) for each in nodes]
-        for leader in nodes:
-            await within(leader.transfer_leadership(leader.node_id))
-            await executed(new, [Pay2(1), {Kind2.CARD: (Pay2(2),)}])
+        await told(nodes)
+        for _ in range(3):
+            await append_on(new, [Pay2(1), {Kind2.CARD: (Pay2(2),)}])
         old = [Pay1(1), {Kind1.CARD: (Pay1(2),)}]
         await until(lambda: [ledger.seen for ledger in ledgers[1:]] == [[old] * 3] * 2)
         assert ledgers[0].seen == [[Pay2(1), {Kind2.CARD: (Pay2(2),)}]] * 3
-
-
-async def test_the_leader_checks_commands_of_other_nodes() -> None:
-    """REQUEST-6: an old member may execute what the new ones can read. A client knows no members."""
-    async with cluster() as nodes, client(nodes[0], node_id="c") as outside:
-        _, old = await mixed(nodes)
-        await meshed(*nodes, outside)
-        assert await executed(old, Pay1(1)) == 1
-        outside.register_type(Pay2, "shop.Pay")
-        with pytest.raises(SerializationError, match=r"shop.Pay \(n.: no field 'note'"):
-            await executed(outside, Pay2(1, "tea"))
 
 
 async def test_a_member_that_is_away_counts_with_what_it_told_last(tmp_path: Path) -> None:
@@ -182,15 +187,17 @@ async def test_a_member_that_is_away_counts_with_what_it_told_last(tmp_path: Pat
         away, third = others(nodes, leader)
         for each in nodes:
             with_ledger(each, OLD if each is away else NEW)
-        await executed(leader, Pay1(1))
+        await told(nodes)
+        await append_on(leader, Pay1(1))
         await away.shutdown()
         with pytest.raises(SerializationError, match=rf"shop.Refund \({away.node_id}: no such type\)"):
-            await executed(third, Refund(1))
+            await append_on(third, Refund(1))
         options = durable(tmp_path)(nodes.index(away))
         async with node(leader, **options) as back:
             with_ledger(back, NEW)
             await back.wait_ready(BOUND)
-            assert await executed(third, Refund(1)) == 2
+            await told([leader, third, back])
+            await append_on(third, Refund(1))
 
 
 async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_shapes(tmp_path: Path) -> None:
@@ -199,47 +206,46 @@ async def test_a_member_that_finds_a_newer_command_ends_its_part_and_shows_both_
         for each in nodes:
             with_ledger(each, NEW)
         back, *rest = nodes
-        await executed(rest[0], Pay2(1, "tea"))
+        await append_on(rest[0], Pay2(1, "tea"))
         await back.shutdown()
         old = node(rest[0], **durable(tmp_path)(0))
         with_ledger(old, OLD)
         with pytest.raises(StorageError, match="'amount', 'note' in the command, and 'amount' on this node"):
             await within(old.serve())
-        assert await executed(rest[0], "tea") == 2
+        await append(rest, "tea")
 
 
-async def test_a_state_machine_must_be_on_all_members() -> None:
-    """REQUEST-6: `execute` waits a moment for a new one, because members get theirs one after the other."""
-    async with cluster() as nodes:
-        leader = await leader_of(nodes)
-        for each in nodes:
-            with_ledger(each, {})
-        await executed(leader, 1)
-        leader.replicate("new", Ledger())
-        with pytest.raises(NotExecutedError, match=r"no state machine 'new' on n., n."):
-            await leader.execute(1, to="new", timeout=2)
-        first, second = others(nodes, leader)
-        for each in (leader, first):
-            each.replicate("newer", Ledger())
-        call = executed(leader, 1, "newer")
-        second.replicate("newer", Ledger())
-        assert await call == 1
+class Sum(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.total = 0
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.total += msg
+        ctx.reply(self.total)
 
 
-async def test_members_of_older_versions_get_commands_without_a_header(monkeypatch: pytest.MonkeyPatch) -> None:
-    """REQUEST-6: they tell nothing. `append_command` works as before, `execute` names them."""
-    monkeypatch.setattr(Compatibility, "readable", None)
+@pytest.mark.parametrize("tells_callback", [False, True])
+async def test_members_without_a_store_get_plain_values_and_no_batch(
+    tells_callback: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """REQUEST-6: such are the nodes of other implementations. An ask names them, and has no effect."""
+    readable = Schema(frozenset({CALLBACK}), None).encode() if tells_callback else None
+    monkeypatch.setattr(Compatibility, "readable", readable)
+    monkeypatch.setattr(Compatibility, "checksum", lambda self: 0)
     async with cluster() as nodes:
         leader = await leader_of(nodes)
         seen: list[object] = []
         for each in nodes:
             each.set_apply_callback(seen.append)
+            each.replicate("sum", Sum)
         assert await within(leader.append_command({"a": 1}))
         await until(lambda: seen == [{"a": 1}] * 3)
-        assert leader._parts.raft_host.raft is not None
-        assert leader._parts.raft_host.raft.log.entry(Index(leader.commit_index)).data == b"\x81\xa1a\x01"
-        with pytest.raises(NotExecutedError, match=r"newer version of Casty on n., n."):
-            await leader.execute(1, timeout=2)
+        for each in nodes:
+            with pytest.raises(NotExecutedError, match=r"no store on (n., n.|the leader)"):
+                await each.ref("sum", Sum).ask(1, timeout=0.5)
+        raft = parts_of(leader).raft_host.raft
+        assert raft is not None
+        assert raft.log.entry(raft.log.last_index).data == b"\x81\xa1a\x01"
 
 
 PAY1: Mapping[str, type] = {"shop.Pay": Pay1}
@@ -265,46 +271,28 @@ async def test_members_get_new_commands_one_after_the_other(
     after: object,
     tmp_path: Path,
 ) -> None:
-    """REQUEST-6, COMMIT-6: the steps of change-commands.md. Meanwhile all members execute commands."""
+    """REQUEST-6, COMMIT-6: the steps of change-commands.md. Meanwhile all members append commands."""
     async with cluster(each=durable(tmp_path)) as nodes, contextlib.AsyncExitStack() as stack:
         for each in nodes:
             with_ledger(each, old)
-        count = await executed(nodes[0], before)
+        await told(nodes)
+        await append_on(nodes[0], before)
         await until(lambda: {each.last_applied for each in nodes} == {nodes[0].commit_index})
         for each in nodes:  # removing needs it: no member reads the old commands again
             await within(each.create_snapshot())
+        ledgers: list[Ledger] = []
         for number in range(3):
             await nodes[number].shutdown()
             nodes[number] = node(nodes[number - 1], **durable(tmp_path)(number))
-            with_ledger(nodes[number], new)
+            ledgers.append(with_ledger(nodes[number], new))
             await stack.enter_async_context(nodes[number])
             await nodes[number].wait_ready(BOUND)
+            await told(nodes)
             for at, each in enumerate(nodes):
-                count += 1
-                assert await executed(each, meanwhile[at <= number]) == count
+                await append_on(each, meanwhile[at <= number])
         for each in nodes:
-            count += 1
-            assert await executed(each, after) == count
-
-
-async def test_a_member_with_another_state_says_so(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    """REQUEST-7: one ERROR names the node, the entry and the command, and `casty status` shows it."""
-    monkeypatch.setattr(divergence, "SECONDS", 0)
-    async with cluster() as nodes:
-        ledgers = [with_ledger(each, PAY1) for each in nodes]
-        leader = await leader_of(nodes)
-        wrong = others(nodes, leader)[0]
-        ledgers[nodes.index(wrong)].count = 7
-        for _ in range(3):
-            await executed(leader, Pay1(1))
-        await until(lambda: wrong._parts.raft_host.health.difference)
-        same = f"(Pay1) was not the same on {wrong.node_id} as on {leader.node_id}"
-        assert wrong._parts.raft_host.health.difference.endswith(same)
-        assert status(wrong._parts.raft_host)["difference"] == wrong._parts.raft_host.health.difference
-        assert [each._parts.raft_host.health.difference for each in nodes if each is not wrong] == ["", ""]
-        assert caplog.text.count("the states differ") == 1
+            await append_on(each, after)
+        await until(lambda: [ledger.count for ledger in ledgers] == [1 + 3 * 3 + 3] * 3)
 
 
 async def test_a_member_does_not_go_back_to_an_earlier_version_of_the_protocol(tmp_path: Path) -> None:
@@ -340,7 +328,7 @@ async def test_a_field_with_its_default_does_not_prevent_a_rollback(tmp_path: Pa
     """COMMIT-8: although all members had the field when the command was appended."""
     async with node(size=1, node_id="n1", persistence_dir=tmp_path) as new:
         with_ledger(new, NEW)
-        await executed(new, [Pay2(5)])
+        await append_on(new, [Pay2(5)])
     async with node(size=1, node_id="n1", persistence_dir=tmp_path) as old:
         ledger = with_ledger(old, {"shop.Pay": later})
         await old.wait_ready(BOUND)

@@ -6,25 +6,28 @@ import asyncio
 
 import pytest
 
-from casty import DistributedActorSystem, StateMachine
+from casty import DistributedActorSystem
 from casty.cluster.system import parts_of
 from casty.errors import StorageError
 from casty.metrics import Collector
 from casty.testing import Cluster, run
-from casty.types import LogPosition, NodeHealth
+from casty.types import NodeHealth
+from tests.log.members import commit
 from tests.monitoring.test_metrics import scrape
 
 
-class Slow(StateMachine[float, None]):
+class Slow:
     """A command takes as many seconds as it says, on n3."""
 
     def __init__(self, system: DistributedActorSystem) -> None:
         self.system = system
         self.count = 0
+        system.set_apply_callback(self.apply)
+        system.set_snapshot_callbacks(self.snapshot, self.restore)
 
-    def apply(self, command: float, at: LogPosition) -> None:
+    async def apply(self, command: float) -> None:
         self.count += 1
-        return asyncio.sleep(command if self.system.node_id == "n3" else 0)  # type: ignore[return-value]
+        await asyncio.sleep(command if self.system.node_id == "n3" else 0)
 
     def snapshot(self) -> bytes:
         return self.count.to_bytes(8)
@@ -35,7 +38,7 @@ class Slow(StateMachine[float, None]):
 
 async def started() -> tuple[Cluster, DistributedActorSystem]:
     cluster = Cluster()
-    test = await cluster.start(3, lambda system: system.replicate("slow", Slow(system)))
+    test = await cluster.start(3, Slow)
     await test.transfer_leadership("n1")
     await asyncio.sleep(1)
     assert all(system.health() == NodeHealth(True, True) for system in [test, *cluster.systems.values()])
@@ -71,8 +74,8 @@ async def health_of(system: DistributedActorSystem) -> NodeHealth:
 
 def test_a_member_is_not_ready_while_it_is_behind_or_replays_its_log() -> None:
     async def main() -> None:
-        cluster, test = await started()
-        await test.execute(10.0, to="slow")
+        cluster, _ = await started()
+        await commit(cluster, 10.0)
         await asyncio.sleep(5)
         assert "it catches up" in cluster.systems["n3"].health().reason
         now = await cluster.run_on("n3", scrape_here)
@@ -99,8 +102,8 @@ def test_after_a_restart_of_all_a_member_waits_for_the_first_commit() -> None:
         return (await scrape_here(system))["raft_applied_index"]
 
     async def main() -> None:
-        cluster, test = await started()
-        await test.execute(2.0, to="slow")
+        cluster, _ = await started()
+        await commit(cluster, 2.0)
         committed = (await cluster.run_on("n1", scrape_here))["raft_commit_index"]
         for name in ("n1", "n2", "n3"):
             await cluster.kill(name)
@@ -113,15 +116,15 @@ def test_after_a_restart_of_all_a_member_waits_for_the_first_commit() -> None:
 
 
 def test_an_impaired_member_is_live_but_not_ready() -> None:
-    async def outvote(system: DistributedActorSystem) -> None:
+    async def impair(system: DistributedActorSystem) -> None:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(type(parts_of(system).raft_host.health), "impairment", "its results differ")
-            assert system.health() == NodeHealth(True, False, "it is impaired: its results differ")
+            patch.setattr(type(parts_of(system).raft_host.health), "impairment", "it needs a callback")
+            assert system.health() == NodeHealth(True, False, "it is impaired: it needs a callback")
             assert (await scrape_here(system))["node_impaired"] == 1
 
     async def main() -> None:
         cluster, _ = await started()
-        await cluster.run_on("n2", outvote)
+        await cluster.run_on("n2", impair)
 
     run(main)
 
@@ -159,18 +162,17 @@ def test_a_member_is_not_ready_while_it_gets_a_snapshot(
 
     async def main() -> None:
         cluster = Cluster()
-        test = await cluster.start(
-            3, lambda system: system.replicate("slow", Slow(system)), snapshot_every=10, kept_entries=0
-        )
+        test = await cluster.start(3, Slow, snapshot_every=10, kept_entries=0)
         await test.transfer_leadership("n1")
-        await test.execute_many([0.0] * 30, to="slow")
+        for _ in range(30):
+            await commit(cluster, 0.0)
         await asyncio.sleep(2)
         if restarts:
             await cluster.kill("n3")
         else:
             cluster.partition(["n1", "n2"], ["n3"])
         for _ in range(50):
-            await test.execute(0.0, to="slow")
+            await commit(cluster, 0.0)
         await asyncio.sleep(5)
         with monkeypatch.context() as patch:
             patch.setattr("casty.raft.install_snapshot._assemble", lambda *_: None)

@@ -74,13 +74,13 @@ async def test_an_actors_name_has_a_limit_and_longer_ones_are_found_nowhere() ->
         with pytest.raises(ValueError, match="256 bytes"):
             await a.spawn(Echo, name=longest + "x")
         with pytest.raises(ValueError, match="256 bytes"):
-            b.ref("a", longest + "x")
+            b.ref(longest + "x", node="a")
         # Refs that another implementation has sent:
         with pytest.raises(ActorNotFoundError):
             await b._parts.remote.ref(NodeId("a"), "x" * 65_535).ask(1)
         with pytest.raises(MessageTooLargeError):
             await b._parts.remote.ref(NodeId("a"), "x" * 65_536).ask(1)
-        assert await b.ref("a", longest).ask(2) == 2
+        assert await b.ref(longest, node="a").ask(2) == 2
 
 
 @pytest.mark.parametrize("number", [p.NUMBER_MAX, (1 << 64) - 1])

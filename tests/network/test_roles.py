@@ -24,23 +24,24 @@ from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
 from casty.wire.messages import Peers
-from tests.client.actors import setup
 from tests.cluster.actors import Echo
-from tests.cluster.harness import CLUSTER, client, meshed, node, until, within
+from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
+from tests.log.members import Lines, Notes, with_notes
 from tests.network.test_tls import DAY, NOW, Authority, authority
 from tests.network.test_tls import replace as renew
 from tests.support import ROOT, logged, syntax_tree
 from tests.support.peers import Peer, frame, peer_of
 
 SERVICES = {
-    "$actors": ("cluster/remote/service.py", "ActorService"),
-    "$cluster": ("cluster/services/admin.py", ""),
-    "$log": ("cluster/services/log_service.py", "LogService"),
+    "$actors": ("remote/service.py", "ActorService"),
+    "$cluster": ("cluster/admin.py", ""),
+    "$log": ("log/log_service.py", "LogService"),
+    "$probes": ("cli/node/services.py", "Probes"),
     "$raft": ("cli/node/services.py", "Introspection"),
-    "$replicas": ("cluster/replicas/service.py", "ReplicaService"),
+    "$replicas": ("replicated/service.py", "ReplicaService"),
 }
 ADMINISTRATIVE = {
-    "$actors": ("spawn",),
+    "$probes": ("spawn",),
     "$cluster": ("change", "transfer", "snapshot"),
     "$raft": ("log", "digest", "snapshot"),
     "$replicas": ("show", "outbox", "retry", "drop"),
@@ -56,7 +57,7 @@ def context(tls: TLS) -> ssl.SSLContext:
 @asynccontextmanager
 async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActorSystem]:
     member = node(size=1, node_id="n1", tls=replace(ca.issue("n1"), **options))
-    setup(member)
+    with_notes(member)
     async with member:
         await member.wait_ready()
         yield member
@@ -92,16 +93,15 @@ def test_the_table_has_every_frame_and_every_operation() -> None:
 async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
     role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-15: as an ask, as a message and through the relay. None of it reaches an actor or the core."""
+    """HELLO-15: as an ask and as a message. None of it reaches an actor or the core."""
     ca = authority(tmp_path)
     async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role=role))) as peer:
         assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
         reached: list[object] = []
         for kind in (*RAFT, p.RESPONSES, p.ASK_REQ, p.ACTOR_MSG):
-            monkeypatch.setitem(n1._parts.mesh.handlers, kind, lambda _, message: reached.append(message))
+            monkeypatch.setitem(n1._parts.mesh._handlers, kind, lambda _, message: reached.append(message))
         messages: list[tuple[str, object]] = [(actor, {"op": op}) for actor, op in CALLS]
-        messages += [("$actors", {"op": "relay", "actor": actor}) for actor in (*OPERATIONS, "$new", None)]
-        messages += [("$log", {"op": "execute", "machine": name}) for name in ("$results", "$recovered", 1)]
+        messages += [("$actors", {"op": "relay"}), ("$actors", {"op": "spawn"}), ("$log", {"op": "execute"})]
         messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group", "deliver")]
         messages += [("$cluster", {"op": "new"}), ("$cluster", {"op": []}), ("$log", 1), ("$new", {"op": "a"})]
         for actor, message in messages:
@@ -122,7 +122,7 @@ async def test_a_client_reports_no_clock_disk_or_cluster(
 ) -> None:
     ca, heard = authority(tmp_path), list[Peers]()
     async with leader(ca) as n1, peer_of(n1, "web", tls=context(ca.issue("web", role="client"))) as peer:
-        monkeypatch.setitem(n1._parts.mesh.handlers, p.PEER_LIST, lambda _, message: heard.append(message))
+        monkeypatch.setitem(n1._parts.mesh._handlers, p.PEER_LIST, lambda _, message: heard.append(message))
         claims = Peers(NodeId("web"), (), 1, ClusterId(bytes(16)), clock=1, impaired=True, room=0, leaving=True)
         peer.send(n1._parts.node.wire.encode(claims))
         await until(lambda: any(each.leaving for each in heard))
@@ -137,21 +137,20 @@ def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> Non
 
 
 async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
-    """Its batches reach no state machine of Casty's own, and its relay no service."""
+    """It sends no request that is for members, and asks no service that is."""
     ca = authority(tmp_path)
     web = ca.issue("web", role="client")
     async with leader(ca) as n1:
-        await n1.spawn(Echo, name="echo")
         async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
-            assert await light.execute(1, to="total") == 1
-            assert await light.ref("echo", Echo).ask(7) == 7
-        async with peer_of(n1, tls=context(web), light=True) as peer:
-            assert (await peer.ask("$actors", {"op": "relay", "actor": "$cluster"}))["code"] == "NOT_PERMITTED"
-            peer.say(p.REQUESTS, "", {"requests": msgpack.packb([[1, None, "$results", 1, 9, 9, 0, b"\xc0"]])})
+            assert await light.ref("notes", Notes).ask(Lines(), timeout=BOUND) == []
+        async with peer_of(n1, tls=context(web), light=True, requests=2) as peer:
+            assert (await peer.ask("$replicas", {"op": "outbox"}))["code"] == "NOT_PERMITTED"
+            requests = ["forward", b"", 0, [[1, "notes", b"\xc0", None]]]
+            peer.say(p.REQUESTS, "", {"requests": msgpack.packb(requests)})
             while (said := await peer.next()).type != p.RESPONSES:
                 pass
-            [(_, _, code, text)] = msgpack.unpackb(said.payload["responses"])
-            assert (code, b"'$results' needs the role member" in text) == ("invalid", True)
+            [(_, code, text)] = msgpack.unpackb(said.payload["responses"])
+            assert (code, b"needs the role member" in text) == ("invalid", True)
 
 
 class Replier(Actor[Any]):
@@ -170,12 +169,10 @@ async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCap
         client(n1, node_id="ops:1", tls=ops) as first,
         client(n1, node_id="ops:2", tls=ops) as second,
     ):
-        n1.register_actor(Echo)
         await n1.spawn(Replier, name="replier")
-        assert await web.execute(2, to="total") == 2
-        for call in (web.transfer_leadership(), web.spawn_on("n1", Echo)):
-            with pytest.raises(NotPermittedError, match="needs the role administrator"):
-                await call
+        await web.ref("notes", Notes).ask(2, timeout=BOUND)
+        with pytest.raises(NotPermittedError, match="needs the role administrator"):
+            await web.transfer_leadership()
         with pytest.raises(casty.ActorFailedError, match="no actor @cluster"):
             await web.ref("replier", node="n1").ask([web.ref("$cluster", node="n1"), {"op": "snapshot"}])
         await web.spawn(Echo, name="$cluster")
@@ -183,14 +180,14 @@ async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCap
             await n1.ref("$cluster", node="web").ask({"op": "status"})
         for each in (first, second):
             await until(lambda: "n1" in each.peers)  # noqa: B023
-            await each.spawn_on("n1", Echo)
+            await each.ref("$replicas", node="n1").ask({"op": "outbox"}, timeout=BOUND)
         with pytest.raises(casty.ChangeRefusedError):
             await n1.change_members(add=["n8", "n9"], timeout=0.05)
     calls = [each.message.partition("administrative call of ")[2] for each in caplog.records]
-    assert [call.partition(" class=")[0] for call in calls if call] == [
+    assert [call for call in calls if call] == [
         "this process: '$cluster' op='transfer'",
-        "node ops:1 at 127.0.0.1 (certificate 'ops', administrator): '$actors' op='spawn'",
-        "node ops:2 at 127.0.0.1 (certificate 'ops', administrator): '$actors' op='spawn'",
+        "node ops:1 at 127.0.0.1 (certificate 'ops', administrator): '$replicas' op='outbox'",
+        "node ops:2 at 127.0.0.1 (certificate 'ops', administrator): '$replicas' op='outbox'",
         "this process: '$cluster' op='change' add='n8','n9'",
     ]
 
@@ -219,7 +216,7 @@ async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatc
                 monkeypatch.setattr(type(n1._parts.raft_host.peers), "member_ids", ["n1", "away"])
                 hellos: list[tuple[str, dict[str, Any]]] = [
                     ("x", {"member": True}),
-                    ("x", {"member": True, "light": True}),
+                    ("x", {"member": True, "light": True, "requests": 2}),
                     ("x", {"boot_id": n2.boot_id}),
                     ("n2", {"boot_id": n2.boot_id}),
                     *((name, {}) for name in ("n1", "n2", "away")),
@@ -268,7 +265,7 @@ async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytes
     short, good = (replace(new.issue("a", until=NOW + days * DAY), ca=old.file) for days in (20, 30))
     async with (
         node(size=1, node_id="n1", tls=mine) as n1,
-        peer_of(n1, "a", tls=context(short), light=True) as expiring,
+        peer_of(n1, "a", tls=context(short), light=True, requests=2) as expiring,
         peer_of(n1, "b", tls=context(old.issue("b"))) as outdated,
         peer_of(n1, "c", tls=context(good)) as staying,
     ):
@@ -312,14 +309,14 @@ async def test_the_expiry_is_in_the_log_and_in_the_status(
     ):
         await meshed(a, b)
         tick(a)
-        [said], now = logged(caplog), status(a._parts.raft_host)
+        [said], now = logged(caplog), status(a._parts.raft_host, a._parts.replicas)
         assert text in said
         assert text in now["expiring"]
         ends = {"node": NOW + own * DAY, "authority": NOW + signer * DAY}
         assert now["expires"] == {name: int(end.timestamp()) for name, end in ends.items()}
         renew(mine, other.issue("n1"))
         tick(a)
-        assert status(a._parts.raft_host)["expiring"] is None
+        assert status(a._parts.raft_host, a._parts.replicas)["expiring"] is None
 
 
 def test_dates_and_names_are_read_as_openssl_reads_them() -> None:

@@ -197,6 +197,7 @@ async def _cluster() -> Costs:
 
     async def prepare(system: DistributedActorSystem) -> None:
         system.set_apply_callback(lambda command: None)
+        system.replicate("sum", Sum)
         await system.spawn(Adder, name=f"counter-{system.node_id}")
 
     cluster = Cluster()
@@ -212,10 +213,11 @@ async def _cluster() -> Costs:
     async def on_leader(system: DistributedActorSystem) -> Costs:
         follower = next(name for name in addresses if name != leader)
         members = {addresses[leader]: "leader", addresses[follower]: "follower"}
-        await system.execute(COMMAND)  # opens the session
+        total = system.ref("sum", Sum)
+        await total.ask(1)  # opens the session
         return {
             "append": await costs_of(lambda: system.append_command(COMMAND), members),
-            "execute": await costs_of(lambda: system.execute(COMMAND), members),
+            "replicated-ask": await costs_of(lambda: total.ask(1), members),
         }
 
     return {"remote-ask": asked} | await cluster.run_on(leader, on_leader)

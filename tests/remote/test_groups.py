@@ -166,11 +166,18 @@ async def test_open_asks_of_lost_nodes_are_forgotten(monkeypatch: pytest.MonkeyP
             request = {"op": "group", "group": "one more", "known": 0, "node": "b"}
             with pytest.raises(ActorFailedError, match="100 asks of \\$actors wait for an answer on node a"):
                 await b.ref(ACTOR, node="a").ask(request, timeout=BOUND)
-            a.register_actor(Member)
-            member = await b.spawn_on("a", Member)  # the other ops have limits of their own
+            await a.spawn(Member, name="member")
+            member = b.ref("member", node="a")  # the other ops have limits of their own
             ended = await until_it_waits(member.terminated())
             await member.send("stop")
             assert (await within(ended)).reason == "stopped"
+
+
+async def test_an_unknown_op_fails_and_names_the_known_ones() -> None:
+    """A node of Casty 0.2 may ask for a spawn."""
+    async with pair() as (a, _):
+        with pytest.raises(ActorFailedError, match=r"\$actors takes the ops watch, group and deliver"):
+            await a.ref(ACTOR, node="b").ask({"op": "spawn"}, timeout=BOUND)
 
 
 async def test_an_actor_of_another_node_is_added_there() -> None:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, assert_type
+from typing import Any, Literal, assert_type
 from uuid import UUID
 
 from casty import (
     Actor,
     ActorRef,
     ActorSystem,
-    BlockingReplicatedRef,
+    CastyError,
     Client,
     Context,
     DistributedActorSystem,
@@ -22,7 +22,6 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     ReplicatedRef,
-    StateMachine,
     Stop,
     Table,
     Timer,
@@ -116,12 +115,15 @@ async def looking_up(system: ActorSystem) -> None:
 def referring(system: DistributedActorSystem) -> None:
     assert_type(system.ref("counter", node="n2"), ActorRef[Any])
     assert_type(system.ref("counter", Counter, node="n2"), ActorRef[Increment | GetCount])
+    assert_type(system.ref("tally/1"), ReplicatedRef[Any])
+    assert_type(system.ref("tally/1", Tally), ReplicatedRef[Increment | ReadCount])
+    assert_type(system.ref("tally/1", ReplicatedActor[Increment]), ReplicatedRef[Increment])
 
 
 async def grouping(system: DistributedActorSystem) -> None:
     counters = system.group("counters", Counter)
     assert_type(counters, Group[Increment | GetCount])
-    counters.join(await system.spawn_on("n2", Counter))
+    counters.join(await system.spawn(Counter))
     assert_type(await counters.next().ask(GetCount()), int)
     await counters.by_key("a").send(Increment())
     await counters.send_all(Increment())
@@ -129,27 +131,20 @@ async def grouping(system: DistributedActorSystem) -> None:
     assert_type(system.group("others"), Group[Any])
 
 
-class Totals(StateMachine[GetCount | Increment, int | None]):
-    def apply(self, command: GetCount | Increment, at: LogPosition) -> int | None:
-        assert_type(at.time, float)
-        return at.index if isinstance(command, GetCount) else None
+async def appending(system: DistributedActorSystem) -> None:
+    def apply(command: Increment, at: LogPosition) -> None:
+        assert_type(at.index, int)
 
-    def snapshot(self) -> bytes:
-        return b""
+    def restore(chunks: Iterator[bytes]) -> None: ...
 
-    def restore(self, data: bytes) -> None: ...
+    system.set_apply_callback(apply)
+    system.set_snapshot_callbacks(lambda: iter([b""]), restore, chunks=True)
+    assert_type(await system.append_command(Increment()), bool)
 
 
-async def executing(system: DistributedActorSystem) -> None:
-    system.replicate("totals", Totals())
-    count = await system.execute(GetCount(), to="totals")
-    assert_type(count, int)
-    names = await system.execute(GetNames())
-    assert_type(names, list[str])
-    anything = await system.execute("whatever")
-    assert_type(anything, Any)
-    wider: int | None = await system.execute(GetCount())
-    print(wider)
+def failing(error: CastyError) -> None:
+    effect: Literal["no", "maybe", "yes"] = error.effect
+    print(effect)
 
 
 async def running_once(system: DistributedActorSystem) -> None:
@@ -184,6 +179,8 @@ class Booking(ReplicatedActor[GetCount]):
         assert_type(self.holds.pop("a"), int)
         assert_type(next(self.holds.range("a", reverse=True)), tuple[str, int])
         assert_type(ctx.ref("tally/1", Tally), Recipient[Increment | ReadCount])
+        assert_type(ctx.ref("tally/1"), Recipient[Any])
+        assert_type(ctx.ref("tally/1", ReplicatedActor[Increment]), Recipient[Increment])
         await ctx.ref("counter", Counter).send(Increment())
         self.timer = ctx.send_after(1.0, msg)
         ctx.reply(1, to=msg)
@@ -259,9 +256,8 @@ async def light_client() -> None:
         assert_type(client, Client)
         tally = assert_type(client.ref("tally/a", Tally), ReplicatedRef[Increment | ReadCount])
         assert_type(client.ref("tally/a", ReplicatedActor[Increment]), ReplicatedRef[Increment])
-        assert_type(client.ref("counter", Counter), ActorRef[Increment | GetCount])
+        assert_type(client.ref("tally/a"), ReplicatedRef[Any])
         assert_type(await tally.ask(ReadCount()), int)
-        assert_type(await client.execute(GetNames(), to="names"), list[str])
         assert_type(await anext(client.keys("tally")), str)
         async with client.lease("job") as lease:
             assert_type(lease, Lease)
@@ -270,18 +266,17 @@ async def light_client() -> None:
 def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Increment]) -> None:
     with connect_blocking(["a:1"], name="web") as client:
         assert_type(client, BlockingClient)
-        tally = assert_type(client.ref("tally/a", Tally), BlockingReplicatedRef[Increment | ReadCount])
-        counter = assert_type(client.ref("counter", Counter), BlockingRef[Increment | GetCount])
-        assert_type(client.ref("counter", Actor[Increment]), BlockingRef[Increment])
-        narrower: BlockingRef[Increment] = counter
+        tally = assert_type(client.ref("tally/a", Tally), BlockingRef[Increment | ReadCount])
+        assert_type(client.ref("tally/a"), BlockingRef[Any])
+        assert_type(client.ref("tally/a", ReplicatedActor[Increment]), BlockingRef[Increment])
+        narrower: BlockingRef[Increment] = tally
         narrower.send(Increment())
-        assert_type(counter.ask(GetCount()), int)
-        assert_type(counter.ask(Increment()), Any)
-        assert_type(counter.actor_ref, ActorRef[Increment | GetCount])
+        assert_type(tally.ask(ReadCount()), int)
+        assert_type(tally.ask(Increment()), Any)
+        assert_type(tally.actor_ref, ReplicatedRef[Increment | ReadCount])
         assert_type(next(tally.observe(ReadCount())), int)
-        assert_type(client.blocking(replicated), BlockingReplicatedRef[Increment])
+        assert_type(client.blocking(replicated), BlockingRef[Increment])
         assert_type(client.blocking(ordinary), BlockingRef[Increment])
-        assert_type(client.execute(GetNames(), to="names"), list[str])
         assert_type(next(client.keys("tally")), str)
         with client.lease("job") as lease:
             assert_type(lease, Lease)

@@ -15,13 +15,12 @@ from casty import (
     Mailbox,
     ReplicatedActor,
     ReplicatedContext,
-    StateMachine,
     Table,
     connect,
     connect_blocking,
 )
 from casty.testing import Probe
-from casty.types import BlockingClient, LogPosition
+from casty.types import BlockingClient
 from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
 
 
@@ -61,6 +60,9 @@ async def looking_up(system: ActorSystem) -> None:
 
 async def referring(system: DistributedActorSystem) -> None:
     counter = system.ref("counter", Counter, node="n2")
+    system.ref("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    system.ref("tally/1", Tally, node="n2")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    await system.ref("tally/1", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     await counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
@@ -75,26 +77,11 @@ class Replying(Actor[GetCount | Increment]):
                 ctx.reply(3, to=msg)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType]
 
 
-class VagueMachine(StateMachine[Increment, int]):
-    def apply(self, command: Foreign, at: LogPosition) -> str: ...  # type: ignore[override, empty-body]  # pyright: ignore[reportIncompatibleMethodOverride]
-
-    def snapshot(self) -> str: ...  # type: ignore[override, empty-body]  # pyright: ignore[reportIncompatibleMethodOverride]
-
-    def restore(self, data: bytes) -> None: ...
-
-
-async def executing(system: DistributedActorSystem) -> None:
-    text: str = await system.execute(GetCount())  # type: ignore[assignment]  # pyright: ignore[reportAssignmentType]
-    system.replicate("totals", Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    print(text)
-
-
 async def grouping(system: DistributedActorSystem, foreign: ActorRef[Foreign]) -> None:
     counters = system.group("counters", Counter)
     counters.join(foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     await counters.send_all(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     counters.by_key(1.5)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    await system.spawn_on("n2", Foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 
 async def replicating(system: DistributedActorSystem) -> None:
@@ -160,21 +147,19 @@ async def probing(probe: Probe[Increment]) -> None:
 async def light_client(client: Client) -> str:
     connect(["a:1"], member=False)  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
     client.ref("a", Foreign)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
-    await client.ref("a", Counter).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    client.ref("a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     await client.ref("a", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    return await client.execute(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+    return await client.ref("a", Tally).ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
-def blocking_client(client: BlockingClient, is_asked: bool) -> str:
+def blocking_client(client: BlockingClient) -> str:
     connect_blocking(["a:1"], tls=True)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    counter, tally = client.ref("a", Counter), client.ref("a", Tally)
-    counter.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    counter.ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
-    counter.observe(ReadCount())  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+    client.ref("a", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    tally = client.ref("a", Tally)
+    tally.send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    tally.ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
     tally.observe(Increment())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    if is_asked:
-        return tally.ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
-    return client.execute(GetCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+    return tally.ask(ReadCount())  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
 
 
 unfinished = Unfinished()  # type: ignore[abstract]  # pyright: ignore[reportAbstractUsage]

@@ -29,7 +29,7 @@ from pydantic.dataclasses import dataclass as validated
 from casty.errors import SerializationError, UnknownTypeError
 from casty.values.types import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import Schema, lack_in
+from casty.wire.member_schema import Schema, first_unreadable
 
 MODES: dict[str, dict[str, Any]] = {
     "message": {},
@@ -174,7 +174,9 @@ def test_all_kinds_of_records_read_each_other(mode: str) -> None:
         data = codec_with(sender, mode).encode(sender(x=1.5))
         for receiver in kinds:
             assert codec_with(receiver, mode).decode(data) == receiver(x=1.5)
-            assert mode != "command" or lack_in(data, Schema.of([], {"it": receiver}).types or {}) is None
+            assert (
+                mode != "command" or first_unreadable(data, Schema.of([], {"it": receiver}).types or {}) is None
+            )
 
 
 def test_a_stored_model_is_migrated_and_an_extra_value_becomes_a_field() -> None:
@@ -219,8 +221,8 @@ def test_a_class_with_encode_and_decode_arrives(mode: str) -> None:
     data = codec.encode(site)
     assert codec.decode(data) == site
     types = dict(Schema.of([], registry.common_types()).types or {})
-    assert lack_in(data, types) is None
-    assert lack_in(data, {name: shape for name, shape in types.items() if name != "path"}) is not None
+    assert first_unreadable(data, types) is None
+    assert first_unreadable(data, {name: shape for name, shape in types.items() if name != "path"}) is not None
     with pytest.raises(UnknownTypeError):
         registry.codec_named("pydantic.root_model:RootModel")
 

@@ -1,29 +1,29 @@
-"""`DiskStateMachine`: no node holds a whole snapshot in memory (ACTOR-36)."""
+"""Snapshots in chunks: no node holds a whole snapshot in memory (ACTOR-36)."""
 
 from __future__ import annotations
 
 import asyncio
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 from zlib import crc32
 
 import pytest
 
-from casty import DiskStateMachine, DistributedActorSystem, StorageError
+from casty import DistributedActorSystem, StorageError
 from casty.log import snapshot_data
-from casty.log.machines import StateMachines
-from casty.raft.types import ClusterId, Configuration, Index, Millis, NodeId, Snapshot, Term
+from casty.raft.types import ClusterId, Configuration, Index, NodeId, Snapshot, Term
+from casty.replicated.store import Store
 from casty.storage.files import FileStorage
-from casty.types import LogPosition
-from tests.cluster.harness import BOUND, node, set_core_options, until, within
-from tests.log.saving import restore
+from tests.cluster.harness import BOUND, append, node, set_core_options, until, within
+from tests.log.appliers import batch, bench, states_in
 
 CHUNK = 1000
 
 
-class Lines(DiskStateMachine[str, int]):
+class Lines:
     """Commands as lines in a file. It notes in which threads its methods run."""
 
     def __init__(self, path: Path) -> None:
@@ -31,9 +31,9 @@ class Lines(DiskStateMachine[str, int]):
         self.path = path
         self.threads: dict[str, list[threading.Thread]] = {"snapshot": [], "restore": []}
 
-    def apply(self, command: str, at: LogPosition) -> int:
+    def apply(self, command: str) -> None:
         with self.path.open("a") as file:
-            return file.write(f"{command}\n")
+            file.write(f"{command}\n")
 
     def snapshot(self) -> Iterator[bytes]:
         end = self.path.stat().st_size  # later commands only append
@@ -55,7 +55,8 @@ def member(
     """A node that sends snapshots in small chunks."""
     made = node(*seeds, size=1, persistence_dir=directory, **options)
     set_core_options(made, chunk_bytes_max=CHUNK)
-    made.replicate("lines", machine)
+    made.set_apply_callback(machine.apply)
+    made.set_snapshot_callbacks(machine.snapshot, machine.restore_chunks, chunks=True)
     return made
 
 
@@ -73,12 +74,12 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
     one, two, again = (Lines(tmp_path / name) for name in ("one", "two", "again"))
     async with member(tmp_path / "n1", one, node_id="n1") as n1:
         for number in range(20):
-            assert await n1.execute(f"{number} " + "x" * 500, to="lines") > 500
+            await append([n1], f"{number} " + "x" * 500)
         assert await n1.create_snapshot()
         at_snapshot = one.path.read_bytes()
         async with member(tmp_path / "n2", two, n1, node_id="n2", join_only=True) as n2:
             await within(n1.change_members(["n2"]))
-            await n1.execute("last", to="lines")
+            await append([n1, n2], "last")
             await until(lambda: two.path.read_bytes() == one.path.read_bytes())
             assert n2._parts.raft_host.raft is not None
             assert n2._parts.raft_host.raft.snapshot_index > 1
@@ -93,44 +94,37 @@ async def test_a_new_member_gets_the_state_in_chunks(tmp_path: Path, monkeypatch
 async def test_a_snapshot_in_chunks_shows_the_state_between_two_commands(tmp_path: Path) -> None:
     """ACTOR-36: commands that are applied before the chunks are read do not change it."""
     lines = Lines(tmp_path / "state")
-    machines = StateMachines()
-    machines.add("lines", lines)
-    machines.apply("lines", "first", LogPosition(1, 1, 0.0))
-    data = await machines.snapshot()
-    lines.apply("second", LogPosition(2, 1, 0.0))
-    saved = data.whole()
-    await restore(machines, saved)
-    assert lines.path.read_bytes() == b"first\n"
+    async with bench() as b:
+        b.applier.set_apply_callback(lines.apply)
+        b.applier.set_snapshot_callbacks(lines.snapshot, lines.restore_chunks, chunks=True)
+        await b.commit(1, "first")[0]
+        b.may_save.clear()
+        saving = b.applier.snapshotter.create()
+        await until(lambda: b.applier.snapshotter.is_saving)
+        await b.commit(2, "second")[0]
+        b.may_save.set()
+        assert await within(saving)
+        assert b.saved == [(1, b"first\n")]
 
 
 @pytest.mark.parametrize("count", [1, 7])
-async def test_a_state_in_chunks_stands_beside_others(
+def test_the_header_gets_the_size_of_the_store_last(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """REQUEST-5: the header has its size, which is known last. Any store puts it in its place."""
+    """REQUEST-5: the file has it in its place, and the checksum includes it."""
     monkeypatch.setattr(snapshot_data, "CHUNK_BYTES", 5)
-    restored: list[bytes] = []
-    machines = StateMachines()
-    machines.set_apply_callback(lambda command: None)
-    machines.set_snapshot_callbacks(lambda: b"callbacks", restored.append)
-    machines.add("lines", Lines(tmp_path / "state"))
-    machines.position(Index(1), Term(1), Millis(5000))
-    machines.apply("", None, LogPosition(1, 1, 0.0))
+    store = Store()
     for number in range(count):
-        machines.apply("lines", f"line {number}", LogPosition(1, 1, 0.0))
-    expected = (tmp_path / "state").read_bytes()
-    data = await machines.snapshot()
-    store = FileStorage.open(tmp_path / "store", NodeId("n1"))
-    store.load()
-    snapshot = store.save_snapshot(
-        Snapshot(Index(1), Term(1), (), Configuration(ClusterId(b""), ())), data, data.first
-    )
-    saved = store.read_chunk(snapshot, 0, snapshot.size)
-    store.close()
+        store.apply(batch(number, number + 1).encode())
+    data = snapshot_data.SnapshotData(store.snapshot(), iter([b"the state ", b"of the callback"]))
+    with closing(FileStorage.open(tmp_path, NodeId("n1"))) as storage:
+        storage.load()
+        empty = Snapshot(Index(1), Term(1), (), Configuration(ClusterId(b""), ()))
+        snapshot = storage.save_snapshot(empty, data, data.first)
+        saved = storage.read_chunk(snapshot, 0, snapshot.size)
     assert (snapshot.size, snapshot.checksum) == (len(saved), crc32(saved))
-    (tmp_path / "state").write_bytes(b"another state")
-    await restore(machines, saved)
-    assert ((tmp_path / "state").read_bytes(), restored, machines.time) == (expected, [b"callbacks"], 5000)
+    restored, state = states_in(saved)
+    assert (restored.stamp, state) == (store.stamp, b"the state of the callback")
 
 
 async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapshot(tmp_path: Path) -> None:
@@ -146,7 +140,7 @@ async def test_a_failure_while_the_chunks_are_made_is_the_outcome_of_the_snapsho
 
     lines = Failing(tmp_path / "state")
     async with member(tmp_path / "n1", lines) as alone:
-        await alone.execute("a", to="lines")
+        await append([alone], "a")
         with pytest.raises(ZeroDivisionError):
             await alone.create_snapshot()
         assert not [*(tmp_path / "n1").glob("*.snap"), *(tmp_path / "n1").glob("*.tmp")]
@@ -163,7 +157,7 @@ async def test_a_restore_that_fails_ends_raft(tmp_path: Path) -> None:
             raise SystemExit(3)
 
     async with member(tmp_path / "n1", Lines(tmp_path / "state")) as alone:
-        await alone.execute("a", to="lines")
+        await append([alone], "a")
         assert await alone.create_snapshot()
     with pytest.raises(StorageError, match=r"cannot be restored.*SystemExit\(3\)"):
         async with member(tmp_path / "n1", Unable(tmp_path / "state")):

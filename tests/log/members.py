@@ -1,0 +1,82 @@
+"""An application with both kinds of state, for `casty.testing.Cluster`: a callback and a replicated actor."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from dataclasses import dataclass
+from typing import Any
+
+from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty.testing import Cluster
+from casty.types import LogPosition
+
+
+@dataclass(frozen=True)
+class Lines(Query[list[Any]]):
+    pass
+
+
+class Notes(ReplicatedActor[Any]):
+    """Keeps its messages."""
+
+    def __init__(self) -> None:
+        self.lines: list[Any] = []
+
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        if isinstance(msg, Lines):
+            ctx.reply(self.lines)
+        else:
+            self.lines.append(msg)
+
+
+def with_notes(system: DistributedActorSystem) -> None:
+    system.replicate("notes", Notes)
+
+
+class Values:
+    """The state of an apply callback: its values. While `is_held`, it applies none."""
+
+    def __init__(self, system: DistributedActorSystem) -> None:
+        self.seen: list[Any] = []
+        self.indexes: list[int] = []
+        """Of the values that it has applied itself."""
+        self.is_held = False
+        system.set_apply_callback(self.apply)
+        system.set_snapshot_callbacks(self.create, self.restore)
+
+    async def apply(self, command: Any, at: LogPosition) -> None:
+        while self.is_held:
+            await asyncio.sleep(0.1)
+        self.seen.append(command)
+        self.indexes.append(at.index)
+
+    async def create(self) -> bytes:
+        return json.dumps(self.seen).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.seen = json.loads(data)
+
+
+class Members(dict[str, Values]):
+    """A `setup` that gives each node `Notes`, and new `Values`."""
+
+    def __init__(self, kind: type[Values] = Values) -> None:
+        self.kind = kind
+        self.without_callback: set[str] = set()
+
+    def __call__(self, system: DistributedActorSystem) -> None:
+        with_notes(system)
+        if system.node_id not in self.without_callback:
+            self[str(system.node_id)] = self.kind(system)
+
+
+async def commit(cluster: Cluster, command: object, timeout: float = 5.0) -> None:
+    """Appends a value on the leader, and tries again while that node does not take it."""
+
+    async def append(system: DistributedActorSystem) -> bool:
+        return await system.append_command(command, timeout=timeout)
+
+    async with asyncio.timeout(60):
+        while not await cluster.run_on(await cluster.leader(), append):
+            await asyncio.sleep(0.1)
