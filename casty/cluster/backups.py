@@ -70,10 +70,11 @@ class Backups:
                 why = f": {applier.missing}" if applier.missing is not None else ""
                 raise RuntimeError(f"it has applied {applier.last_applied:,} of {index:,} entries{why}")
             await asyncio.sleep(PAUSE_SECONDS)
-        await asyncio.shield(applier.snapshotter.create())
-        if raft.snapshot is None or raft.snapshot.last_included_index < index:
-            raise RuntimeError(f"it has no snapshot up to entry {index:,}; begin again")
-        return raft.snapshot
+        for _ in range(2):  # the first call may share a snapshot that began before the last batches
+            await asyncio.shield(applier.snapshotter.create())
+            if raft.snapshot is not None and raft.snapshot.last_included_index >= index:
+                return raft.snapshot
+        raise RuntimeError(f"it has no snapshot up to entry {index:,}; begin again")
 
     def _tick(self) -> None:
         for number, asked_at in list(self._asked_at.items()):
