@@ -376,6 +376,7 @@ class SessionClient:
             if call.is_uncertain:
                 error = CommitUncertainError(f"the message may have taken effect; a repetition failed: {error}")
             self._finish(call, error)
+            self._endpoint.loop.call_soon(self._resume_first)
             return
         call.is_uncertain |= not isinstance(error, NotExecutedError)
         call.reason = str(error)
@@ -427,6 +428,12 @@ class SessionClient:
         for ticket in sorted(self._paused):
             if (call := self._paused.pop(ticket, None)) is not None:
                 self._attempt(call)
+
+    def _resume_first(self) -> None:
+        """Sends the request that was early because of a refused one. If it is refused, too, the others would
+        be early again."""
+        if self._paused:
+            self._attempt(self._paused.pop(min(self._paused)))
 
     def _end_overdue(self) -> None:
         loop = self._endpoint.loop
