@@ -42,7 +42,7 @@ class SnapshotData:
     def __iter__(self) -> Iterator[bytes]:
         """Raises what the snapshot callback raises, as an exception that a future may hold."""
         try:
-            for chunk in self._chunks():
+            for chunk in self._chunks(_chunks_of(self._callback)):
                 self.size += len(chunk)
                 yield chunk
         except GeneratorExit:
@@ -62,8 +62,7 @@ class SnapshotData:
         head, *rest = self
         return b"".join([self.first() or head, *rest])
 
-    def _chunks(self) -> Iterator[bytes]:
-        callback = _chunks_of(self._callback)
+    def _chunks(self, callback: Iterator[bytes]) -> Iterator[bytes]:
         head = next(callback)
         if self._store is not None or self._callback is None or head[:1] == MARK:
             yield self._header()
