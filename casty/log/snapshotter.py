@@ -133,7 +133,7 @@ class Snapshotter:
         self._schedule.note(snapshot.last_included_index, snapshot.size)
 
     def refuse(self, reason: str) -> None:
-        """Fails the open request, because the callback cannot reach the index of the store."""
+        """Fails the open request, because the state of the callback cannot be taken."""
         if self.is_wanted:
             settle(self._wanted, _refused(reason))
             self._wanted = None
@@ -186,6 +186,9 @@ class Snapshotter:
         """Gets the state after entry `index`. The next commands are applied while it is saved, and while its
         bytes are made if the callback returned a function or an iterator."""
         if (wanted := self._wanted) is None:  # after `end`
+            return
+        if refusal := self._refusal():  # a callback may have been set since the request
+            self.refuse(refusal)
             return
         self._schedule.begin(index)
         try:

@@ -13,7 +13,7 @@ from casty.log.callback_applier import YIELD_EVERY
 from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
-from tests.log.appliers import bench
+from tests.log.appliers import batch, bench
 from tests.support import UnspeakableError, run
 from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
@@ -340,3 +340,14 @@ async def test_a_callback_that_would_wait_for_itself_gets_an_error() -> None:
         with pytest.raises(ApplyError, match="which waits for the callback"):
             await within(outcome)
         assert await b.applier.snapshotter.create()
+
+
+async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_without_snapshots() -> None:
+    """The request was possible when it came. A snapshot without the callback's state would lose that."""
+    async with bench() as b:
+        b.commit(1, batch(0, 1), "value")
+        snapshot = b.applier.snapshotter.create()
+        b.applier.set_apply_callback(lambda command: None)
+        with pytest.raises(RuntimeError, match="needs set_snapshot_callbacks"):
+            await within(snapshot)
+        assert b.saved == []
