@@ -305,3 +305,27 @@ def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.Monke
     with closing(FileStorage.open(tmp_path, NodeId("n1"))) as store:
         store.load()  # it writes a record
         assert store.space().total == 0
+
+
+@pytest.mark.parametrize(
+    ("shortfall", "shares"), [(-0.25, [0.0, 0.5, 1.0]), (0.25, [0.5, 1.0]), (0.75, [1.0]), (1.1, [])]
+)
+async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float, shares: list[float]) -> None:
+    """REQUEST-9, PEER-21: the leader has room itself, and knows the margins of the others from their reports."""
+    await cluster.start(3, Machines(), snapshot_every=None)
+    await commit(cluster, [0, bytes(100_000)])
+    await asyncio.sleep(3)
+    leader = await cluster.leader()
+    for name in cluster.systems.keys() - {leader}:
+        disks = parts_of(cluster.systems[name]).raft_host.disks
+        for _ in range(5):  # the margin depends on the size of the disk
+            assert disks.space is not None
+            margin = min(disks.space.margin, SIZE // 8)
+            leave_free(cluster, name, disks.space.log + int(margin * (1 - shortfall)))
+            await asyncio.sleep(3)
+
+    async def admitted(system: DistributedActorSystem) -> list[float]:
+        disks = parts_of(system).raft_host.disks
+        return [share for share in (0.0, 0.5, 1.0) if disks.refusal(10, share) is None]
+
+    assert await cluster.run_on(leader, admitted) == shares

@@ -171,6 +171,7 @@ def test_a_member_is_not_ready_while_it_gets_a_snapshot(
             await cluster.kill("n3")
         else:
             cluster.partition(["n1", "n2"], ["n3"])
+            await asyncio.sleep(30)  # the connections end, so no entry arrives late
         for _ in range(50):
             await commit(cluster, 0.0)
         await asyncio.sleep(5)

@@ -1,0 +1,86 @@
+"""The store does not wait for the apply callback (ACTOR-74): whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from casty import DistributedActorSystem, NotExecutedError
+from casty.cluster.system import parts_of
+from casty.log import backlog
+from casty.testing import Cluster
+from tests.log.members import Lines, Members, Notes, commit
+
+
+async def lines_on(cluster: Cluster, name: str) -> list[object]:
+    return await cluster.run_on(name, lambda node: node.ref("notes", Notes).ask(Lines()))
+
+
+async def hold_lease(node: DistributedActorSystem) -> None:
+    async with node.lease("work", duration=1):
+        await asyncio.sleep(3)
+
+
+async def test_only_the_calls_about_the_callback_wait_for_it(cluster: Cluster) -> None:
+    """ACTOR-74: messages, queries and leases go on, also on a leader whose callback hangs."""
+    members = Members()
+    system = await cluster.start(3, members)
+    leader = await cluster.leader()
+    members[leader].is_held = True
+    appending = asyncio.create_task(commit(cluster, "value", timeout=60))
+    await asyncio.sleep(1)
+    applied = cluster.systems[leader].last_applied
+    await system.ref("notes", Notes).ask("line")
+    await cluster.run_on(leader, hold_lease)
+    assert await lines_on(cluster, leader) == ["line"]
+    with pytest.raises(NotExecutedError):
+        await cluster.run_on(leader, lambda node: node.read_barrier())
+    with pytest.raises(TimeoutError, match="entries are applied here"):
+        await cluster.run_on(leader, lambda node: node.wait_ready(5))
+    snapshot = asyncio.create_task(cluster.run_on(leader, lambda node: node.create_snapshot()))
+    await asyncio.sleep(5)
+    assert (cluster.systems[leader].last_applied, appending.done(), snapshot.done()) == (applied, False, False)
+    members[leader].is_held = False
+    await appending
+    assert await snapshot
+    await cluster.restart(leader)
+    assert (members[leader].seen, members[leader].indexes) == (["value"], [])
+    assert await lines_on(cluster, leader) == ["line"]
+
+
+@pytest.mark.parametrize("is_on_disk", [False, True])
+async def test_snapshots_are_installed_while_the_callback_has_a_backlog(
+    cluster: Cluster, is_on_disk: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SNAP-6, ACTOR-74: the store takes each at once, and their files stay until the callback has them."""
+    if is_on_disk:
+        monkeypatch.setattr(backlog, "MEMORY_BYTES_MAX", 0)
+    members = Members()
+    system = await cluster.start(3, members, kept_entries=0)
+    await system.transfer_leadership("n1")
+    members["n3"].is_held = True
+    sent: list[object] = []
+
+    async def write() -> None:
+        for _ in range(5):
+            sent.append(len(sent))
+            await commit(cluster, sent[-1])
+            await system.ref("notes", Notes).ask(sent[-1])
+
+    for _ in range(2):
+        await write()
+        cluster.partition(["n1", "n2"], ["n3"])
+        await asyncio.sleep(30)  # the connections end, so nothing arrives late
+        await write()
+        assert await cluster.run_on("n1", lambda node: node.create_snapshot())
+        cluster.heal()
+        await asyncio.sleep(30)
+        assert await lines_on(cluster, "n3") == sent
+    await write()
+    applier = parts_of(cluster.systems["n3"]).raft_host.applier
+    assert (len(applier.unrestored), members["n3"].seen) == (2, [])
+    members["n3"].is_held = False
+    await cluster.run_on("n3", lambda node: node.read_barrier())
+    assert (members["n3"].seen, applier.unrestored) == (sent, [])
+    assert len(members["n3"].indexes) == (1 + 5 if is_on_disk else 3 * 5)
