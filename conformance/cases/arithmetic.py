@@ -121,6 +121,20 @@ async def unreadable_command_ends_the_node(env: CaseEnv) -> None:
     expect_exit(status, 74, "after a command that is not msgpack")
 
 
+@case("K-29", "KV-4", "REQUEST-1", harm=Harm.SAFETY, capabilities=("replicas",))
+async def unreadable_value_ends_the_node(env: CaseEnv) -> None:
+    """A node ends if it must apply a user's value that is incomplete.
+
+    given: n1 follows n2 and has a put without its last byte
+    when: n2 commits it
+    expect: exit status 74
+    why: a node with a store reads the command of K-23 as a batch, so that case does not reach its callback
+    """
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", command()[:-1])])
+    n2.request(n2.append(1, (2, 1), commit=2))
+    expect_exit(await scripted.node.exited(env.timeout), 74, "after a value that is incomplete")
+
+
 @case("K-24", "COMMIT-5", harm=Harm.SAFETY, capabilities=("introspect", "skip"))
 async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
     """A node skips an unreadable command only if it was told the command's index, term and checksum.

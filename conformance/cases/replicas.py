@@ -402,10 +402,10 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
     """An observer is answered when its actor has another version. Any node can ask that actor.
 
     given: n1 leads a cluster of one
-    when: a client observes a counter that does not exist, and sends add as a query. Another client looks the
-        counter up, and twice adds 1 by an ASK_REQ. Then the first lists the keys
-    expect: no version and 0; a failure; replicated true; 1 and 2 for both clients, with rising versions; the
-        key a
+    when: a client observes a counter that does not exist. Another client looks it up, and twice adds 1 by an
+        ASK_REQ. Then the first lists the keys, and sends add as a query
+    expect: no version and 0; replicated true; 1 and 2 for both clients, with rising versions; the key a; and a
+        failure
     why: a client follows an actor without polling, and a node without sessions can still use it
     """
     scripted, client = await alone(env)
@@ -413,7 +413,6 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
     version, value = await observe(client, None)
     if (version, value) != (b"", 0):
         raise ExpectationFailed("an empty version and 0", f"{stamp_text(version)} and {value!r}")
-    expect_response(await client.request("query", COUNTER, pack(["add", 1]), None), "failed", "add as a query")
     other.connection.send(message("LOOKUP_REQ", COUNTER, id=1))
     (await other.connection.receive("LOOKUP_RES")).expect(found=True, replicated=True)
     for count in (1, 2):
@@ -430,3 +429,4 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
         version = later
     request = {"op": "keys", "name": "$counter", "prefix": "", "after": None}
     (await client.ask("$replicas", request)).expect(value={"keys": ["a"]})
+    expect_response(await client.request("query", COUNTER, pack(["add", 1]), None), "failed", "add as a query")

@@ -309,8 +309,8 @@ async def answers_wait_for_the_commit(env: CaseEnv) -> None:
     await expect_count(client, 0)
     await client.expect_no_response(*wanted)
     acknowledge_all(scripted)
-    for id, response in wanted.items():
-        expect_response(await client.response(id), response, f"request {id}")
+    for id, expected in wanted.items():
+        expect_response(await client.response(id), expected, f"request {id}")
 
 
 @case("Q-65", "REPLICA-8", "SESSION-3", capabilities=CAPS)
