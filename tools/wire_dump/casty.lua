@@ -440,6 +440,7 @@ local KEYS = {
 local function key_text(key)
   local letter, rest = key:sub(1, 1), key:sub(2)
   if not KEYS[letter] then return printable(key) end
+  if rest == "" then return KEYS[letter] end
   if (letter == "s" or letter == "p") and #rest >= 16 then return KEYS[letter] .. " " .. id_text(rest) end
   if letter == "d" then return KEYS.d .. " " .. printable(rest:sub(25)) end
   return KEYS[letter] .. " " .. printable(rest:match("^[^\0]*"))
