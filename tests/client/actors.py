@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextvars import ContextVar
 from dataclasses import dataclass
 from fractions import Fraction
 from typing import Any
 
 from casty import (
-    Actor,
     ActorRef,
-    Context,
     DistributedActorSystem,
     Query,
     ReplicatedActor,
     ReplicatedContext,
     Request,
-    StateMachine,
 )
 from casty.testing import Cluster
-from casty.types import LogPosition
 
 request_id: ContextVar[str] = ContextVar("request_id", default="none")
 
@@ -36,6 +31,13 @@ class Get(Query[int]):
 
 
 @dataclass(frozen=True)
+class Keep(Request[Any]):
+    """The reply is the value of the one before."""
+
+    value: object
+
+
+@dataclass(frozen=True)
 class Do(Request[Any]):
     """See `_do`."""
 
@@ -46,6 +48,9 @@ class Do(Request[Any]):
 @dataclass(frozen=True)
 class Read(Do, Query[Any]):
     pass
+
+
+type Message = Add | Get | Keep | Do
 
 
 def _do(msg: Do, own: ActorRef[Any]) -> object:
@@ -62,57 +67,22 @@ def _do(msg: Do, own: ActorRef[Any]) -> object:
             raise ValueError(msg.what)
 
 
-class Counter(ReplicatedActor[Add | Get | Do]):
+class Counter(ReplicatedActor[Message]):
     def __init__(self) -> None:
         self.count = 0
+        self.kept: object = None
 
-    async def receive(self, msg: Add | Get | Do, ctx: ReplicatedContext[Add | Get | Do]) -> None:
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        if isinstance(msg, Keep):
+            ctx.reply(self.kept)
+            self.kept = msg.value
         self.count += msg.amount if isinstance(msg, Add) else 0
         ctx.reply(_do(msg, ctx.self_ref) if isinstance(msg, Do) else self.count)
-
-
-class Notebook(Actor[int | Do]):
-    """Keeps the numbers that it gets."""
-
-    def __init__(self) -> None:
-        self.numbers: list[int] = []
-
-    async def receive(self, msg: int | Do, ctx: Context[int | Do]) -> None:
-        match msg:
-            case int():
-                self.numbers.append(msg)
-            case Do("numbers"):
-                ctx.reply(self.numbers)
-            case Do("add to", ref):
-                ctx.reply(await ref.ask(Add()))
-            case Do("hang"):
-                await asyncio.Event().wait()
-            case _:
-                ctx.reply(_do(msg, ctx.self_ref))
-
-
-class Total(StateMachine[int, int]):
-    """Adds numbers, and refuses negative ones."""
-
-    total = 0
-
-    def apply(self, command: int, at: LogPosition) -> int:
-        if command < 0:
-            raise ValueError("negative")
-        self.total += command
-        return self.total
-
-    def snapshot(self) -> bytes:
-        return b"%d" % self.total
-
-    def restore(self, data: bytes) -> None:
-        self.total = int(data)
 
 
 def setup(system: DistributedActorSystem) -> None:
     system.register_type(Fraction, "fraction", encode=str, decode=Fraction)
     system.replicate("counter", Counter)
-    system.replicate("total", Total())
 
 
 def seeds_of(cluster: Cluster) -> dict[str, str]:

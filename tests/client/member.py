@@ -59,7 +59,6 @@ async def main(node_id: str, size: str, *seeds: str) -> None:
     )
     actors.setup(system)
     async with system:
-        await system.spawn(actors.Notebook, name="notes")
         print(system.listen, flush=True)
         await asyncio.Event().wait()
 

@@ -20,7 +20,7 @@ from typing import Any
 from unittest import mock
 
 import casty
-from tests.client.actors import Add, Counter, Do, Get, Notebook
+from tests.client.actors import Add, Counter, Do, Get
 
 PROGRAM, SEED, KEY = sys.argv[1:]
 BOUND = 30.0
@@ -68,7 +68,7 @@ def close_in_a_signal_handler() -> None:
 
 
 def fork_before_use() -> None:
-    """Each process has its own session. With a shared one, members would take a command for a repetition."""
+    """Each process has its own session. With a shared one, members would take a message for a repetition."""
     before, children = counter.ask(Get()) if PROGRAM == "fork_after_use" else 0, list[int]()
     for _ in range(3):
         children.append(os.fork())
@@ -76,7 +76,7 @@ def fork_before_use() -> None:
             break
     for _ in range(10):
         counter.ask(Add(), timeout=BOUND)
-    assert client.ref("notes", Notebook).ask(Do("echo", Fraction(1, 3)), timeout=BOUND) == Fraction(1, 3)
+    assert counter.ask(Do("echo", Fraction(1, 3)), timeout=BOUND) == Fraction(1, 3)
     if children[-1]:
         join(*children)
         assert counter.ask(Get(), timeout=BOUND) == before + 40
@@ -176,7 +176,6 @@ def exit_with_open_calls() -> None:
 
 def exit_without_a_cluster() -> None:
     counter.send(Add())
-    client.ref("notes", Notebook).send(1)
     in_background(take)
     in_background(partial(counter.ask, Add(), timeout=None))
 

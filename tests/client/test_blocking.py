@@ -15,7 +15,7 @@ import pytest
 
 import casty
 from casty.types import BlockingClient, DeadLetter
-from tests.client.actors import Add, Counter, Do, Get, Notebook, request_id
+from tests.client.actors import Add, Counter, Do, Get, request_id
 from tests.client.member import members
 from tests.cluster.harness import until
 from tests.processes.nodes import BOUND
@@ -48,18 +48,15 @@ def run_program(name: str, seed: str) -> None:
 def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
     """[ACTOR-68] With their results and errors."""
     assert {name for name in vars(casty.Client) if not name.startswith("_")} <= set(dir(client))
-    ref, notes = client.ref("counter/calls", Counter), client.ref("notes", Notebook)
+    ref = client.ref("counter/calls", Counter)
     assert ref.ask(Add()) == 1
     answers = ref.observe(Get())
     assert next(answers) == 1
     ref.send(Add())
     assert next(answers) == 2
     assert list(client.keys("counter", prefix="cal")) == ["calls"]
-    total = client.execute(0, to="total")
-    assert client.execute_many(iter([1, 2]), to="total") == [total + 1, total + 3]
-    assert notes.ask(Do("add to", ref.actor_ref)) == 3
+    assert client.blocking(ref.ask(Do("echo", ref.actor_ref))).ask(Add()) == 3
     assert next(client.blocking(ref.ask(Do("ref"))).observe(Get())) == 3
-    assert client.blocking(notes.ask(Do("ref"))).ask(Do("echo", 1)) == 1
     with pytest.raises(casty.ActorFailedError):
         ref.ask(Do("fail"))
     with client.lease("calls") as lease, pytest.raises(TimeoutError, match="has it"):

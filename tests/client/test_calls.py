@@ -6,16 +6,18 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import aclosing, contextmanager
 from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import pytest
 
 import casty
-from casty import Actor, ActorRef, Client, DistributedActorSystem, ReplicatedActor
-from casty.cluster.system import parts_of
-from casty.testing import Cluster
+from casty import ActorRef, Client, DistributedActorSystem, ReplicatedActor
+from casty.replicated.executor import Executor
+from casty.testing import Cluster, Probe
 from casty.types import DeadLetter
-from tests.client.actors import Add, Counter, Do, Get, Notebook, Read, request_id
+from tests.client.actors import Add, Counter, Do, Get, Keep, Read, request_id
+from tests.replicated.inside import calls_of, stored, until
 from tests.support import for_each
 
 type Call = Callable[[Client], Awaitable[object]]
@@ -52,14 +54,12 @@ async def test_keys_and_observe(client: Client, cluster: Cluster) -> None:
         assert await change == 2
 
 
-async def test_execute_returns_results_and_errors(client: Client) -> None:
-    """[ACTOR-63] Each command of a batch has its own outcome."""
-    assert await client.execute_many([1, 2, 3], to="total") == [1, 3, 6]
-    calls = [client.execute(number, to="total") for number in (1, -1, 1)]
+async def test_concurrent_calls_have_their_own_outcomes(client: Client) -> None:
+    """[ACTOR-63] Although they share a frame and a batch."""
+    ref = client.ref("counter/a", Counter)
+    calls = ref.ask(Add()), ref.ask(Do("fail")), ref.ask(Add())
     first, failed, last = await asyncio.gather(*calls, return_exceptions=True)
-    assert (first, type(failed), last) == (7, casty.ApplyError, 8)
-    with pytest.raises(casty.NotExecutedError, match="nothing"):
-        await client.execute(1, to="nothing")
+    assert (first, type(failed), last) == (1, casty.ActorFailedError, 2)
 
 
 async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: list[DeadLetter]) -> None:
@@ -72,7 +72,6 @@ async def test_failed_calls_have_the_errors_of_a_node(client: Client, letters: l
         (ref, Do("echo", bytes(70 << 20)), casty.MessageTooLargeError),
         (unknown, Add(), casty.ActorNotFoundError),
         (unknown, Get(), casty.ActorNotFoundError),
-        (client.ref("nothing", Notebook), 1, casty.ActorNotFoundError),
     ]
     for target, message, error in errors:
         with pytest.raises(error):
@@ -108,17 +107,17 @@ async def test_wrong_arguments_are_refused(client: Client) -> None:
     wrong: Any = client
     calls: list[Callable[[], Any]] = [
         lambda: wrong.ref("counter/a", int),
-        lambda: wrong.ref("$log", Notebook),
+        lambda: wrong.ref("$log", Counter),
+        lambda: wrong.ref("probe", Probe),
         lambda: wrong.ref("/a", Counter),
         lambda: wrong.ref("counter/a", Counter).observe(Add()),
         lambda: wrong.keys("counter", prefix=1),
-        lambda: wrong.execute(1, to="$leases"),
-        lambda: wrong.execute_many([1], timeout=-1),
+        lambda: wrong.ref("counter/a", Counter).ask(Add(), timeout=-1),
         lambda: hold(client, duration=0),
         lambda: wrong.wait_ready("1"),
     ]
     for call in calls:
-        with pytest.raises((TypeError, ValueError), match=r"must|takes|before its key|\$"):
+        with pytest.raises((TypeError, ValueError), match=r"must|takes|before its key|ordinary|\$"):
             await call()
 
 
@@ -127,75 +126,24 @@ async def test_a_registered_type_travels(client: Client) -> None:
     assert await client.ref("counter/a", Counter).ask(Do("echo", Fraction(1, 3))) == Fraction(1, 3)
 
 
-# Ordinary actors.
-
-
-async def spawn(cluster: Cluster, system: DistributedActorSystem, node: str) -> Callable[[], Awaitable[object]]:
-    """Spawns the actor `notes` on a node. Returns the function that stops it."""
-
-    async def on_node(call: Callable[[DistributedActorSystem], Awaitable[Any]]) -> Any:
-        return await (call(system) if node == "test" else cluster.run_on(node, call))
-
-    ref = await on_node(lambda there: there.spawn(Notebook, name="notes"))
-    return lambda: on_node(lambda there: there.stop(ref))
-
-
-@pytest.mark.parametrize("place", ["leader", "follower", "test"])
-async def test_an_ordinary_actor_is_reached_on_any_node(
-    cluster: Cluster, system: DistributedActorSystem, client: Client, follower: str, place: str
+async def test_a_ref_to_an_ordinary_actor_can_only_be_passed_on(
+    client: Client, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-65] CLIENT-5: order, refs in replies and in messages, and the end of the actor."""
-    node = {"leader": await cluster.leader(), "follower": follower}.get(place, place)
-    stop, ref = await spawn(cluster, system, node), client.ref("notes", Notebook)
-    for number in range(100):
-        await ref.send(number)
-    assert await ref.ask(Do("numbers")) == list(range(100))
-    found = await ref.ask(Do("ref"))
-    assert (found.node_id, await found.ask(Do("echo", found))) == (node, found)
-    counter = await client.ref("counter/a", Counter).ask(Do("ref"))
-    assert (await ref.ask(Do("add to", counter)), await counter.ask(Get())) == (1, 1)
-    with pytest.raises(casty.SerializationError, match="use the name"):
-        await ref.ask(Do("echo", ref))
-    end = asyncio.ensure_future(ref.terminated())
-    await asyncio.sleep(1)
-    await stop()
-    assert ((await end).reason, (await found.terminated()).reason) == ("stopped", "unknown")
-    await spawn(cluster, system, node)
-    with pytest.raises(casty.ActorFailedError, match="ValueError"):
-        await ref.ask(Do("fail"))
-
-
-async def test_an_ordinary_actor_gets_a_message_at_most_once(
-    cluster: Cluster, system: DistributedActorSystem, client: Client, follower: str, letters: list[DeadLetter]
-) -> None:
-    """[ACTOR-65] CLIENT-5: the errors say that it may have been handled. No leader is needed."""
-    await spawn(cluster, system, follower)
-    ref, leader = client.ref("notes", Actor[int | Do]), await cluster.leader()
-    await client.ref("nothing", Notebook).send(7)
-    await ref.ask(Do("echo"))
-    await asyncio.sleep(10)
-    assert [(letter.message, letter.may_be_handled) for letter in letters] == [(7, False)]
-    hanging = await system.spawn(Notebook, name="hanging")
-    with pytest.raises(casty.AskTimeoutError, match="hanging"):
-        await client.ref(hanging.address, Notebook).ask(Do("hang"), timeout=1)
-    asked = asyncio.ensure_future(client.ref(hanging.address, Notebook).ask(Do("echo")))
-    await asyncio.sleep(1)
-    for node in cluster.systems.keys() - {follower, leader}:
-        await cluster.kill(node)
-    await cluster.kill(leader)
-    with pytest.raises(casty.NodeUnreachableError, match="may have been handled"):
-        await asked
-    assert await ref.ask(Do("echo", 1)) == 1
-    await cluster.kill(follower)
-    await asyncio.sleep(1)
-    with pytest.raises(casty.NodeUnreachableError, match="was not sent"):
-        await ref.ask(1)
+    """[ACTOR-63]"""
+    probe, counter = await system.spawn(Probe[int], name="probe"), client.ref("counter/a", Counter)
+    await system.ref("counter/a", Counter).ask(Keep(probe))
+    found = await counter.ask(Keep(None))
+    for call in (partial(found.send, 1), partial(found.ask, 1), found.terminated):
+        with pytest.raises(TypeError, match="reaches only replicated actors"):
+            await call()
+    await counter.ask(Keep(found))
+    assert await system.ref("counter/a", Counter).ask(Keep(None)) == probe
 
 
 async def test_context_variables_travel_and_the_interceptor_runs(
-    cluster: Cluster, system: DistributedActorSystem, follower: str
+    cluster: Cluster, system: DistributedActorSystem
 ) -> None:
-    """[ACTOR-63] MSG-13, CLIENT-5."""
+    """[ACTOR-63] MSG-13."""
     seen: list[tuple[str, str]] = []
 
     @contextmanager
@@ -205,21 +153,19 @@ async def test_context_variables_travel_and_the_interceptor_runs(
         yield
         request_id.reset(token)
 
-    await spawn(cluster, system, follower)
     async with cluster.connect(interceptor=intercept) as client:
         request_id.set("r1")
-        for ref in (client.ref("notes", Notebook), client.ref("counter/a", Counter)):
-            seen.clear()
-            await ref.send(Do("echo"))
-            assert [await ref.ask(kind("context")) for kind in (Do, Read)] == ["r1 ask"] * 2
-            assert seen == [(operation, ref.address) for operation in ("send", "ask", "ask")]
+        ref = client.ref("counter/a", Counter)
+        await ref.send(Do("echo"))
+        assert [await ref.ask(kind("context")) for kind in (Do, Read)] == ["r1 ask"] * 2
+        assert seen == [(operation, ref.address) for operation in ("send", "ask", "ask")]
 
 
 # Leases.
 
 
 async def test_clients_with_one_name_take_turns_with_a_lease(cluster: Cluster, client: Client) -> None:
-    """[ACTOR-66] LEASE-5: it outlasts its duration and a failover, and is free at once after its block."""
+    """[ACTOR-66] LEASE-4: it outlasts its duration and a failover, and is free at once after its block."""
     loop = asyncio.get_running_loop()
     async with cluster.connect(name="web") as other:
 
@@ -262,14 +208,11 @@ async def test_a_holder_that_is_cut_off_stops_before_the_next_begins(cluster: Cl
 CALLS: dict[str, tuple[Call, type[Exception]]] = {
     "ask": (lambda client: client.ref("counter/a", Counter).ask(Add()), casty.AskTimeoutError),
     "query": (lambda client: client.ref("counter/a", Counter).ask(Get()), casty.SystemStoppedError),
-    "relay": (lambda client: client.ref("notes", Notebook).ask(1), casty.NodeUnreachableError),
     "observe": (
         lambda client: anext(client.ref("counter/a", Counter).observe(Get())),
         casty.SystemStoppedError,
     ),
     "keys": (lambda client: anext(client.keys("counter")), casty.SystemStoppedError),
-    "execute": (lambda client: client.execute(1, to="total"), casty.CommitUncertainError),
-    "execute_many": (lambda client: client.execute_many([1], to="total"), casty.CommitUncertainError),
     "lease": (hold, casty.SystemStoppedError),
 }
 """Each with its error if the client is closed while the leader has the request."""
@@ -278,14 +221,13 @@ CALLS: dict[str, tuple[Call, type[Exception]]] = {
 async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, letters: list[DeadLetter]) -> None:
     """[ACTOR-67] No error denies an effect that the call may have. No task is left."""
     before, loop = asyncio.all_tasks(), asyncio.get_running_loop()
-    await client.execute(1, to="total")
+    await client.ref("counter/a", Counter).ask(Add())
     holding = asyncio.ensure_future(hold(client, "held"))
     await asyncio.sleep(1)
     for program in cluster.computers.programs.values():
         program.process.pause(10)
     calls = {name: asyncio.ensure_future(call(client)) for name, (call, _) in CALLS.items()}
     await client.ref("counter/a", Counter).send(Add(5))
-    await client.ref("notes", Notebook).send(5)
     await asyncio.sleep(0.1)
     began = loop.time()
     await asyncio.gather(client.close(), client.close())
@@ -295,7 +237,7 @@ async def test_close_ends_all_open_calls(cluster: Cluster, client: Client, lette
         name: error for name, (_, error) in CALLS.items()
     }
     assert isinstance(holding.exception(), casty.LeaseLostError)
-    assert {(letter.message, letter.may_be_handled) for letter in letters} == {(Add(5), True), (5, True)}
+    assert {(letter.message, letter.may_be_handled) for letter in letters} == {(Add(5), True)}
     assert asyncio.all_tasks() <= before
 
 
@@ -304,7 +246,6 @@ async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client
     holding = [asyncio.ensure_future(hold(client)) for _ in range(2)]
     await asyncio.sleep(1)
     await client.ref("counter/a", Counter).send(Add())
-    await client.ref("nothing", Notebook).send(1)  # keeps `close` waiting
     await client.close()
     await asyncio.wait(holding, timeout=0.1)
     assert {type(each.exception()) for each in holding} == {casty.LeaseLostError, casty.SystemStoppedError}
@@ -312,15 +253,18 @@ async def test_close_delivers_messages_and_frees_leases(cluster: Cluster, client
         assert await other.ref("counter/a", Counter).ask(Get()) == 1
 
 
-async def test_a_lease_that_is_granted_during_close_begins_no_block(cluster: Cluster, client: Client) -> None:
+async def test_a_lease_that_is_granted_during_close_begins_no_block(
+    cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """[ACTOR-67] Nothing would cancel that block."""
-    grants = parts_of(cluster.systems[await cluster.leader()]).leases.table.grants
-    await client.ref("nothing", Notebook).send(1)  # keeps `close` waiting
+    leader, ref = cluster.systems[await cluster.leader()], client.ref("counter/a", Counter)
+    runs = calls_of(monkeypatch, Executor, "run")
     holding = asyncio.ensure_future(hold(client))
-    while not grants:
-        await asyncio.sleep(0.00001)
+    await until(lambda: runs[1:])  # it has looked at the lease, and now takes it
+    await ref.send(Add())  # keeps `close` waiting until the grant has come
     await client.close()
-    assert (type(holding.exception()), grants) == (casty.SystemStoppedError, {})
+    await asyncio.sleep(1)
+    assert (type(holding.exception()), stored(leader, b"a$lease/")) == (casty.SystemStoppedError, {})
 
 
 @pytest.mark.parametrize("is_used", [False, True])
@@ -334,8 +278,7 @@ async def test_a_closed_client_refuses_all_calls(virtual_time: None, is_used: bo
         with pytest.raises(casty.SystemStoppedError, match="closed"):
             await call(client)
     await client.ref("counter/a", Counter).send(Add())
-    await client.ref("notes", Notebook).send(1)
-    assert (client.dead_letter_count, client.leader_id) == (2, None)
+    assert (client.dead_letter_count, client.leader_id) == (1, None)
 
 
 def test_a_client_belongs_to_one_event_loop() -> None:

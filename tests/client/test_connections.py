@@ -17,6 +17,7 @@ from casty.replicated.executor import Executor
 from casty.testing import Cluster
 from casty.wire.messages import MessageCodec, Requests, Responses
 from tests.client.actors import Add, Counter, Do, Get, Read, seeds_of, setup
+from tests.replicated.inside import calls_of
 
 
 def connections(cluster: Cluster) -> dict[str, int]:
@@ -25,17 +26,8 @@ def connections(cluster: Cluster) -> dict[str, int]:
     return {name: count for name, count in counts.items() if count}
 
 
-def calls_of(monkeypatch: pytest.MonkeyPatch, cls: type, name: str) -> list[tuple[Any, ...]]:
-    """The arguments of all later calls of a method."""
-    calls: list[tuple[Any, ...]] = []
-    method = getattr(cls, name)
-
-    def record(*arguments: Any, **options: Any) -> Any:
-        calls.append(arguments)
-        return method(*arguments, **options)
-
-    monkeypatch.setattr(cls, name, record)
-    return calls
+async def add(client: Client) -> int:
+    return await client.ref("counter", Counter).ask(Add())
 
 
 async def test_clients_have_one_connection_and_are_no_peers(cluster: Cluster, follower: str) -> None:
@@ -43,7 +35,7 @@ async def test_clients_have_one_connection_and_are_no_peers(cluster: Cluster, fo
     leader, peers = await cluster.leader(), {name: set(each.peers) for name, each in cluster.systems.items()}
     clients = [casty.connect([seeds_of(cluster)[follower]], name=name) for name in ("a", "a", leader, follower)]
     assert connections(cluster) == {}
-    assert sorted(await asyncio.gather(*(each.execute(1, to="total") for each in clients))) == [1, 2, 3, 4]
+    assert sorted(await asyncio.gather(*(add(each) for each in clients))) == [1, 2, 3, 4]
     first = [parts_of(each).leader.connection() for each in clients]
     await asyncio.sleep(100)
     assert [parts_of(each).leader.connection() for each in clients] == first
@@ -65,7 +57,6 @@ async def test_each_call_takes_effect_once_when_the_leader_changes(
         for _ in range(20):
             numbers.append(number := await ref.ask(Add()))
             assert await ref.ask(Get()) >= number
-            await client.execute(1, to="total")
 
     workers = asyncio.gather(*(work() for _ in range(5)))
     while len(numbers) < 20:
@@ -84,7 +75,7 @@ async def test_each_call_takes_effect_once_when_the_leader_changes(
         case _:
             await cluster.restart(old)
     await workers
-    assert (sorted(numbers), await client.execute(0, to="total")) == (list(range(1, 101)), 100)
+    assert (sorted(numbers), await ref.ask(Get())) == (list(range(1, 101)), 100)
     await asyncio.sleep(20)
     assert client.leader_id == await cluster.leader() != old
     assert connections(cluster) == {client.leader_id: 1}
@@ -96,10 +87,8 @@ async def test_a_client_waits_for_a_cluster_that_is_down(cluster: Cluster, clien
     for name in names:
         await cluster.kill(name)
     await asyncio.sleep(1)
-    with pytest.raises(casty.NotExecutedError, match="no leader is known"):
-        await client.execute(1, to="total", timeout=1)
     for message in (Add(), Get()):
-        with pytest.raises(casty.NodeUnreachableError, match=r"was not handled.*no leader is known"):
+        with pytest.raises(casty.NotExecutedError, match=r"was not handled.*no leader is known"):
             await ref.ask(message, timeout=1)
     assert client.leader_id is None
     asked = asyncio.ensure_future(ref.ask(Add(), timeout=None))
@@ -120,7 +109,7 @@ async def test_wrong_seeds_are_explained(cluster: Cluster, system: DistributedAc
         with pytest.raises(casty.HandshakeError, match=f"{member}.*other"):
             await client.wait_ready()
         with pytest.raises(casty.NotExecutedError, match=f"{member}.*other"):
-            await client.execute(1, to="total")
+            await add(client)
 
 
 async def test_a_lease_warns_once_while_it_finds_no_leader(
@@ -135,36 +124,33 @@ async def test_a_lease_warns_once_while_it_finds_no_leader(
     assert warning.levelname == "WARNING" and wrong in warning.getMessage()
 
 
-async def test_another_cluster_at_a_seed_gets_no_command(
+async def test_another_cluster_at_a_seed_gets_no_message(
     cluster: Cluster, system: DistributedActorSystem
 ) -> None:
     """[ACTOR-64] CLIENT-1, CLIENT-3."""
     other = Cluster()
     await other.start(1, setup)
     async with casty.connect([seeds_of(cluster)["n1"], seeds_of(other)["n1"]]) as client:
-        assert await client.execute(1, to="total") == 1
+        assert await add(client) == 1
         for name in list(cluster.systems):
             await cluster.kill(name)
         await asyncio.sleep(1)
         with pytest.raises(casty.NotExecutedError, match=f"refuses {seeds_of(other)['n1']}.*cluster"):
-            await client.execute(1, to="total")
-    assert await other.run_on("n1", lambda member: member.execute(0, to="total")) == 0
+            await add(client)
+    assert await other.run_on("n1", lambda member: member.ref("counter").ask(Get())) == 0
 
 
-@pytest.mark.parametrize(("kind", "entries"), [("ask", range(1, 4)), ("query", [0]), ("execute", [64])])
+@pytest.mark.parametrize(("kind", "entries"), [("ask", range(1, 4)), ("query", [0])])
 async def test_concurrent_calls_share_frames_and_need_no_tasks(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, kind: str, entries: list[int]
 ) -> None:
-    """[ACTOR-63] SESSION-8, SESSION-9: runs share entries, a query has none, and each command has its own."""
+    """[ACTOR-63] SESSION-8, SESSION-9: messages share entries, and a query has none."""
 
     def call(number: int) -> Coroutine[Any, Any, object]:
         ref = client.ref(f"counter/{number}", Counter)
-        return (
-            client.execute(1, to="total") if kind == "execute" else ref.ask(Add() if kind == "ask" else Get())
-        )
+        return ref.ask(Add() if kind == "ask" else Get())
 
-    for _ in range(3):  # opens the session and the window
-        await asyncio.gather(*map(call, range(64)))
+    await asyncio.gather(*map(call, range(64)))  # opens the session
     leader = cluster.systems[await cluster.leader()]
     encoded = calls_of(monkeypatch, MessageCodec, "encode")
     index, calls = leader.commit_index, asyncio.gather(*map(call, range(64)))
@@ -177,18 +163,17 @@ async def test_concurrent_calls_share_frames_and_need_no_tasks(
 
 
 @pytest.mark.parametrize("kind", [Do, Read])
-@pytest.mark.parametrize(("earlier", "size", "most"), [(1, 1 << 20, 40), (2000, 1 << 16, 320)])
+@pytest.mark.parametrize(("size", "most"), [(1 << 20, 20), (1 << 16, 320)])
 async def test_a_client_that_does_not_read_holds_up_no_other(
     cluster: Cluster,
     client: Client,
     monkeypatch: pytest.MonkeyPatch,
     kind: type[Do],
-    earlier: int,
     size: int,
     most: int,
 ) -> None:
     """[ACTOR-64] SESSION-8, MSG-10: the leader begins few of its requests, and more when it reads again."""
-    await asyncio.gather(*(client.ref("counter/a", Counter).ask(Add()) for _ in range(earlier)))
+    await add(client)
     runs, transport = calls_of(monkeypatch, Executor, "run"), parts_of(client).leader.connection()._transport
     assert transport is not None
     transport.pause_reading()
@@ -198,7 +183,7 @@ async def test_a_client_that_does_not_read_holds_up_no_other(
     begun = len(runs)
     assert 1 <= begun <= most
     async with cluster.connect() as other:
-        assert await other.ref("counter/a", Counter).ask(Add()) == earlier + 1
+        assert await add(other) == 2
     assert len(runs) == begun + 1
     transport.resume_reading()
     assert await calls[begun] == bytes(size)

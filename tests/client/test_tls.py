@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import casty
-from tests.client.actors import setup
+from tests.client.actors import Add, Counter, setup
 from tests.cluster.harness import CLUSTER, node
 from tests.network.test_tls import authority
 
@@ -28,7 +28,7 @@ async def test_certificates_are_checked_and_each_refusal_is_explained(tmp_path: 
     async with member:
         seeds, right = [str(member.listen)], replace(ca.issue("web"), check_node_id=True)
         async with casty.connect(seeds, cluster=CLUSTER, name="web", tls=right) as client:
-            assert await client.execute(1, to="total") == 1
+            assert await client.ref("counter", Counter).ask(Add()) == 1
         for tls, error, text in refused:
             async with casty.connect(seeds, cluster=CLUSTER, name="web", tls=tls) as client:
                 with pytest.raises(error, match=text):

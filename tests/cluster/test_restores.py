@@ -16,20 +16,26 @@ from casty.network.cluster_binding import ClusterBinding
 from casty.raft.types import ClusterId, NodeId, StoreId
 from casty.wire.messages import Hello
 from tests.cluster.harness import BOUND, client, free_port, node, until
-from tests.cluster.notes import Notes
+from tests.replicated import scripts
+from tests.replicated.scripts import NOTES, Scripted
 
 A, B = ClusterId(b"a" * 16), ClusterId(b"b" * 16)
 SEED = Address("seed", 1)
 
 
-def member(notes: Notes, port: int, directory: Path | None) -> DistributedActorSystem:
+def member(port: int, directory: Path | None) -> DistributedActorSystem:
     system = node(size=1, node_id="n1", port=port, persistence_dir=directory)
-    system.replicate("notes", notes)
+    scripts.setup(system)
     return system
 
 
-async def note(system: DistributedActorSystem, line: str) -> None:
-    assert await system.execute(line, to="notes", timeout=BOUND) == line
+async def note(system: DistributedActorSystem, line: str, timeout: float = BOUND) -> None:
+    await system.ref("it", Scripted).ask(scripts.note(line), timeout=timeout)
+
+
+async def notes(system: DistributedActorSystem) -> list[str]:
+    lines: list[str] = await system.ref("it", Scripted).ask(NOTES, timeout=BOUND)
+    return lines
 
 
 async def token(system: DistributedActorSystem) -> int:
@@ -45,27 +51,27 @@ async def recover(directory: Path) -> None:
 async def test_sessions_and_tokens_of_a_new_cluster_are_new(
     tmp_path: Path, has_snapshot: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """RESTORE-1, RESTORE-2, CLIENT-2: also if one old state begins two clusters, one after the other."""
+    """[ACTOR-50], RESTORE-1, RESTORE-2, CLIENT-2: also if one old state begins two clusters in turn."""
     port, old = free_port(), tmp_path / "old"
-    async with member(Notes(), port, old) as n1:
+    async with member(port, old) as n1:
         await note(n1, "first")
         assert not has_snapshot or await n1.create_snapshot()
         await note(n1, "second")
     for name in ("new", "newer"):
         shutil.copytree(old, tmp_path / name)
     async with client(f"127.0.0.1:{port}") as worker:
-        async with member(Notes(), port, old) as n1:
+        async with member(port, old) as n1:
             await note(worker, "lost")
             tokens = [await token(n1)]
         await recover(tmp_path / "new")
-        async with member(notes := Notes(), port, tmp_path / "new") as n1, client(n1) as other:
+        async with member(port, tmp_path / "new") as n1, client(n1) as other:
             for system, line in ((other, "b1"), (other, "b2"), (worker, "a")):
                 await note(system, line)
             tokens.append(await token(n1))
-    assert notes.lines == ["first", "second", "b1", "b2", "a"]
+            assert await notes(n1) == ["first", "second", "b1", "b2", "a"]
     assert "follows the cluster" in caplog.text
     await recover(tmp_path / "newer")
-    async with member(Notes(), port, tmp_path / "newer") as n1:
+    async with member(port, tmp_path / "newer") as n1:
         assert tokens[0] < tokens[1] < await token(n1)
 
 
@@ -75,40 +81,41 @@ async def test_a_client_refuses_another_cluster_at_the_address_of_its_own(
     """CLIENT-1: it waits for its own one."""
     port = free_port()
     async with client(f"127.0.0.1:{port}") as worker:
-        async with member(Notes(), port, tmp_path / "own"):
+        async with member(port, tmp_path / "own"):
             await note(worker, "first")
-        async with member(stranger := Notes(), port, tmp_path / "other"):
+        async with member(port, tmp_path / "other") as stranger:
             await until(lambda: "CLIENT-1" in caplog.text)
             with pytest.raises(NotExecutedError):
-                await worker.execute("refused", to="notes", timeout=1)
-        async with member(own := Notes(), port, tmp_path / "own"):
+                await note(worker, "refused", timeout=1)
+            assert await notes(stranger) == []
+        async with member(port, tmp_path / "own") as own:
             await note(worker, "second")
-    assert (own.lines, stranger.lines) == (["first", "second"], [])
+            assert await notes(own) == ["first", "second"]
 
 
 async def test_a_cluster_that_dials_a_new_client_does_not_get_it(caplog: pytest.LogCaptureFixture) -> None:
     """CLIENT-1: it remembers the address of an earlier client."""
-    own_port, port, stranger = free_port(), free_port(), Notes()
-    async with member(stranger, 0, None) as other:
+    own_port, port = free_port(), free_port()
+    async with member(0, None) as other:
         async with client(other, port=port) as earlier:
             await note(earlier, "test")
         async with client(f"127.0.0.1:{own_port}", port=port) as worker:
             await until(lambda: "waits for that of its own seeds" in caplog.text)
-            async with member(own := Notes(), own_port, None):
+            async with member(own_port, None) as own:
                 await note(worker, "payment")
-    assert (own.lines, stranger.lines) == (["payment"], ["test"])
+                assert (await notes(own), await notes(other)) == (["payment"], ["test"])
 
 
 async def test_a_client_follows_a_cluster_without_disks_with_a_new_session() -> None:
-    """CLIENT-2: there, its old session number is that of another client."""
+    """CLIENT-2: its old session is unknown there."""
     port = free_port()
     async with client(f"127.0.0.1:{port}") as worker:
-        async with member(Notes(), port, None):
+        async with member(port, None):
             await note(worker, "a1")
-        async with member(notes := Notes(), port, None) as n1:
+        async with member(port, None) as n1:
             for system, line in ((n1, "b1"), (n1, "b2"), (worker, "a2")):
                 await note(system, line)
-    assert notes.lines == ["b1", "b2", "a2"]
+            assert await notes(n1) == ["b1", "b2", "a2"]
 
 
 def hello(cluster_id: ClusterId, **fields: Any) -> Hello:

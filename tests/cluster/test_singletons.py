@@ -1,4 +1,4 @@
-"""Singletons of nodes in one process (guarantees.md). `tests/simulation/nodes/test_leases.py` attacks them."""
+"""Singletons of nodes in one process (guarantees.md)."""
 
 from __future__ import annotations
 
@@ -116,22 +116,25 @@ async def test_a_node_that_cannot_start_it_leaves_it_to_another(caplog: pytest.L
         assert (await ref.ask("who", timeout=BOUND))[0] == "n1"
 
 
-async def test_messages_while_none_runs() -> None:
-    """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter."""
-    letters = list[DeadLetter]()
-    async with node(size=1, node_id="n1", on_dead_letter=letters.append) as alone:
-        await alone.wait_ready(BOUND)
-        async with alone.lease("other"):
-            of_a_lost_node = ["take", "$singleton/scheduler", 0, "n9", b"", b"", 1_000_000]
-            alone._parts.leases.table.apply(of_a_lost_node, 1)
-            ref = await alone.singleton("scheduler", Scheduler)
-            with pytest.raises(ActorNotFoundError, match=r"no node runs singleton scheduler after 0\.05 s"):
-                await ref.ask("who", timeout=0.05)
-            await ref.send("who")
-            assert [(letter.message, letter.address) for letter in letters] == [("who", "scheduler")]
-            assert (await ref.terminated()).reason == "unknown"
-            alone._parts.leases.table.apply(["release", "$singleton/scheduler", 1], 2)
-            assert (await ref.ask("who", timeout=None))[0] == "n1"
+async def test_messages_while_none_runs(virtual_time: None) -> None:
+    """[ACTOR-54]: the ask waits for its timeout, and what was sent is a dead letter. Its node was lost."""
+    nodes, letters = Cluster(), list[DeadLetter]()
+    await nodes.start(3, on_dead_letter=letters.append)
+    await nodes.run_on("n2", lambda system: system.singleton("scheduler", Scheduler, duration=60))
+    await asyncio.sleep(1)
+    await nodes.kill("n2")
+    await asyncio.sleep(5)
+
+    async def work(system: DistributedActorSystem) -> None:
+        ref = await system.singleton("scheduler", Scheduler)
+        with pytest.raises(ActorNotFoundError, match=r"no node runs singleton scheduler after 0\.05 s"):
+            await ref.ask("who", timeout=0.05)
+        await ref.send("who")
+        assert [(letter.message, letter.address) for letter in letters] == [("who", "scheduler")]
+        assert (await ref.terminated()).reason == "unknown"
+        assert (await ref.ask("who", timeout=None))[0] == "n1"
+
+    await nodes.run_on("n1", work)
 
 
 async def test_an_ask_ends_with_its_node() -> None:
@@ -219,7 +222,7 @@ async def test_the_actor_is_stopped_before_the_lease_ends(
         if resists:
             await until(lambda: [line for line in logged(caplog) if "cannot be stopped" in line])
             assert not leases[0].is_held
-            assert alone._parts.leases.table.grants["$singleton/stubborn"].token == leases[0].token
+            assert alone._parts.replicas.leases.grants["$singleton/stubborn"].token == leases[0].token
             go_on.set()
         else:
             await until(lambda: seen == ["cancelled", True])

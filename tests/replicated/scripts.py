@@ -50,7 +50,20 @@ def note(value: object) -> Do:
     return do(lambda self, ctx: self.notes.append(value))
 
 
+def echo(value: object) -> Do:
+    return do(lambda self, ctx: value)
+
+
+def _count(self: Scripted, ctx: Context) -> int:
+    self.value = count = (self.value or 0) + 1
+    return count
+
+
 NOTES = read(lambda self, ctx: self.notes)
+ADD = do(_count)
+"""Adds 1 to `value`, and replies with the sum."""
+COUNT = read(lambda self, ctx: self.value or 0)
+STOP = do(lambda self, ctx: ctx.stop())
 
 
 class Scripted(ReplicatedActor[Do | Read]):
@@ -64,17 +77,17 @@ class Scripted(ReplicatedActor[Do | Read]):
         ctx.reply(await result if inspect.isawaitable(result) else result)
 
 
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("it", Scripted)
+
+
 @dataclass
 class World:
     cluster: testing.Cluster = field(default_factory=testing.Cluster)
     client: DistributedActorSystem = field(init=False)
 
-    async def start(
-        self, setup: Callable[[DistributedActorSystem], object] | None = None, **options: Any
-    ) -> None:
-        self.client = await self.cluster.start(
-            3, setup or (lambda system: system.replicate("it", Scripted)), **options
-        )
+    async def start(self, setup: Callable[[DistributedActorSystem], object] = setup, **options: Any) -> None:
+        self.client = await self.cluster.start(3, setup, **options)
 
     async def ask(self, name: str, message: object) -> Any:
         return await (await self.client.lookup(name, timeout=30)).ask(message, timeout=30)

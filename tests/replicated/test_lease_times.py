@@ -5,10 +5,9 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Callable
+from functools import partial
 from random import Random
-from typing import Any
 
-from casty.replicated.lease_table import LeaseTable
 from casty.replicated.lease_times import LeaseDeadlines, free_at
 from tests.support import seeds
 
@@ -19,15 +18,17 @@ SECONDS = 600.0
 
 
 class World:
-    """Real time, and one log that the nodes read with delays."""
+    """Real time, and a leader with one lease."""
 
     def __init__(self, seed: int) -> None:
         self.rng = Random(seed)
         self.now = 0.0
-        self.log: list[Any] = []
-        self.leader = LeaseTable()
         self.nodes = [Node(self) for _ in range(3)]
-        self.grants = self.takeovers = 0
+        self.grants = 0
+        self.expiries = 0
+        self._token = 0
+        """0 while the lease is free."""
+        self._changes = 0
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
 
@@ -46,18 +47,26 @@ class World:
             self.now, _, act = heapq.heappop(self._events)
             act()
 
-    def execute(self, node: Node, command: list[Any], then: Callable[[int], None]) -> None:
-        """The command reaches the log late, and its response the node later still."""
+    def ask(self, node: Node, token: int, then: Callable[[int], None]) -> None:
+        """Renews the lease with this token, or takes it with 0. The request is late, and so is its answer."""
 
-        def append() -> None:
-            self.log.append(command)
-            result = self.leader.apply(command, len(self.log))
-            assert isinstance(result, int)
-            for each in self.nodes:
-                self.after(self.delay(), each.when_awake(each.catch_up))
-            self.after(self.delay(), node.when_awake(lambda: then(result)))
+        def run() -> None:
+            result = self._grant() if token == self._token else 0
+            self.after(self.delay(), node.when_awake(partial(then, result)))
 
-        self.after(self.delay(), append)
+        self.after(self.delay(), run)
+
+    def _grant(self) -> int:
+        self._changes += 1
+        self._token = self._token or self._changes
+        leaders_rate = self.rng.uniform(*RATES)
+        self.after(free_at(DURATION, 0) / leaders_rate, partial(self._expire, self._changes))
+        return self._token
+
+    def _expire(self, changes: int) -> None:
+        if changes == self._changes:
+            self._token = 0
+            self.expiries += 1
 
     def check(self, holder: Node) -> None:
         """Called whenever a node begins to believe, or believes for longer, that it holds the lease."""
@@ -66,17 +75,13 @@ class World:
 
 
 class Node:
-    """Follows the rules for holders and for those who wait."""
+    """Follows the rules for holders."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.rate = world.rng.uniform(*RATES)
         self.began = world.rng.uniform(0, 1e6)
         self.paused_until = 0.0
-        self.table = LeaseTable()
-        self.table.on_change = self.note
-        self.applied = 0
-        self.applied_at = 0.0
         self.deadlines: LeaseDeadlines | None = None
 
     @property
@@ -103,31 +108,16 @@ class Node:
         self.paused_until = self.world.now + rng.choice((0.1, DURATION / 2, 2 * DURATION)) * rng.random()
         self.world.after(rng.uniform(0, 10 * DURATION), self.pause_later)
 
-    def note(self, name: str) -> None:
-        self.applied_at = self.clock
-
-    def catch_up(self) -> None:
-        for index in range(self.applied, len(self.world.log)):
-            self.table.apply(self.world.log[index], index + 1)
-        self.applied = len(self.world.log)
-
     def contend(self) -> None:
-        grant = self.table.grants.get("x")
-        if grant is not None and self.clock < (when := free_at(grant.millis / 1000, self.applied_at)):
-            self.at(min(when, self.clock + 1), self.contend)
-            return
-        asked_at, revision = self.clock, grant.revision if grant is not None else 0
-        command = ["take", "x", revision, "", b"", b"", int(DURATION * 1000)]
-        self.world.execute(self, command, lambda token: self.begin(token, asked_at, was_held=grant is not None))
+        self.world.ask(self, 0, partial(self.begin, self.clock))
 
-    def begin(self, token: int, asked_at: float, *, was_held: bool) -> None:
+    def begin(self, asked_at: float, token: int) -> None:
         deadlines = LeaseDeadlines(DURATION, asked_at)
         if not token or self.clock >= deadlines.stops_at:
-            self.at(self.clock + 1, self.contend)
+            self.contend()
             return
         self.deadlines = deadlines
         self.world.grants += 1
-        self.world.takeovers += was_held
         self.world.check(self)
         self.at(deadlines.renews_at, lambda: self.renew(token))
 
@@ -135,16 +125,17 @@ class Node:
         deadlines, asked_at = self.deadlines, self.clock
         assert deadlines is not None
 
-        def end(index: int) -> None:
-            if index:
+        def end(is_renewed: int) -> None:
+            if is_renewed:
                 deadlines.renewed(asked_at)
-                self.world.check(self) if self.believes else None
-            if index and self.clock < deadlines.stops_at and self.world.rng.random() < 0.95:
+            if is_renewed and self.believes:
+                self.world.check(self)
+            if is_renewed and self.clock < deadlines.stops_at and self.world.rng.random() < 0.95:
                 self.at(deadlines.renews_at, lambda: self.renew(token))
             else:  # it acts until the very end, and is forgotten
                 self.at(deadlines.ends_at, self.contend)
 
-        self.world.execute(self, ["renew", "x", token], end)
+        self.world.ask(self, token, end)
 
 
 @seeds(40)
@@ -153,7 +144,7 @@ def test_two_nodes_never_hold_one_lease(seed: int) -> None:
     world = World(seed)
     world.run()
     assert world.grants >= 3
-    assert world.takeovers >= 1
+    assert world.expiries >= 1
 
 
 def test_the_times_of_a_lease() -> None:

@@ -1,4 +1,4 @@
-"""One message to a replicated actor: its state, its tables, its sends and its timers."""
+"""One message to a replicated actor: its state, its tables and its sends."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ import pytest
 
 import casty
 from casty import Actor, ActorFailedError, DistributedActorSystem, OverloadedError, Table
-from casty.replicated import pending as ahead
-from casty.replicated import reads
+from casty.replicated import messages, service
 from casty.replicated.transaction import OutboxRef
+from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, in_world, note, read
 
 ALL = read(lambda self, ctx: (self.notes, self.value, dict(self.rows)))
@@ -66,7 +66,7 @@ MISTAKES: dict[str, tuple[Script, str]] = {
 
 @in_world
 async def test_a_message_that_fails_changes_nothing(world: World) -> None:
-    """[ACTOR-42], [ACTOR-43], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
+    """[ACTOR-42], [ACTOR-43], [ACTOR-75], REPLICA-1, REPLICA-14: no state, row, send or timer of it remains."""
     await world.start()
     await world.ask("it/a", note(0))
     for script, text in MISTAKES.values():
@@ -79,8 +79,9 @@ async def test_a_message_that_fails_changes_nothing(world: World) -> None:
             result = script(self, ctx)
             return await result if asyncio.iscoroutine(result) else result
 
-        with pytest.raises(ActorFailedError, match=text):
+        with pytest.raises(ActorFailedError, match=text) as caught:
             await world.ask("it/a", do(work))
+        assert caught.value.effect == "no"
     await asyncio.sleep(5)
     assert await world.ask("it/a", ALL) == ([0], None, {})
 
@@ -139,8 +140,7 @@ async def test_stop_deletes_all_but_what_was_sent(world: World) -> None:
     assert [key async for key in world.client.keys("it")] == ["b"]
     assert await world.ask("it/b", NOTES) == ["bye"]
     for system in world.cluster.systems.values():
-        stored = system._parts.raft_host.applier.machines.actors.data
-        assert [key for keys, _ in stored.parts() for key in keys] == [b"ait/b"]
+        assert [key for space in b"artido" for key in stored(system, bytes([space]))] == [b"ait/b"]
 
 
 @in_world
@@ -190,7 +190,7 @@ async def test_an_ordinary_actor_gets_a_message_until_it_succeeds(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-57], [ACTOR-48], REPLICA-9: with one id and the sender's context. The outbox is bounded."""
-    monkeypatch.setattr(ahead, "OUTBOX_MAX", 2)
+    monkeypatch.setattr(messages, "OUTBOX_MAX", 2)
     seen: list[tuple[int, UUID | None, str]] = []
 
     def setup(system: DistributedActorSystem) -> None:
@@ -220,78 +220,9 @@ async def test_an_ordinary_actor_gets_a_message_until_it_succeeds(
 
 
 @in_world
-async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
-    """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
-    await world.start()
-
-    def start(self: Scripted, ctx: Context) -> None:
-        begin = ctx.time
-        for delay in (30, 10, 20, 500):
-            stamp = do(lambda self, ctx, delay=delay: self.notes.append((delay, ctx.time - begin)))  # type: ignore[misc]
-            self.rows[delay] = ctx.send_after(delay, stamp)
-        ctx.send_after(1, NOTES)
-        ctx.send_every(7, do(lambda self, ctx: 1 // 0))
-
-    await world.ask("it", do(start))
-    await world.ask("it", do(lambda self, ctx: self.rows[20].cancel()))
-    for node in ("n1", "n2", "n3"):
-        await world.cluster.kill(node)
-    await asyncio.sleep(100)
-    await asyncio.gather(*map(world.cluster.restart, ("n1", "n2", "n3")))
-    over = read(lambda self, ctx: [timer.is_over for timer in self.rows.values()])
-    await asyncio.sleep(1)
-    assert await world.ask("it", over) == [True, True, True, False]
-    await asyncio.sleep(1000)
-    fired = await world.ask("it", NOTES)
-    assert [delay for delay, _ in fired] == [10, 30, 500]
-    assert 500 <= fired[2][1] < 500.1
-    outbox = await world.operate("outbox")
-    assert (outbox["timers"], outbox["dead"]) == (1, 1)
-
-
-@in_world
-async def test_only_messages_reset_an_idle_timer(world: World) -> None:
-    """[ACTOR-58]."""
-    await world.start()
-    await world.ask("it", do(lambda self, ctx: bool(ctx.send_when_idle(10, note("idle")))))
-    for message in [do(lambda self, ctx: None)] * 5 + [NOTES] * 3:
-        await asyncio.sleep(8)
-        await world.ask("it", message)
-    assert await world.ask("it", NOTES) == ["idle"] * 2
-
-
-@pytest.mark.parametrize("is_member", [False, True])
-@in_world
-async def test_an_observer_follows_the_actor_over_failovers(world: World, is_member: bool) -> None:
-    """[ACTOR-60], REPLICA-11: a quiet actor yields nothing, and a slow reader skips."""
-    await world.start()
-    seen: list[int] = []
-
-    async def observe(system: DistributedActorSystem) -> None:
-        async for notes in (await system.lookup("it", Scripted)).observe(NOTES):
-            seen.append(len(notes))
-            await asyncio.sleep(3)
-            if len(notes) == 21:
-                return
-
-    follower = next(name for name, system in world.cluster.systems.items() if not system.is_leader)
-    observer = asyncio.create_task(
-        world.cluster.run_on(follower, observe) if is_member else observe(world.client)
-    )
-    await asyncio.sleep(60)
-    await world.ask("it", note(0))
-    await asyncio.sleep(1)
-    for number in range(20):
-        await world.ask("it", note(number))
-    await world.fail_over()
-    await observer
-    assert seen == [0, 1, 21]
-
-
-@in_world
 async def test_keys_come_in_order_page_by_page(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """[ACTOR-60], REPLICA-11."""
-    monkeypatch.setattr(reads, "PAGE_SIZE", 2)
+    monkeypatch.setattr(service, "PAGE_SIZE", 2)
 
     def setup(system: DistributedActorSystem) -> None:
         system.replicate("it", Scripted)

@@ -23,7 +23,6 @@ from casty import (
     Request,
     SerializationError,
 )
-from casty.replicated.log_client import LogClient
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, client, cluster, leader_of, meshed, node, others, until
@@ -220,29 +219,15 @@ async def test_the_state_survives_a_restart(tmp_path: Path) -> None:
             assert await account.ask(Deposit(1), timeout=BOUND) == total
 
 
-async def test_a_query_follows_the_messages_of_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """[ACTOR-44], MSG-2: `send` does not wait until the message is in the log."""
-    send = LogClient.send
-
-    def slowly(self: LogClient, *request: Any) -> None:
-        asyncio.get_running_loop().call_later(0.05, send, self, *request)
-
-    monkeypatch.setattr(LogClient, "send", slowly)
-    async with cluster(1) as (alone,), client(alone, node_id="c") as outside:
-        alone.replicate("account", Account)
-        await meshed(alone, outside)
-        for total, each in enumerate((alone, outside), 1):
-            account = await each.lookup("account", Account)
-            await account.send(Deposit(1))
-            assert await account.ask(Balance(), timeout=BOUND) == total
-
-
 async def test_names_have_no_slash() -> None:
     """[ACTOR-40]."""
     member = node(size=1)
     with pytest.raises(ValueError, match="no slash"):
         member.replicate("a/b", Account)
-    with pytest.raises(TypeError, match="machine must be"):
+    for wrong in ("", "$log", "a\n"):
+        with pytest.raises(ValueError, match="name"):
+            member.replicate(wrong, Account)
+    with pytest.raises(TypeError, match="must be a class of replicated actors"):
         member.replicate("a", Echo)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
     member.replicate("a", Account)
     with pytest.raises(ValueError, match="already"):

@@ -1,159 +1,203 @@
-"""The session table: each request of a client takes effect once."""
+"""Sessions on the leader: each message takes effect once, whatever a client repeats or leaves out."""
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import dataclass, field
+from random import Random
+
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from casty.log.requests import ClientRequest
-from casty.raft.types import Millis
-from casty.replicated.sessions import Limits, Response, Sessions, Status
+from casty import Client, DistributedActorSystem
+from casty.raft.types import Index, Millis
+from casty.replicated import sessions
+from casty.replicated.layout import REPLIES, SESSIONS
+from casty.replicated.pending import PendingState
+from casty.replicated.requests import CLOSE, EARLY, EXPIRED, OK, OUTDATED, Response
+from casty.replicated.sessions import IDLE_MILLIS, REPLIES_MAX, Sessions
+from casty.replicated.store import Store, stamps
+from casty.testing import Cluster
 from casty.values.packing import pack
-
-OK = Response(Status.OK, b"\x01")
-
-
-class Members:
-    """What a member does with the requests in its log, and which of them took effect."""
-
-    def __init__(self, limits: Limits | None = None) -> None:
-        self.sessions = Sessions()
-        self.time = Millis(0)
-        self.limits = limits or Limits()
-        self.done: list[tuple[int, int]] = []
-
-    def open(self, number: int) -> int:
-        self.sessions.open(number, self.time, self.limits)
-        return number
-
-    def apply(
-        self, session: int, serial: int, first_open: int = 1, after: int | None = None, data: bytes = b"\x01"
-    ) -> Status:
-        before = serial - 1 if after is None else after
-        request = ClientRequest(b"", self.time, "", session, serial, first_open, before)
-        response = self.sessions.earlier_response(request, self.time)
-        if response is None:
-            self.done.append((session, serial))
-            response = Response(Status.OK, data)
-            self.sessions.executed(request, response)
-        return response.status
+from tests.replicated.inside import RawClient, cut, stored
+from tests.replicated.scripts import ADD, COUNT, Scripted, echo, setup
+from tests.support import seeds
 
 
-def test_a_copy_gets_the_stored_response_and_has_no_effect() -> None:
-    """SESSION-2 and SESSION-3, also if the copy comes after later requests."""
-    m = Members()
-    one = m.open(5)
-    assert [m.apply(one, serial) for serial in (1, 1, 2, 1, 2)] == [Status.OK] * 5
-    assert m.done == [(5, 1), (5, 2)]
+@dataclass
+class Model:
+    """SESSION-2 for one session, whose messages count."""
+
+    replies: dict[int, Response] = field(default_factory=dict[int, Response])
+    first_open: int = 0
+    is_closed: bool = False
+
+    @property
+    def last(self) -> int:
+        return max(self.replies, default=0)
+
+    def allowed(self, serial: int, after: int) -> set[Response]:
+        if self.is_closed:
+            return {Response(EXPIRED)}
+        if serial < self.first_open:  # an acknowledged reply may still be there
+            return {Response(OUTDATED), self.replies.get(serial, Response(OUTDATED))}
+        if serial <= self.last:
+            return {self.replies.get(serial, Response(OUTDATED))}
+        if after > self.last and after >= self.first_open:
+            return {Response(EARLY)}
+        self.replies[serial] = Response(OK, pack(len(self.replies) + 1))
+        return {self.replies[serial]}
 
 
-def test_requests_take_effect_in_the_order_of_their_serials() -> None:
-    """SESSION-2: a request whose predecessor is missing is repeated together with it."""
-    m = Members()
-    one = m.open(1)
-    assert [m.apply(one, serial) for serial in (2, 3, 1, 3, 2, 3)] == [
-        Status.EARLY, Status.EARLY, Status.OK, Status.EARLY, Status.OK, Status.OK,
-    ]  # fmt: skip
-    assert m.done == [(1, 1), (1, 2), (1, 3)]
+@seeds(6)
+async def test_the_leader_decides_as_the_model_does(cluster: Cluster, seed: int) -> None:
+    """SESSION-1, SESSION-2, SESSION-3, SESSION-5: copies, gaps and acknowledgements, also after a restart."""
+    await cluster.start(1, setup)
+    random, statuses = Random(seed), set[str]()
+    async with cluster.connect() as client:
+        raw = RawClient(client)
+        models = {await raw.open(): Model() for _ in range(3)}
+        for step in range(150):
+            session, model = random.choice(list(models.items()))
+            model.first_open = max(model.first_open, model.last + random.randint(-12, 2))
+            serials = [max(1, model.last + random.randint(-4, 3)) for _ in range(random.randint(1, 5))]
+            requests = [(serial, max(0, serial - random.randint(1, 2))) for serial in serials]
+            address = f"it/{session.hex()}"
+            calls = [
+                raw.message(session, each, address, ADD, after, model.first_open) for each, after in requests
+            ]
+            for request, response in zip(requests, await asyncio.gather(*calls), strict=True):
+                assert response in model.allowed(*request)
+                statuses.add(response.status)
+            if step == 120:
+                await raw.request(CLOSE, session=session)
+                model.is_closed = True
+            if step % 20 == 0:
+                await cluster.run_on("n1", DistributedActorSystem.create_snapshot)
+            if step % 30 == 0:
+                await cluster.restart("n1")
+        for session, model in models.items():
+            assert await client.ref(f"it/{session.hex()}", Scripted).ask(COUNT) == len(model.replies)
+            assert bool(stored(cluster.systems["n1"], REPLIES + session)) != model.is_closed
+    assert statuses == {OK, EARLY, OUTDATED, EXPIRED}
 
 
-def test_a_request_that_was_given_up_has_no_effect_after_a_later_one() -> None:
-    """SESSION-2: 1 and 3 were given up before they arrived."""
-    m = Members()
-    one = m.open(1)
-    assert m.apply(one, 2, after=0) is Status.OK
-    assert m.apply(one, 1) is Status.OUTDATED
-    assert m.apply(one, 4, after=3) is Status.EARLY
-    assert m.apply(one, 4, after=2) is Status.OK
-    assert m.apply(one, 3) is Status.OUTDATED
-    assert m.done == [(1, 2), (1, 4)]
+class Table:
+    """Sessions on a pending state, and the store that gets its batches."""
+
+    def __init__(self) -> None:
+        self.store = Store()
+        self._random = Random(0)
+        self._stamps = stamps(Index(1))
+        self.elect()
+
+    def elect(self) -> None:
+        """Begins again from the store, as a new leader does."""
+        self.pending = PendingState(self.store, self._stamps)
+        self.sessions = Sessions(self.pending, self._random.randbytes)
+
+    def tick(self) -> None:
+        self.pending.advance(Millis(self.pending.now + 1), Index(0))
+
+    def commit(self) -> None:
+        promised = self.pending.size
+        self.sessions.write_changes()
+        data = self.pending.take_batch().encode()
+        assert len(data) <= promised + 64, "the leader could not know whether the batch fits an entry"
+        assert self.store.apply(data)
 
 
-def test_responses_are_forgotten_from_the_oldest_on() -> None:
-    """SESSION-5: those that the client has, and those beyond the limits."""
-    m = Members(Limits(responses=2, size=10))
-    one = m.open(1)
-    assert [m.apply(one, serial, data=b"1234") for serial in (1, 2, 3)] == [Status.OK] * 3
-    assert [m.apply(one, serial) for serial in (1, 2, 3)] == [Status.OUTDATED, Status.OK, Status.OK]
-    m.apply(one, 4, data=b"12345678")
-    assert [m.apply(one, serial) for serial in (3, 4)] == [Status.OUTDATED, Status.OK]
-    m.apply(one, 5, data=bytes(11))
-    assert [m.apply(one, serial) for serial in (4, 5)] == [Status.OUTDATED, Status.OUTDATED]
-    m.apply(one, 6)
-    assert m.apply(one, 7, first_open=7) is Status.OK
-    assert m.apply(one, 6) is Status.OUTDATED
+@seeds(10)
+def test_a_session_keeps_the_open_replies_within_its_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """SESSION-5: replies go by batches, so the latest batch and the oldest one may exceed a limit."""
+    monkeypatch.setattr(sessions, "REPLIES_MAX", 20)
+    monkeypatch.setattr(sessions, "REPLY_BYTES_MAX", 3000)
+    random, table, replies = Random(seed), Table(), dict[int, bytes]()
+    name, first_open = table.sessions.open("").id, 1
+    for _ in range(200):
+        session = table.sessions.find(name, "")
+        assert session is not None
+        if random.random() < 0.1:
+            first_open = random.randint(first_open, len(replies) + 1)
+        table.sessions.acknowledge(session, first_open)
+        for _ in range(random.randint(1, 3)):
+            replies[len(replies) + 1] = data = random.randbytes(random.choice((1, 1, 1, 1, 500 * (seed % 2))))
+            table.sessions.record(session, len(replies), OK, data)
+        table.commit()
+        kept = [
+            each for each in replies if table.sessions.stored_response(session, each) == (OK, replies[each])
+        ]
+        assert kept == list(replies)[-len(kept) :]
+        assert kept[0] >= max(first_open, len(replies) - 19) - 2
+        size = sum(len(replies[each]) for each in kept)
+        assert size <= 3000 + 1500
+        assert kept[0] <= max(first_open, len(replies) - 19) or size > 1200
+        if random.random() < 0.2:
+            table.elect()
 
 
-def test_a_response_that_the_client_does_not_want_is_not_stored() -> None:
-    """SESSION-5: otherwise the members of a mixed cluster would have other tables."""
-    m = Members()
-    one = m.open(1)
-    assert [m.apply(one, 1, first_open=3), m.apply(one, 1)] == [Status.OK, Status.OUTDATED]
-
-
-def test_new_limits_hold_for_all_sessions() -> None:
-    """SESSION-1, SESSION-5: also for a response that was stored under the old ones."""
-    m = Members()
-    one = m.open(1)
-    assert [m.apply(one, 1), m.apply(one, 2), m.apply(one, 1)] == [Status.OK] * 3
-    m.limits = Limits(responses=1)
-    m.open(2)
-    assert [m.apply(one, 2), m.apply(one, 1)] == [Status.OK, Status.OUTDATED]
-
-
-def test_sessions_end_when_they_are_idle_or_too_many() -> None:
-    """SESSION-4: by the time of the log, the least recently used first."""
-    m = Members(Limits(sessions=2, idle=Millis(1000)))
-    m.open(1)
-    m.open(2)
-    m.apply(1, 1)
-    m.open(3)
-    assert [m.apply(session, 1) for session in (2, 1, 3)] == [Status.EXPIRED, Status.OK, Status.OK]
-    m.time = Millis(1000)
-    assert m.apply(1, 2) is Status.OK
-    m.time = Millis(1001)
-    assert [m.apply(3, 2), m.apply(1, 3), len(m.sessions)] == [Status.EXPIRED, Status.OK, 1]
-
-
-def test_a_session_that_never_was_is_expired() -> None:
-    """SESSION-3."""
-    assert Members().apply(7, 1) is Status.EXPIRED
-
-
-requests = st.tuples(st.sampled_from((1, 2, 3)), st.integers(1, 6), st.integers(1, 6), st.integers(0, 700))
-
-
-@given(st.lists(requests), st.lists(requests))
-def test_a_table_from_a_snapshot_decides_like_the_original(
-    before: list[tuple[int, int, int, int]], after: list[tuple[int, int, int, int]]
+@seeds(10)
+def test_the_owner_with_the_most_sessions_loses_its_least_recently_used(
+    seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SESSION-6, and no request ever takes effect twice or out of order (SESSION-2)."""
-    m = Members(Limits(sessions=2, idle=Millis(2000), responses=2, size=6))
-    copy = Members(m.limits)
-    for number in (1, 2, 3):
-        m.open(number)
-    for place, (session, serial, first_open, pause) in enumerate([*before, *after]):
-        if place == len(before):
-            copy.sessions, copy.time = Sessions.load(m.sessions.dump()), m.time
-        m.time = copy.time = Millis(m.time + pause)
-        status = m.apply(session, serial, min(first_open, serial))
-        if place >= len(before):
-            assert copy.apply(session, serial, min(first_open, serial)) == status
-    for session in (1, 2, 3):
-        serials = [serial for number, serial in m.done if number == session]
-        assert serials == sorted(set(serials))
+    """[ACTOR-73], SESSION-1, SESSION-4: a new leader knows the same order."""
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 7)
+    random, table = Random(seed), Table()
+    owners: dict[bytes, str] = {}  # the least recently used is first
+    for serial in range(1, 200):
+        table.tick()
+        if owners and random.random() < 0.5:
+            name = random.choice(list(owners))
+            owners[name] = owners.pop(name)
+            assert table.sessions.find(name, "other") is None
+            session = table.sessions.find(name, owners[name])
+            assert session is not None
+            table.sessions.record(session, serial, OK, b"")
+        else:
+            owner = random.choice(["greedy", "greedy", "modest"])
+            if len(owners) == 7:
+                largest = max(("greedy", "modest"), key=list(owners.values()).count)
+                del owners[next(name for name in owners if owners[name] == largest)]
+            owners[table.sessions.open(owner).id] = owner
+        table.commit()
+        assert {key[1:] for key, _ in table.store.data.with_prefix(SESSIONS)} == owners.keys()
+        assert {key[1:17] for key, _ in table.store.data.with_prefix(REPLIES)} <= owners.keys()
+        if random.random() < 0.2:
+            table.elect()
 
 
-@pytest.mark.parametrize("wrong", [None, 1, [], [[1, 2, 3], []], [[1, 2, 3, 4], [[1]]], [[1, 2, 3, 4], None]])
-def test_anything_else_in_a_snapshot_is_an_error(wrong: object) -> None:
-    """SESSION-6."""
-    with pytest.raises(ValueError, match=r"session table|limits of sessions"):
-        Sessions.load(wrong)
+async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
+    """SESSION-4: a message counts as use."""
+    await cluster.start(1, setup, heartbeat_interval=2, election_timeout=10)
+    async with cluster.connect() as client:
+        raw = RawClient(client)
+        idle, used = await raw.open(), await raw.open()
+        await asyncio.sleep(IDLE_MILLIS / 1000 - 10)
+        assert len(stored(cluster.systems["n1"], SESSIONS)) == 2
+        await raw.message(used, 1, "it", ADD)
+        await asyncio.sleep(20)
+        assert [(await raw.message(each, 2, "it", ADD)).status for each in (idle, used)] == [EXPIRED, OK]
 
 
-def test_the_limits_are_four_integers() -> None:
-    """SESSION-1."""
-    assert Limits.read(pack([1, 2, 3, 4])) == Limits(1, Millis(2), 3, 4)
-    with pytest.raises(ValueError, match="expected four integers"):
-        Limits.read(pack([1, 2, 3]))
+async def test_a_client_that_closes_leaves_no_session_and_no_reply(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    """[ACTOR-67], SESSION-1: otherwise short scripts with large replies would fill the disks."""
+    for _ in range(3):
+        async with cluster.connect() as script:
+            await script.ref("it", Scripted).ask(echo(bytes(50_000)))
+    await asyncio.sleep(1)
+    assert not any(
+        stored(member, space) for member in cluster.systems.values() for space in (SESSIONS, REPLIES)
+    )
+
+
+async def test_a_client_sends_no_more_than_its_session_can_store(cluster: Cluster, client: Client) -> None:
+    """SESSION-5: after a change of the leader it must get all replies that it has missed."""
+    ref, size = client.ref("it", Scripted), 2 * REPLIES_MAX
+    await ref.ask(ADD)
+    leader = await cluster.leader()
+    cut(cluster, leader, "test")
+    calls = asyncio.gather(*(ref.ask(ADD, timeout=60) for _ in range(size)))
+    await asyncio.sleep(1)
+    await cluster.kill(leader)
+    assert await calls == list(range(2, size + 2))

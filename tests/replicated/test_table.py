@@ -12,7 +12,7 @@ import pytest
 from casty import Table
 from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
-from casty.replicated.store import ActorStore, Run
+from casty.replicated.store import Writes
 from casty.replicated.table import Rows, sort_key
 from casty.values.packing import pack, unpack
 from tests.support import seeds
@@ -51,19 +51,14 @@ def test_a_sorted_map_and_its_copies_are_independent_dicts(seed: int) -> None:
         assert (data.get(one), bool(data), data.count(start)) == (model.get(one), bool(model), len(below))
         assert list(data.items(start, stop)) == list(data.items(start, stop, reverse=True))[::-1] == inside
         assert data.first(start, one) == next((each for each in below if each >= one), None)
-    for data, model in maps:  # REPLICA-5: the bytes depend only on the content
-        store, other = ActorStore(), ActorStore()
-        store.data, whole = data, b"".join(pack(part) for item in sorted(model.items()) for part in item)
-        assert b"".join(store.snapshot()) == whole
-        other.restore(whole[at : at + 7] for at in range(0, len(whole), 7))
-        assert list(other.data.with_prefix(b"k")) == sorted(model.items())
+    for data, model in maps:
+        assert list(data.with_prefix(b"k")) == sorted(model.items())
 
 
-@pytest.mark.parametrize("values", [[b"b", b"", b"a", b""], [b"a"], ["a", b""], [b"a", b"", b"a", b""]])
-def test_an_invalid_snapshot_is_refused(values: list[object]) -> None:
-    """REPLICA-5."""
-    with pytest.raises(ValueError, match=r"the state of \$replicas"):
-        ActorStore().restore(map(pack, values))
+def writes_of(table: Table[Any, Any]) -> Writes:
+    writes = Writes()
+    Table.save(table, b"r", pack, writes)
+    return writes
 
 
 @seeds(20)
@@ -89,10 +84,10 @@ def test_a_table_is_a_sorted_dict_from_message_to_message(seed: int) -> None:
                 model.clear()
             assert (len(table), bool(table), key in table) == (len(model), bool(model), key in model)
         assert list(table) == list(reversed(table))[::-1] == sorted(model)
-        Run([], writes=list(Table.writes_of(table, b"r", pack))).write_to(data)
+        writes_of(table).apply_to(data)
     table = Table.stored_at(Rows(data, b"r", unpack))
     assert table == model
-    assert not list(Table.writes_of(table, b"r", pack)), "rows that were only read are not written"
+    assert not writes_of(table), "rows that were only read are not written"
 
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)

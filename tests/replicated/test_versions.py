@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from casty import ActorFailedError, ActorNotFoundError, DistributedActorSystem, ReplicatedActor, Table
+from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Do, Read, Scripted, World, do, in_world, note, read
 
 NODES = ("n1", "n2", "n3")
@@ -83,7 +84,8 @@ async def test_a_rename_waits_for_migrate(world: World) -> None:
     waiting = (await world.operate("outbox"))["channels"]
     assert [(each["timer"], each["size"], "cannot be read" in each["problem"]) for each in waiting] == [
         (False, 1, True),
-        (True, 2, True),
+        (True, 1, True),
+        (True, 1, True),
     ]
     await deploy.roll(version(rename, b=Table(), notes=[]), await follower(world))
     await asyncio.sleep(5)
@@ -176,7 +178,7 @@ async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
 async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: World) -> None:
     """[ACTOR-62]."""
     await world.start((deploy := Deploy(world, Scripted)).setup)
-    await world.ask("it/a", do(lambda self, ctx: self.rows.update(a=ctx.send_after(500, NOTES))))
+    await world.ask("it/a", do(lambda self, ctx: self.rows.update(a=ctx.send_every(500, NOTES))))
     it = await world.client.lookup("it/a")
     await deploy.roll(None, "n1", "n2")
     await world.client.transfer_leadership("n1")
@@ -186,8 +188,7 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
     await asyncio.sleep(600)
     with pytest.raises(ActorNotFoundError, match="no replicated actors have the name 'it'"):
         await it.ask(TOUCH)
-    stored = world.cluster.systems["n2"]._parts.raft_host.applier.machines.actors.data
-    assert not any(keys for keys, _ in stored.parts())
+    assert not any(stored(world.cluster.systems["n2"], bytes([space])) for space in b"artid")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,30 @@
+"""Three members with the replicated actors `it` in virtual time, and clients of them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from casty import Client, DistributedActorSystem
+from casty.testing import Cluster
+from tests.replicated.inside import RawClient
+from tests.replicated.scripts import setup
+
+
+@pytest.fixture
+async def system(cluster: Cluster) -> DistributedActorSystem:
+    """The test's own node. It is no member."""
+    return await cluster.start(3, setup)
+
+
+@pytest.fixture
+async def client(cluster: Cluster, system: DistributedActorSystem) -> AsyncIterator[Client]:
+    async with cluster.connect() as client:
+        await client.wait_ready(5)
+        yield client
+
+
+@pytest.fixture
+def raw(client: Client) -> RawClient:
+    return RawClient(client)

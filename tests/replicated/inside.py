@@ -1,0 +1,109 @@
+"""What a test cannot do through public names: send its own requests, read a store, and cut one direction."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from casty import Client, DistributedActorSystem
+from casty.client.client import parts_of as parts_of_client
+from casty.cluster.system import parts_of
+from casty.replicated.lease_actor import PREFIX
+from casty.replicated.requests import FAILED, MESSAGE, OPEN, Response
+from casty.replicated.sender import Request
+from casty.testing import Cluster
+from casty.testing.sim.process import Host
+from casty.testing.virtual_time import ADDRESS
+from casty.values.packing import pack, unpack
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def until(condition: Callable[[], object], seconds: float = 60) -> None:
+    """Waits in small steps of virtual time, so that the test goes on before the next frame arrives."""
+    async with asyncio.timeout(seconds):
+        while not condition():
+            await asyncio.sleep(0.0001)
+
+
+def stored(member: DistributedActorSystem, prefix: bytes) -> dict[bytes, bytes]:
+    """The keys with this prefix in the store of a member."""
+    return dict(parts_of(member).replicas.store.data.with_prefix(prefix))
+
+
+def host_of(cluster: Cluster, node: str) -> Host:
+    return cluster.computers.hosts[cluster.computers.names.index(node)]
+
+
+def pause(cluster: Cluster, node: str, seconds: float) -> None:
+    """Stops the process of a member, as SIGSTOP does."""
+    cluster.computers.programs[host_of(cluster, node)].process.pause(seconds)
+
+
+def cut(cluster: Cluster, sender: str, receiver: str) -> None:
+    """Holds all bytes in one direction until `heal`. The computer of the test is called "test"."""
+    addresses = [ADDRESS if name == "test" else host_of(cluster, name).address for name in (sender, receiver)]
+    cluster.computers.network.cut(*addresses)
+
+
+async def followers(cluster: Cluster) -> list[str]:
+    leader = await cluster.leader()
+    return [name for name in cluster.systems if name != leader]
+
+
+async def hold_commits(cluster: Cluster) -> str:
+    """Lets the leader commit nothing until `heal`, and returns it. It leads for one election timeout."""
+    leader = await cluster.leader()
+    for follower in await followers(cluster):
+        cut(cluster, follower, leader)
+    return leader
+
+
+def calls_of(monkeypatch: pytest.MonkeyPatch, cls: type, name: str) -> list[tuple[Any, ...]]:
+    """The arguments of all later calls of a method."""
+    calls: list[tuple[Any, ...]] = []
+    method = getattr(cls, name)
+
+    def record(*arguments: Any, **options: Any) -> Any:
+        calls.append(arguments)
+        return method(*arguments, **options)
+
+    monkeypatch.setattr(cls, name, record)
+    return calls
+
+
+class RawClient:
+    """Sends any request over the connection of a light client, as a client in another language could."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._parts = parts_of_client(client)
+
+    async def request(self, kind: str, *fields: object, session: bytes = b"", first_open: int = 0) -> Response:
+        """Sends it once. Raises the error of a refusal."""
+        await self._client.wait_ready(30)
+        return await self._parts.replicas.route.attempt(Request(kind, fields, 0, session, first_open))
+
+    async def open(self) -> bytes:
+        return (await self.request(OPEN)).data
+
+    async def message(
+        self, session: bytes, serial: int, address: str, value: object, after: int = 0, first_open: int = 0
+    ) -> Response:
+        fields = serial, after, address, self._parts.wire.values.encode(value), None
+        return await self.request(MESSAGE, *fields, session=session, first_open=first_open)
+
+    async def lease(self, name: str, *message: object) -> Any:
+        """The reply of a lease to a message in the client's own session, or the text of its failure."""
+        await self._client.wait_ready(30)
+        status, data = await self._parts.replicas.session.call(PREFIX + name, pack(message), None, 30)
+        return data.decode() if status == FAILED else unpack(data)
+
+    async def take(self, name: str, millis: int, seen: int = 0, store: bytes = b"s", boot: bytes = b"b") -> Any:
+        """Takes a lease for the node n9, which never renews it."""
+        return await self.lease(name, "take", seen, "n9", 16 * store, 16 * boot, millis)

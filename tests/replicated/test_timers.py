@@ -1,0 +1,219 @@
+"""The timers of replicated actors."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from typing import Any
+
+import pytest
+
+from casty import Client, DistributedActorSystem, ReplicatedActor
+from casty.replicated.transaction import DUE_KEYS_MAX
+from casty.testing import Cluster
+from tests.replicated.inside import pause, stored
+from tests.replicated.scripts import (
+    ADD,
+    COUNT,
+    NOTES,
+    STOP,
+    Context,
+    Do,
+    Scripted,
+    World,
+    do,
+    in_world,
+    note,
+    read,
+    setup,
+)
+from tests.support import seeds
+
+
+@in_world
+async def test_timers_fire_once_in_order_and_never_early(world: World) -> None:
+    """[ACTOR-58], REPLICA-14: also if the whole cluster was down at their time."""
+    await world.start()
+
+    def start(self: Scripted, ctx: Context) -> None:
+        begin = ctx.time
+        for delay in (30, 10, 20, 500):
+            stamp = do(lambda self, ctx, delay=delay: self.notes.append((delay, ctx.time - begin)))  # type: ignore[misc]
+            self.rows[delay] = ctx.send_after(delay, stamp)
+        ctx.send_after(1, NOTES)
+        ctx.send_every(7, do(lambda self, ctx: 1 // 0))
+
+    await world.ask("it", do(start))
+    await world.ask("it", do(lambda self, ctx: self.rows[20].cancel()))
+    for node in ("n1", "n2", "n3"):
+        await world.cluster.kill(node)
+    await asyncio.sleep(100)
+    await asyncio.gather(*map(world.cluster.restart, ("n1", "n2", "n3")))
+    over = read(lambda self, ctx: [timer.is_over for timer in self.rows.values()])
+    await asyncio.sleep(1)
+    assert await world.ask("it", over) == [True, True, True, False]
+    await asyncio.sleep(1000)
+    fired = await world.ask("it", NOTES)
+    assert [delay for delay, _ in fired] == [10, 30, 500]
+    assert 500 <= fired[2][1] < 500.1
+    outbox = await world.operate("outbox")
+    assert (outbox["timers"], outbox["dead"]) == (1, 1)
+
+
+@in_world
+async def test_only_messages_reset_an_idle_timer(world: World) -> None:
+    """[ACTOR-58]."""
+    await world.start()
+    await world.ask("it", do(lambda self, ctx: bool(ctx.send_when_idle(10, note("idle")))))
+    for message in [do(lambda self, ctx: None)] * 5 + [NOTES] * 3:
+        await asyncio.sleep(8)
+        await world.ask("it", message)
+    assert await world.ask("it", NOTES) == ["idle"] * 2
+
+
+def start(name: int, kind: str, seconds: float) -> Do:
+    """Starts a timer that notes its name, and keeps it in the row with that name."""
+    return do(lambda self, ctx: self.rows.update({name: getattr(ctx, kind)(seconds, note(name))}))
+
+
+def cancel(name: int) -> Do:
+    return do(lambda self, ctx: self.rows[name].cancel() if name in self.rows else None)
+
+
+@seeds(5)
+async def test_timers_fire_as_in_a_model(cluster: Cluster, seed: int) -> None:
+    """[ACTOR-58], REPLICA-14: once, repeating and idle ones, with `cancel` and `stop`. No key stays behind."""
+    system = await cluster.start(1, setup)
+    random, ref, loop = Random(seed), system.ref("it", Scripted), asyncio.get_running_loop()
+    timers: dict[int, tuple[float, str, float]] = {}  # the next time, the kind and the interval
+    fired: list[int] = []
+
+    def take_message(time: float) -> None:
+        for name, (_, kind, interval) in timers.items():
+            if kind == "send_when_idle":
+                timers[name] = time + interval, kind, interval
+
+    await ref.ask(ADD)
+    began = loop.time()
+    for step in range(40):
+        # Each timer has its own fraction of a second, so that no two events are close to each other.
+        time = 10 * step
+        await asyncio.sleep(began + time - loop.time())
+        while timers and (first := min(timers.items(), key=lambda item: item[1]))[1][0] < time:
+            name, (due, kind, interval) = first
+            fired.append(name)
+            timers[name] = due + interval, kind, interval
+            if kind == "send_after":
+                del timers[name]
+            take_message(due)
+        assert sorted(await ref.ask(NOTES)) == sorted(fired)
+        take_message(time)
+        if (choice := random.random()) < 0.5:
+            kind = random.choice(["send_after", "send_every", "send_when_idle"])
+            if kind == "send_when_idle" and any(each[1] == kind for each in timers.values()):
+                kind = "send_after"
+            interval = {"send_after": 15, "send_every": 22.0625, "send_when_idle": 6.3}[kind]
+            timers[step] = time + interval, kind, interval
+            await ref.ask(start(step, kind, interval))
+        elif choice < 0.9:
+            name = random.choice([*timers, step])
+            timers.pop(name, None)
+            await ref.ask(cancel(name))
+        else:
+            timers.clear()
+            fired.clear()
+            await ref.ask(STOP)
+        repeating = sum(kind != "send_after" for _, kind, _ in timers.values())
+        counts = [len(stored(cluster.systems["n1"], space)) for space in (b"t", b"d", b"i")]
+        assert counts == [len(timers), len(timers), repeating]
+
+
+async def test_missed_times_give_one_message_and_keep_the_rhythm(cluster: Cluster) -> None:
+    """[ACTOR-58]."""
+    system = await cluster.start(1, setup)
+    stamp = do(lambda self, ctx: self.notes.append(ctx.time))
+    ref = system.ref("it", Scripted)
+
+    def begin(self: Scripted, ctx: Context) -> float:
+        ctx.send_every(10, stamp)
+        return ctx.time
+
+    began = await ref.ask(do(begin))
+    pause(cluster, "n1", 45)
+    await asyncio.sleep(65)
+    assert [time - began for time in await ref.ask(NOTES)] == pytest.approx([45, 50, 60], abs=0.1)
+
+
+async def test_due_timers_run_before_a_message(cluster: Cluster, system: DistributedActorSystem) -> None:
+    """[ACTOR-71], REPLICA-15: after an outage, an offer is not accepted 90 s after its end."""
+
+    def start_many(self: Scripted, ctx: Context) -> None:
+        for _ in range(500):
+            ctx.send_after(5, ADD)
+
+    offer, names = system.ref("it/offer", Scripted), list(cluster.systems)
+    await system.ref("it/earlier", Scripted).ask(do(start_many))
+    for name, delay in enumerate((10, 11, 1000)):
+        await offer.ask(start(name, "send_after", delay))
+    for node in names:
+        await cluster.kill(node)
+    await asyncio.sleep(100)
+    accepted = asyncio.ensure_future(offer.ask(note("accept"), timeout=60))
+    await asyncio.gather(*map(cluster.restart, names))
+    await accepted
+    assert await offer.ask(NOTES) == [0, 1, "accept"]
+
+
+class Journal(ReplicatedActor[str | int]):
+    """Keeps its messages. "start" starts timers with a number and with a text."""
+
+    def __init__(self) -> None:
+        self.seen: list[str | int] = []
+
+    async def receive(self, msg: str | int, ctx: Context) -> None:
+        if msg == "start":
+            ctx.send_after(20, 1)
+            ctx.send_after(21, "timer")
+        self.seen.append(msg)
+        ctx.reply(self.seen)
+
+
+class WithoutNumbers(ReplicatedActor[str]):
+    __init__ = Journal.__init__
+    receive: Any = Journal.receive
+
+
+async def test_a_timer_that_cannot_run_holds_up_nothing(cluster: Cluster) -> None:
+    """[ACTOR-61], [ACTOR-71], REPLICA-14: it runs when a version can read its message again."""
+    versions: list[type[ReplicatedActor[Any]]] = [Journal]
+    system = await cluster.start(1, lambda system: system.replicate("it", versions[-1]))
+    refs = [system.ref(f"it/{key}") for key in "ab"]
+    for ref in refs:
+        await ref.ask("start")
+    versions.append(WithoutNumbers)
+    await cluster.restart("n1")
+    await asyncio.sleep(30)
+    for ref in refs:
+        assert await ref.ask("ask") == ["start", "timer", "ask"]
+    index = cluster.systems["n1"].commit_index
+    await asyncio.sleep(30)
+    assert cluster.systems["n1"].commit_index == index
+    versions.append(Journal)
+    await cluster.restart("n1")
+    assert await refs[0].ask("end") == ["start", "timer", "ask", 1, "end"]
+
+
+async def test_the_timers_of_a_deleted_actor_do_not_reach_the_next_one(
+    cluster: Cluster, client: Client
+) -> None:
+    """[ACTOR-40], REPLICA-14: `stop` leaves some due keys, which the leader deletes at their times."""
+
+    def start_many(self: Scripted, ctx: Context) -> None:
+        for _ in range(DUE_KEYS_MAX + 50):
+            ctx.send_every(5, ADD)
+
+    ref = client.ref("it", Scripted)
+    await asyncio.gather(ref.ask(do(start_many)), ref.ask(STOP), ref.ask(ADD))
+    await asyncio.sleep(20)
+    assert await ref.ask(COUNT) == 1
+    assert not any(stored(cluster.systems["n1"], space) for space in (b"t", b"d", b"i"))
