@@ -1,0 +1,117 @@
+"""Sessions and leases belong to the role and the name of a certificate. With TLS, on real sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+import casty
+from casty import DistributedActorSystem, SerializationError
+from casty.replicated import sessions
+from casty.replicated.requests import CLOSE, EXPIRED, FORWARD, OK, RENEW
+from casty.testing import Probe
+from casty.values.packing import pack
+from tests.cluster.harness import BOUND, CLUSTER, node, until
+from tests.network.test_tls import authority
+from tests.replicated.inside import RawClient, stored
+from tests.replicated.scripts import ADD, echo, setup
+
+MINUTE = 60_000
+
+
+class Secured:
+    """One member, and clients with new certificates."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self._authority = authority(directory)
+        self._stack = stack
+        self.member: DistributedActorSystem = node(size=1, node_id="n1", tls=self._authority.issue("n1"))
+        setup(self.member)
+
+    async def connect(self, name: str, role: str = "client") -> RawClient:
+        tls = self._authority.issue(name, role=role)
+        client = casty.connect([str(self.member.listen)], cluster=CLUSTER, name="any", tls=tls)
+        return RawClient(await self._stack.enter_async_context(client))
+
+    async def strangers(self) -> list[RawClient]:
+        """Those that differ from the client `web` in their name or in their role."""
+        return [await self.connect("other"), await self.connect("web", "administrator")]
+
+
+@asynccontextmanager
+async def secured(directory: Path) -> AsyncGenerator[Secured]:
+    async with AsyncExitStack() as stack:
+        cluster = Secured(directory, stack)
+        await stack.enter_async_context(cluster.member)
+        await cluster.member.wait_ready(BOUND)
+        yield cluster
+
+
+async def test_a_foreign_session_can_be_neither_read_nor_used(tmp_path: Path) -> None:
+    """[ACTOR-73], SESSION-1: not even with its id. A renewed certificate keeps it."""
+    async with secured(tmp_path) as cluster:
+        web = await cluster.connect("web")
+        session = await web.open()
+        secret = await web.message(session, 1, "it", echo("secret"))
+        for stranger in await cluster.strangers():
+            for serial in (1, 2):
+                assert await stranger.message(session, serial, "it", ADD, first_open=9) == (EXPIRED, b"")
+            await stranger.request(CLOSE, session=session)
+        renewed = await cluster.connect("web")
+        assert await renewed.message(session, 1, "it", ADD) == secret == (OK, pack("secret"))
+        assert await renewed.message(session, 2, "it", ADD) == (OK, pack(1))
+
+
+async def test_a_foreign_lease_can_be_neither_renewed_nor_ended(tmp_path: Path) -> None:
+    """[ACTOR-73], LEASE-1, LEASE-4: not even with its token and its ids. A renewed certificate keeps it."""
+    async with secured(tmp_path) as cluster:
+        token = await (await cluster.connect("web")).take("job", MINUTE)
+        for stranger in await cluster.strangers():
+            assert await stranger.request(RENEW, "$lease/job", token) == (OK, pack(False))
+            assert await stranger.lease("job", "renew", token) is False
+            assert await stranger.lease("job", "release", token) is False
+            assert await stranger.take("job", MINUTE, seen=token, boot=b"c") == 0
+        renewed = await cluster.connect("web")
+        assert await renewed.request(RENEW, "$lease/job", token) == (OK, pack(True))
+        assert await renewed.lease("job", "release", token) is True
+
+
+async def test_only_members_hold_the_lease_of_a_singleton(tmp_path: Path) -> None:
+    """[ACTOR-53], [ACTOR-73], LEASE-1: a client can neither take it first, nor end it."""
+    name = "$singleton/payments"
+    async with secured(tmp_path) as cluster:
+        strangers = [await cluster.connect("n1", role) for role in ("client", "administrator")]
+        for stranger in strangers:
+            assert (await stranger.take(name, MINUTE)).startswith("PermissionError")
+        await cluster.member.singleton("payments", lambda lease: Probe[str](), duration=600)
+        await until(lambda: stored(cluster.member, b"a$lease/"))
+        for stranger in strangers:
+            token, *_ = held = await stranger.lease(name, "look")
+            assert await stranger.lease(name, "release", token) is False
+            assert await stranger.lease(name, "look") == held
+        await cluster.member.lookup("payments", timeout=BOUND)
+
+
+async def test_a_client_that_opens_many_sessions_ends_only_its_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-73], SESSION-4: although that of the other client is the oldest."""
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 4)
+    async with secured(tmp_path) as cluster:
+        web, greedy = await cluster.connect("web"), await cluster.connect("greedy")
+        session = await web.open()
+        many = await asyncio.gather(*(greedy.open() for _ in range(6)))
+        statuses = [(await greedy.message(each, 1, "it", ADD)).status for each in many]
+        assert statuses == [EXPIRED] * 3 + [OK] * 3
+        assert (await web.message(session, 1, "it", ADD)).status == OK
+
+
+async def test_only_members_forward_queries(tmp_path: Path) -> None:
+    """SESSION-8."""
+    async with secured(tmp_path) as cluster:
+        with pytest.raises(SerializationError, match="needs the role member"):
+            await (await cluster.connect("web")).request(FORWARD, "it", pack(1), None)

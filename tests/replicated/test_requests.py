@@ -1,0 +1,159 @@
+"""The frames of requests and responses, as a hostile client may send them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from casty import Client, CommitUncertainError, OverloadedError, SerializationError
+from casty.errors import ProtocolError
+from casty.replicated import callers
+from casty.replicated.requests import (
+    FAILED,
+    ITEMS_MAX,
+    MESSAGE,
+    OBSERVE,
+    OK,
+    QUERY,
+    RENEW,
+    RequestFrame,
+    decode_answers,
+    outcome_of,
+)
+from casty.testing import Cluster
+from casty.values.packing import pack
+from tests.replicated.inside import RawClient, hold_commits
+from tests.replicated.scripts import ADD, COUNT, Scripted
+from tests.support import for_each, logged
+
+SESSION = bytes(16)
+ITEMS: dict[str, list[Any]] = {
+    "open": [1],
+    "close": [1],
+    "message": [1, 1, 1, "a", b"", b""],
+    "renew": [1, "a", 1],
+    "query": [1, "a", b"", b""],
+    "forward": [1, "a", b"", b""],
+    "observe": [1, "a", b"", b"", b""],
+}
+VALUES: list[Any] = [None, True, 1, -1, 1 << 63, 1.0, "a", b"", [], {}]
+
+
+def frame_of(kind: str, *items: object) -> list[Any]:
+    return [kind, SESSION if kind in ("message", "close") else b"", 1, list(items)]
+
+
+def is_taken(frame: object) -> bool:
+    try:
+        RequestFrame.decode(pack(frame))
+    except ProtocolError as error:
+        return "SESSION-8" not in str(error)
+    return True
+
+
+@for_each("kind", ITEMS)
+def test_each_field_of_a_request_has_one_type(kind: str) -> None:
+    """SESSION-8: only the context and the known version may be nil. A token only has to be an integer."""
+    item = ITEMS[kind]
+    first_optional = {"message": 5, "query": 3, "forward": 3, "observe": 3}.get(kind, len(item))
+    for place, right in enumerate(item):
+        for value in VALUES:
+            is_right = pack(value) == pack(right) or (value is None and place >= first_optional)
+            is_right |= (kind, place) == ("renew", 2) and type(value) is int
+            changed = [*item[:place], value, *item[place + 1 :]]
+            assert is_taken(frame_of(kind, item, changed)) == is_right, changed
+    assert not any(is_taken(frame_of(kind, wrong)) for wrong in (item[:-1], [*item, None], *VALUES))
+
+
+@for_each("kind", ITEMS)
+def test_a_frame_has_a_kind_a_session_and_a_limit(kind: str) -> None:
+    """SESSION-8."""
+    frame = frame_of(kind, ITEMS[kind])
+    for place, value in [(0, "other"), (1, b"x"), (1, b"" if frame[1] else SESSION), (2, -1), (2, 1 << 63)]:
+        assert not is_taken([*frame[:place], value, *frame[place + 1 :]])
+    assert not any(map(is_taken, (frame[:-1], [*frame, None], *VALUES)))
+    assert is_taken(frame_of(kind, *[ITEMS[kind]] * ITEMS_MAX))
+    assert not is_taken(frame_of(kind, *[ITEMS[kind]] * (ITEMS_MAX + 1)))
+
+
+@given(st.sampled_from(list(ITEMS)), st.integers(0, 40), st.integers(0, 3), st.binary(max_size=4))
+def test_damaged_bytes_raise_only_a_protocol_error(kind: str, start: int, size: int, other: bytes) -> None:
+    """SESSION-8."""
+    data = pack(frame_of(kind, ITEMS[kind]))
+    data = data[:start] + other + data[start + size :]
+    try:
+        frame = RequestFrame.decode(data)
+    except ProtocolError:
+        return
+    assert RequestFrame.decode(frame.encode()) == frame
+
+
+@for_each(
+    "answers", [None, {}, [1], [[1, "ok"]], [[1, b"ok", b""]], [[1, "ok", b""]] * (ITEMS_MAX + 1)], ids=type
+)
+def test_responses_of_another_form_are_refused(answers: object) -> None:
+    """SESSION-8: so is a status that the client does not know."""
+    with pytest.raises(ProtocolError, match=r"RESPONSES\.responses"):
+        decode_answers(pack(answers))
+    assert isinstance(outcome_of("new", b""), ProtocolError)
+
+
+async def test_wrong_content_ends_only_its_own_request(
+    raw: RawClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    """SESSION-3, REPLICA-1, REPLICA-11, LEASE-4: a wrong address uses no serial."""
+    session = await raw.open()
+    for address in ("/a", "it/", "it/a\0b", "it/" + "x" * 255):
+        with pytest.raises(SerializationError):
+            await raw.message(session, 1, address, ADD)
+        with pytest.raises(SerializationError):
+            await raw.request(QUERY, address, pack(1), None)
+        with pytest.raises(SerializationError):
+            await raw.request(OBSERVE, address, pack(1), None, None)
+    for address in ("it/a", "$lease", "$lease/", "$lease/\0"):
+        with pytest.raises(SerializationError):
+            await raw.request(RENEW, address, 1)
+    for serial, (address, message) in enumerate([("it", b"\xc1"), ("it", b""), ("$log", b"\1")], 1):
+        assert (await raw.request(MESSAGE, serial, 0, address, message, b"\xc1", session=session))[0] == FAILED
+        assert (await raw.request(QUERY, address, message, b"\xc1")).status == FAILED
+    assert await raw.message(session, 4, "it", ADD) == (OK, pack(1))
+    assert not [line for line in logged(caplog) if "bug of Casty" in line]
+
+
+async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
+    cluster: Cluster, client: Client, raw: RawClient
+) -> None:
+    """SESSION-8: no member could write this serial."""
+    session, leader = await raw.open(), cluster.systems[await cluster.leader()]
+    index = leader.commit_index
+    with pytest.raises(CommitUncertainError, match="no longer connected"):
+        await raw.message(session, 1 << 63, "it", ADD)
+    assert await client.ref("it", Scripted).ask(COUNT) == 0
+    assert leader.commit_index == index
+
+
+async def test_only_so_many_requests_of_one_client_wait(
+    cluster: Cluster, raw: RawClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
+    monkeypatch.setattr(callers, "HELD_BYTES_MAX", 5000)
+    session, calls = await raw.open(), list[asyncio.Task[Any]]()
+    async with cluster.connect() as other:
+        await other.ref("it/b", Scripted).ask(ADD)
+        await hold_commits(cluster)
+        for serial in range(1, 31):
+            calls.append(asyncio.create_task(raw.message(session, serial, "it", ADD, after=serial - 1)))
+            await asyncio.sleep(0.005)
+        refused = [call.exception() for call in calls if call.done()]
+        others = asyncio.create_task(RawClient(other).open())
+        await asyncio.sleep(0.01)
+        cluster.heal()
+        await others
+    assert {type(error) for error in refused} == {OverloadedError}
+    taken = len(calls) - len(refused)
+    assert await asyncio.gather(*calls[:taken]) == [(OK, pack(count)) for count in range(1, taken + 1)]
+    assert await raw.message(session, taken + 1, "it", ADD, after=taken) == (OK, pack(taken + 1))

@@ -1,0 +1,149 @@
+"""The scheduler: no kind of work and no source starves another, and the event loop goes on."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from itertools import count
+from random import Random
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from casty import Client
+from casty.client.client import parts_of
+from casty.replicated.scheduler import (
+    SLICE_SECONDS,
+    SLICE_STEPS,
+    TURN_STEPS,
+    Kind,
+    Scheduler,
+    SliceObserver,
+)
+from casty.testing import Cluster
+from tests.replicated.inside import now
+from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Scripted, do, note
+from tests.support import logged, seeds
+
+
+class Bench(SliceObserver):
+    """A scheduler on a loop that the test turns. Each step takes `step_seconds`."""
+
+    def __init__(self, step_seconds: float) -> None:
+        self.slices: list[list[tuple[Kind, int]]] = []
+        self.step_seconds = step_seconds
+        self._time = 0.0
+        self._due: list[Callable[[], None]] = []
+        loop = SimpleNamespace(time=lambda: self._time, call_soon=self._due.append)
+        self.scheduler = Scheduler(cast("Any", SimpleNamespace(loop=loop)))
+        self.scheduler.subscribe(self)
+
+    def slice_begins(self) -> None:
+        self.slices.append([])
+
+    def add(self, kind: Kind, number: int, steps: int) -> None:
+        done = count(1)
+
+        def step() -> bool:
+            self._time += self.step_seconds
+            self.slices[-1].append((kind, number))
+            return next(done) < steps
+
+        self.scheduler.add(kind, step)
+
+    def run(self) -> list[tuple[Kind, int]]:
+        """Turns the loop until it is idle. Returns all steps so far."""
+        while self._due:
+            (run_slice,) = self._due
+            self._due.clear()
+            run_slice()
+        return [step for steps in self.slices for step in steps]
+
+
+@seeds(5)
+@pytest.mark.parametrize("step_seconds", [0, 0.0001, 0.004])
+def test_kinds_get_equal_shares_and_so_do_their_sources(seed: int, step_seconds: float) -> None:
+    """[ACTOR-71], REPLICA-15: until the first source has ended, none is more than two turns ahead."""
+    random, bench = Random(seed), Bench(step_seconds)
+    sources = {kind: random.choice((2, 3, 10)) for kind in random.sample(list(Kind), 3)}
+    for kind, size in sources.items():
+        for number in range(size):
+            bench.add(kind, number, 1000)
+    steps = bench.run()
+    assert set(Counter(steps).values()) == {1000}
+    early = steps[:5000]
+    shares = [list(Counter(kind for kind, _ in early).values())]
+    for kind, size in sources.items():
+        shares.append([early.count((kind, number)) for number in range(size)])
+    assert len(shares[0]) == len(sources)
+    assert all(max(share) - min(share) <= 2 * TURN_STEPS for share in shares)
+    longest = max(map(len, bench.slices))
+    assert longest < SLICE_STEPS + TURN_STEPS
+    assert (longest - 1) * step_seconds < 1.2 * SLICE_SECONDS
+
+
+def test_a_pause_ends_the_present_turn_and_loses_no_work() -> None:
+    """REPLICA-15: the limit of open batches needs that."""
+    bench, done = Bench(0), count(1)
+
+    def step() -> bool:
+        bench.slices[-1].append((Kind.CLIENTS, 0))
+        bench.scheduler.pause([Kind.CLIENTS])
+        return next(done) < 2
+
+    bench.scheduler.add(Kind.CLIENTS, step)
+    bench.add(Kind.QUERIES, 0, 1)
+    assert bench.run() == [(Kind.CLIENTS, 0), (Kind.QUERIES, 0)]
+    bench.add(Kind.CLIENTS, 1, 1)
+    assert len(bench.run()) == 2
+    for _ in range(2):
+        bench.scheduler.resume([Kind.CLIENTS])
+        bench.run()
+    assert bench.run()[2:] == [(Kind.CLIENTS, 0), (Kind.CLIENTS, 1)]
+
+
+async def test_a_step_that_raises_stops_no_other(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    """It is a bug of Casty, so the log says that."""
+    scheduler = Scheduler(parts_of(client))
+    scheduler.add(Kind.TIMERS, lambda: 1 // 0 > 0)
+    assert await scheduler.run(Kind.TIMERS, lambda: 7) == 7
+    assert logged(caplog)[-1] == "a step of the work for timers has failed, which is a bug of Casty"
+
+
+@pytest.mark.slow
+async def test_busy_clients_delay_no_timer_and_no_sent_message(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-71], REPLICA-15: 2,000 asks a second keep several batches open all the time."""
+    stamp = do(lambda self, ctx: self.notes.append(ctx.time))
+
+    async def start(self: Scripted, ctx: Context) -> None:
+        self.notes.append(ctx.time)
+        await ctx.self_ref.send(stamp)
+        ctx.send_after(0.05, stamp)
+
+    async with AsyncExitStack() as stack:
+        busy = [(await stack.enter_async_context(cluster.connect())).ref("it/busy", Scripted) for _ in range(8)]
+        await asyncio.gather(*(ref.ask(ADD) for ref in busy))
+        for number in range(800):
+            await busy[number % 8].send(ADD)
+            if number == 50:
+                await client.ref("it", Scripted).send(do(start))
+            await asyncio.sleep(0.0005)
+    began, sent, fired = await client.ref("it", Scripted).ask(NOTES)
+    assert sent - began < 0.05
+    assert 0.049 < fired - began < 0.1
+
+
+@pytest.mark.slow
+async def test_endless_timers_and_sent_messages_starve_no_client(client: Client) -> None:
+    """[ACTOR-71], REPLICA-15: not even a client of the same actor."""
+    ref = client.ref("it", Scripted)
+    tick: Any = do(lambda self, ctx: self.notes or ctx.send_after(0, tick).is_over)
+    send: Any = do(lambda self, ctx: self.notes or ctx.self_ref.send(send))
+    await asyncio.gather(ref.ask(tick), ref.ask(send))
+    began = now()
+    assert (await ref.ask(ADD), await ref.ask(COUNT)) == (1, 1)
+    await ref.ask(note("enough"))
+    assert now() - began < 0.2

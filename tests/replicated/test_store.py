@@ -1,0 +1,170 @@
+"""The store, its batches and snapshots, and the pending state of the leader against a dict."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from casty.base import sorted_map
+from casty.log.entries import MARK
+from casty.raft.types import Index, Millis
+from casty.replicated.pending import PendingState
+from casty.replicated.store import Batch, Store, Writes, stamps
+from casty.values.packing import pack
+from tests.support import for_each, seeds
+
+STAMP = bytes(15) + b"\1"
+OF_USERS = b"arto"
+
+type Model = dict[bytes, bytes]
+
+
+@pytest.fixture(autouse=True)
+def small_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sorted_map, "LEAF_SIZE", 4)
+
+
+def random_writes(random: Random) -> Writes:
+    """Keys of users and of Casty. The ranges do not overlap, like those of a transaction."""
+    writes = Writes()
+    for space in random.sample(b"artosd", random.choice((0, 0, 0, 1, 2))):
+        writes.delete_prefix(bytes([space, *random.choices(b"xyz", k=random.randint(0, 2))]))
+    for _ in range(random.randint(0, 6)):
+        key = bytes([random.choice(b"arrrtosd"), *random.choices(b"xyz", k=random.randint(1, 3))])
+        writes.keys[key] = random.randbytes(random.randint(0, 30)) if random.random() < 0.8 else None
+    return writes
+
+
+def after(model: Model, writes: Writes) -> Model:
+    kept = {key: value for key, value in model.items() if not any(a <= key < b for a, b in writes.ranges)}
+    return {key: value for key, value in (kept | writes.keys).items() if value is not None}
+
+
+def content(state: Store | PendingState) -> Model:
+    return dict(state.data.items(b"", b"\xff"))
+
+
+def users_bytes(model: Model) -> int:
+    return sum(len(key) + len(value) for key, value in model.items() if key[0] in OF_USERS)
+
+
+def restored(store: Store) -> Store:
+    data = b"".join(store.snapshot() or ())
+    other = Store()
+    other.load(data[at : at + 7] for at in range(0, len(data), 7))()
+    return other
+
+
+@seeds(20)
+def test_the_batches_lead_the_store_to_the_pending_state(seed: int) -> None:
+    """REPLICA-3, REPLICA-5, REPLICA-8: however the transactions are cut into batches, and through snapshots."""
+    random, store, model = Random(seed), Store(), dict[bytes, bytes]()
+    pending = PendingState(store, stamps(Index(1)))
+    for _ in range(60):
+        applied = model
+        pending.advance(Millis(random.randint(1, 1000)), Index(0))
+        for _ in range(random.randint(0, 8)):
+            writes = random_writes(random)
+            pending.add(writes, writes.size())
+            model = after(model, writes)
+        assert (content(pending), content(store)) == (model, applied)
+        promised = pending.size
+        batch = pending.take_batch()
+        assert len(batch.encode()) <= promised + 64
+        assert batch.time >= store.time
+        assert store.apply(batch.encode())
+        assert not store.apply(batch.encode())
+        store = restored(store) if random.random() < 0.2 else store
+        assert (content(store), store.stamp, store.time) == (model, batch.stamp, batch.time)
+    parts = [store.stamp, store.time.to_bytes(8), *(part for item in sorted(model.items()) for part in item)]
+    assert b"".join(store.snapshot() or ()) == b"".join(map(pack, parts))
+
+
+@seeds(10)
+def test_growth_is_the_net_bytes_of_users_data(seed: int) -> None:
+    """[ACTOR-72], REQUEST-9."""
+    random, model = Random(seed), dict[bytes, bytes]()
+    pending = PendingState(Store(), stamps(Index(1)))
+    for _ in range(300):
+        writes = random_writes(random)
+        growth = users_bytes(after(model, writes)) - users_bytes(model)
+        assert pending.adds_more_than(writes, growth - 1)
+        assert not pending.adds_more_than(writes, growth)
+        pending.add(writes, writes.size())
+        model = after(model, writes)
+
+
+def test_a_batch_after_a_lost_one_changes_nothing() -> None:
+    """REPLICA-3, REPLICA-4: nor does a batch of an earlier pending state, even if that had the same content."""
+    store, numbers = Store(), stamps(Index(1))
+
+    def batch_of(pending: PendingState, key: bytes, time: int) -> bytes:
+        pending.advance(Millis(time), Index(0))
+        pending.set(key, b"")
+        return pending.take_batch().encode()
+
+    old = PendingState(store, numbers)
+    lost, later = batch_of(old, b"a", 5), batch_of(old, b"b", 9)
+    assert not store.apply(later)
+    assert (store.time, store.snapshot()) == (0, None)
+    assert store.apply(batch_of(PendingState(store, numbers), b"a", 5))
+    assert not store.apply(later)
+    assert not store.apply(lost)
+    assert store.apply(Batch(store.stamp, next(numbers), Millis(1), Writes()).encode())
+    assert (content(store), store.time) == ({b"a": b""}, 5)
+
+
+def test_a_snapshot_has_the_state_of_its_call() -> None:
+    """REPLICA-5: it is written while later batches are applied."""
+    store = Store()
+    pending = PendingState(store, stamps(Index(1)))
+    pending.set(b"a", b"old")
+    store.apply(pending.take_batch().encode())
+    expected, chunks = list(store.snapshot() or ()), store.snapshot()
+    pending.set(b"a", b"new")
+    store.apply(pending.take_batch().encode())
+    assert list(chunks or ()) == expected
+
+
+WRONG_BATCHES: list[object] = [
+    None,
+    [b"", STAMP, 1, []],
+    [b"x", STAMP, 1, [], {}],
+    [b"", b"", 1, [], {}],
+    [b"", STAMP, -1, [], {}],
+    [b"", STAMP, 1 << 63, [], {}],
+    [b"", STAMP, True, [], {}],
+    [b"", STAMP, 1, [[b"a", b"a"]], {}],
+    [b"", STAMP, 1, [[b"a"]], {}],
+    [b"", STAMP, 1, [], {b"": b""}],
+    [b"", STAMP, 1, [], {"a": b""}],
+    [b"", STAMP, 1, [], {b"a": 1}],
+]
+
+
+@for_each("data", [b"", b"\x95", pack([b"", STAMP, 1, [], {}]) + b"\0", *map(pack, WRONG_BATCHES)])
+def test_a_batch_of_another_form_is_unreadable(data: bytes) -> None:
+    """REPLICA-2."""
+    with pytest.raises(ValueError, match="the batch is"):
+        Store().apply(MARK + data)
+
+
+HEAD: list[object] = [STAMP, bytes(8)]
+WRONG_STATES: list[list[object]] = [
+    [STAMP],
+    [b"x", bytes(8)],
+    [STAMP, b"x"],
+    [*HEAD, b"b", b"", b"a", b""],
+    [*HEAD, b"a", b"", b"a", b""],
+    [*HEAD, b"", b""],
+    [*HEAD, b"a"],
+    [*HEAD, "a", b""],
+]
+
+
+@for_each("values", WRONG_STATES)
+def test_an_invalid_snapshot_is_refused(values: list[object]) -> None:
+    """REPLICA-5."""
+    with pytest.raises(ValueError, match="of the store"):
+        Store().load(map(pack, values))
