@@ -131,7 +131,8 @@ class Messages:
         if after > session.last and after >= session.first_open:
             caller.respond_soon((number, EARLY, b""))
             return True
-        if frame.arrived >= self._timers.next_time and self._timers.run_due(address, frame.arrived):
+        arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
+        if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
         status, data = self._transact(caller, address, message, context)
         leader.sessions.record(session, serial, status, data)

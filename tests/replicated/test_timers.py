@@ -11,7 +11,7 @@ import pytest
 from casty import Client, DistributedActorSystem, ReplicatedActor
 from casty.replicated.transaction import DUE_KEYS_MAX
 from casty.testing import Cluster
-from tests.replicated.inside import pause, stored
+from tests.replicated.inside import host_of, pause, stored
 from tests.replicated.scripts import (
     ADD,
     COUNT,
@@ -162,6 +162,25 @@ async def test_due_timers_run_before_a_message(cluster: Cluster, system: Distrib
     await asyncio.gather(*map(cluster.restart, names))
     await accepted
     assert await offer.ask(NOTES) == [0, 1, "accept"]
+
+
+async def test_a_timer_is_not_early_if_the_clock_goes_back_while_a_message_waits(cluster: Cluster) -> None:
+    """[ACTOR-58]: by the time at which the message arrived, the timer was due."""
+    await cluster.start(1, setup)
+    host = host_of(cluster, "n1")
+
+    async def work(member: DistributedActorSystem) -> Any:
+        ref = member.ref("it", Scripted)
+        await ref.ask(start(0, "send_after", 30))
+        await asyncio.sleep(0.01)
+        host.wall_clock_offset += 60
+        await ref.send(ADD)
+        host.wall_clock_offset -= 60
+        pause(cluster, "n1", 0.01)
+        await ref.ask(ADD)
+        return await ref.ask(NOTES)
+
+    assert await cluster.run_on("n1", work) == []
 
 
 class Journal(ReplicatedActor[str | int]):
