@@ -92,7 +92,12 @@ class RequestQueue:
         items = frame.requests.items
         if frame.position < len(items):
             frame.position += 1  # before the run, so that a request that raises does not run again
-            if not self._run(frame, items[frame.position - 1]):
+            try:
+                is_done = self._run(frame, items[frame.position - 1])
+            except Exception:
+                self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
+                raise
+            if not is_done:
                 frame.position -= 1
         if frame.position == len(items) and frames is self._frames:
             self._caller.release(frames.popleft().size)

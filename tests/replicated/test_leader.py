@@ -8,6 +8,7 @@ import pytest
 
 from casty import (
     ActorFailedError,
+    AskTimeoutError,
     Client,
     DistributedActorSystem,
     NotExecutedError,
@@ -19,7 +20,8 @@ from casty.replicated import leader as leader_module
 from casty.replicated import scheduler
 from casty.replicated.executor import Executor
 from casty.replicated.leader import OPEN_BATCHES_MAX
-from casty.replicated.requests import EXPIRED, FAILED, OK, OUTDATED, RENEW
+from casty.replicated.requests import EXPIRED, FAILED, OK, OUTDATED, QUERY, RENEW
+from casty.replicated.sessions import Sessions
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.cluster.harness import set_core_options
@@ -181,6 +183,24 @@ async def test_a_batch_that_the_core_refuses_loses_and_repeats_nothing(cluster: 
     cluster.heal()
     assert await ref.ask(NOTES) == notes
     assert parts_of(cluster.systems[leader]).node.refused["overloaded"]
+
+
+async def test_a_step_that_fails_halfway_changes_nothing(
+    raw: RawClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """REPLICA-8: its writes are in the pending state, but not its serial. The request behind it goes on."""
+
+    def fail_once(*arguments: object) -> None:
+        monkeypatch.undo()
+        raise MemoryError
+
+    session = await raw.open()
+    monkeypatch.setattr(Sessions, "record", fail_once)
+    query = asyncio.create_task(raw.request(QUERY, "it", pack(1), None))  # so the next two share a frame
+    failed, behind = (asyncio.create_task(raw.message(session, serial, "it", ADD)) for serial in (1, 2))
+    assert await asyncio.wait_for(behind, 5) == (OK, pack(1))
+    await query
+    assert failed.cancel()
 
 
 async def test_many_messages_do_not_block_the_event_loop(
