@@ -569,7 +569,7 @@ class Mesh:
         self._log.log(level_of(fault.code), text, key=(*about, fault.code), peer=connection.peer)
         connection.send(self.node.wire.encode(said))
         connection.close()
-        if connection.hello is None:
+        if connection.hello is None or fault.code == "VERSION_MISMATCH":  # PEER-16 finds that after the hello
             self._note_refusal(connection.dial, fault.code, fault.text)
 
     def frame_truncated(self, connection: Connection, what: str) -> None:
