@@ -103,7 +103,7 @@ class _Thread:
         try:
             return future.result()
         except concurrent.futures.CancelledError:
-            raise SystemStoppedError("this client was closed during the call") from None
+            raise SystemStoppedError("this client was closed during the call").with_effect("maybe") from None
         finally:
             future.cancel()
 

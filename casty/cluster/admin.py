@@ -127,7 +127,7 @@ class LeaderCalls:
         if self._host.raft is not None:
             try:
                 await self._host.readiness.wait(max(0.0, deadline - self._node.loop.time()))
-            except (TimeoutError, HandshakeError) as error:
+            except (TimeoutError, HandshakeError, SystemStoppedError) as error:
                 raise CommitUncertainError(f"the old leader has handed over, but {error}") from error
 
     async def call(self, request: dict[str, Any], seconds: float) -> None:

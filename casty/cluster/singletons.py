@@ -255,7 +255,8 @@ class Singletons:
             try:
                 self._node.require_not_over("ask()")
             except StorageError as error:
-                raise ActorStoppedError(f"singleton {name} cannot be found any more: {error}") from None
+                text = f"singleton {name} cannot be found any more: {error}"
+                raise ActorStoppedError(text).with_effect("no") from None
             left = None if deadline is None else max(0.0, deadline - loop.time())
             change, target = self._held.next_change(_lease_of(name)), self.target(name)
             if target is not None:

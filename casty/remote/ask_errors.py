@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from casty.errors import (
     ActorFailedError,
@@ -11,7 +12,10 @@ from casty.errors import (
     CastyError,
     DiskFullError,
     MailboxFullError,
+    NotExecutedError,
     NotPermittedError,
+    NotSentError,
+    OverloadedError,
     ProtocolError,
     ResultLostError,
     SerializationError,
@@ -19,6 +23,9 @@ from casty.errors import (
 )
 from casty.raft.types import NodeId
 from casty.wire.messages import AskResponse
+
+_NOT_EXECUTED: Final = {kind.__name__: kind for kind in (DiskFullError, NotSentError, OverloadedError)}
+"""MAILBOX_FULL is the one code for "no effect, try later". A replicated actor has these other reasons."""
 
 
 def code_of(error: CastyError) -> tuple[str, str, str]:
@@ -28,7 +35,7 @@ def code_of(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_FAILED", error.error_type, error.message
         case ActorNotFoundError():
             return "ACTOR_NOT_FOUND", "ActorNotFoundError", str(error)
-        case MailboxFullError() | DiskFullError():
+        case NotExecutedError():
             return "MAILBOX_FULL", type(error).__name__, str(error)
         case ResultLostError():
             return "BAD_REPLY", "ResultLostError", str(error)
@@ -51,7 +58,7 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
         case "ACTOR_STOPPED":
             return ActorStoppedError(text)
         case "MAILBOX_FULL":
-            return DiskFullError(text) if response.error_type == "DiskFullError" else MailboxFullError(text)
+            return _NOT_EXECUTED.get(response.error_type or "", MailboxFullError)(text)
         case "NOT_PERMITTED":
             return NotPermittedError(text)
         case "UNKNOWN_TYPE":
@@ -67,7 +74,8 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
 def named(error: CastyError, node_id: NodeId, address: str, message_type: str) -> CastyError:
     """The same error, with the actor and the type of the message in its text if they are not there yet."""
     if isinstance(error, ActorFailedError):
-        return ActorFailedError(error.error_type, error.message, error.node_id, address, message_type)
+        failure = ActorFailedError(error.error_type, error.message, error.node_id, address, message_type)
+        return failure.with_effect(error.effect)
     if isinstance(error, ProtocolError):
         return error
     text = str(error)
@@ -77,4 +85,4 @@ def named(error: CastyError, node_id: NodeId, address: str, message_type: str) -
         place = f"node {node_id}, "
     else:
         place = ""
-    return type(error)(f"{text} ({place}message {message_type})")
+    return type(error)(f"{text} ({place}message {message_type})").with_effect(error.effect)

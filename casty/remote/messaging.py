@@ -27,6 +27,7 @@ from casty.errors import (
     CastyError,
     MessageTooLargeError,
     NodeUnreachableError,
+    NotSentError,
     ResultLostError,
     SerializationError,
     SystemStoppedError,
@@ -334,7 +335,7 @@ class RemoteMessaging(MeshObserver):
             if not ask.number:
                 what = f"actor {ask.address} was not asked within {timeout:g} s"
                 kind = type(ask.message).__qualname__
-                raise AskTimeoutError(f"node {node_id} reads too slowly; {what} (message {kind})") from None
+                raise NotSentError(f"node {node_id} reads too slowly; {what} (message {kind})") from None
         except NodeUnreachableError as error:
             raise self._not_asked(node_id, ask.address, ask.message, str(error)) from None
         except asyncio.CancelledError:
@@ -348,7 +349,7 @@ class RemoteMessaging(MeshObserver):
         what = f"actor {address} was not asked (message {type(message).__qualname__})"
         if self.node.is_ending:
             return SystemStoppedError(f"this node has shut down; node {node_id}: {what}")
-        return NodeUnreachableError(f"{why}; {what}")
+        return NotSentError(f"{why}; {what}")
 
     def _progress(self, connection: Connection, sent: int) -> str:
         """How far an ask has come, as far as this node knows. `sent` is the connection's count of queued bytes

@@ -211,7 +211,8 @@ class Cell(TreeNode["Cell"]):
     def stopped_error(self) -> ActorStoppedError:
         """The error for messages that come too late. While a failed actor stops, it names the failure."""
         why = self._stop_report.faults_text() if self._stop_report is not None else ""
-        return ActorStoppedError(f"actor {self.ref} has stopped" + (f": {why}" if why else ""))
+        text = f"actor {self.ref} has stopped" + (f": {why}" if why else "")
+        return ActorStoppedError(text).with_effect("no")
 
     # The task.
 

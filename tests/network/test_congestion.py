@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from casty import AskTimeoutError, NodeUnreachableError
+from casty import NodeUnreachableError, NotSentError
 from casty.base import _protocol as p
 from casty.network import connection as connection_module
 from casty.network import mesh as mesh_module
@@ -82,7 +82,7 @@ async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
         await until(lambda: connection.out.is_busy)
         assert connection.out.backlog < 3 << 20
-        with pytest.raises(AskTimeoutError, match=r"reads too slowly; actor x was not asked within 0\.05 s"):
+        with pytest.raises(NotSentError, match=r"reads too slowly; actor x was not asked within 0\.05 s"):
             await ref.ask(1, timeout=0.05)
         asking = asyncio.create_task(ref.ask(1))
         await asyncio.sleep(0)
