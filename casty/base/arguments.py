@@ -1,4 +1,5 @@
-"""Checks of arguments: times, counts, flags, texts and callables. Errors name the argument and its value."""
+"""Checks of arguments: times, counts, flags, texts and callables. Errors name the argument and its value.
+Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Formats values and exceptions for error texts: short, escaped, and without raising."""
+"""Formats values and exceptions for error texts: short, escaped, and without raising. Pure."""
 
 from __future__ import annotations
 

@@ -129,7 +129,7 @@ class Parts:
         require_open()
         await self.raft_host.open(default_node_id(options.advertise or bound, socket.gethostname()))
         require_open()
-        node.listen, node.advertise = bound, options.advertise or bound
+        node.note_address(bound)
         self.replicas.executor.adopt_context()
         self.raft_host.start()
         node.tick()
@@ -172,7 +172,7 @@ class Parts:
         self.leases.end(SystemStoppedError("this node has shut down"))
         await self.leases.drain()
         await self.replica_client.sends.drain()
-        self.node.is_ending = True
+        self.node.begin_end()
         if self._watchdog is not None:
             self._watchdog.end()
         self.leader.end(SystemStoppedError("this node has shut down"))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -127,7 +126,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     ) -> None:
         super().__init__(**local_options)
         # Refs outlive a process. So the next process must not give the same numbers to other actors.
-        self._registry.uids = itertools.count(platform.current().random.getrandbits(48))
+        self._registry.number_actors_from(platform.current().random.getrandbits(48))
         options = NodeOptions(
             listen=listen_address(host, port),
             advertise=parse_address(checked_text("advertise", advertise)) if advertise is not None else None,
@@ -199,8 +198,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             raise RuntimeError(msg)
         self._require_open()
         self._registry.bind()
-        node.is_started = True
-        node.loop = asyncio.get_running_loop()
+        node.begin()
         token = current_node.set(node.log_name)  # the tasks, threads and connections of the node inherit it
         try:
             await self._parts.start(self._require_open)

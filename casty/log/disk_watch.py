@@ -95,8 +95,8 @@ class DiskWatch(MeshObserver):
         self._marks.append(self._spent)
         if writer is None or not isinstance(storage, FileStorage):
             return
-        self._slowest.append(seconds := writer.slowest)
-        writer.slowest = 0.0
+        seconds = writer.take_slowest()
+        self._slowest.append(seconds)
         if seconds >= SLOW_SECONDS:
             text = f"the disk of {self._node.known_as} is slow: a write has taken {seconds:,.1f} s"
             self._log.warning(text, key=("slow disk",))

@@ -137,9 +137,9 @@ class RaftHost:
         """
         node, options = self.node, self.node.options
         node_id, recovered = await self.log_storage.open(default)
-        node.known_as, self._known_peers = node_id, recovered.peers
+        self._known_peers = recovered.peers
         boots, locked = recovered.boots, recovered.hard_state.lock
-        node.identity = Identity(
+        identity = Identity(
             node_id,
             recovered.store_id,
             boots[0].boot_id,
@@ -148,6 +148,7 @@ class RaftHost:
             options.member,
             boots if options.member and options.directory is not None else (),
         )
+        node.identify(identity)
         if not options.member:
             return
         if options.directory is None:

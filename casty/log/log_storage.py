@@ -137,7 +137,7 @@ class LogWriter:
     ) -> None:
         self._durations = durations
         self.slowest = 0.0
-        """The seconds of the slowest write since this was last set to 0."""
+        """The seconds of the slowest write since `take_slowest`."""
         self._uptime = platform.current().uptime
         self._storage = storage
         self._loop = loop
@@ -198,6 +198,12 @@ class LogWriter:
         if self._durations is not None:
             self._durations.observe(batch.seconds)
         self._durable(batch.token)
+
+    def take_slowest(self) -> float:
+        """Returns `slowest`, and begins it again."""
+        seconds = self.slowest
+        self.slowest = 0.0
+        return seconds
 
     def stop(self) -> None:
         """Lets the thread finish the queued writes, and end."""
@@ -277,7 +283,7 @@ class LogStorage:
         """Starts the threads that write and verify the files. `damaged` is called from such a thread."""
         node = self._node
         if isinstance(self.storage, FileStorage):
-            self.storage.claims.may_wait = True
+            self.storage.claims.begin_waiting()
             self.writer = LogWriter(self.storage, node.loop, self._durable, node.failure.happen, self.durations)
             self.writer.start()
             if node.options.scrub_rate is not None:
@@ -287,7 +293,7 @@ class LogStorage:
         """Closes the storage after the queued writes."""
         storage, self.storage = self.storage, None
         if isinstance(storage, FileStorage):
-            storage.claims.may_wait = False
+            storage.claims.end_waiting()
         if storage is not None and not await close_storage(storage, self.writer):
             text = "the disk of node %s has hung for %g s; its unfinished writes were not acknowledged"
             logger.error(text, self._node.known_as, CLOSE_SECONDS)

@@ -1,4 +1,4 @@
-"""`Address`, the host and port of a node, and its text form."""
+"""`Address`, the host and port of a node, and its text form. Pure."""
 
 from __future__ import annotations
 

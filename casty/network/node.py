@@ -9,7 +9,7 @@ from typing import Any
 from casty.base.text import text_of
 from casty.errors import StorageError, SystemStoppedError
 from casty.network.address import Address
-from casty.network.endpoint import Endpoint
+from casty.network.endpoint import Endpoint, Identity
 from casty.network.options import NodeOptions
 from casty.raft.types import NodeId, ServerId
 from casty.runtime.registry import Registry
@@ -104,6 +104,25 @@ class Node(Endpoint):
         self.failure = Failure()
         self.start_finished = asyncio.Event()
         """Set when the start has succeeded or failed."""
+
+    def begin(self) -> None:
+        """Notes that the start begins, in the running event loop."""
+        self.is_started = True
+        self.loop = asyncio.get_running_loop()
+
+    def identify(self, identity: Identity) -> None:
+        """Takes the identity that the data directory has."""
+        self.identity = identity
+        self.known_as = identity.node_id
+
+    def note_address(self, bound: Address) -> None:
+        """Takes the address that the node really listens on."""
+        self.listen = bound
+        self.advertise = self.options.advertise or bound
+
+    def begin_end(self) -> None:
+        """Notes that the node closes its connections, and takes no more calls."""
+        self.is_ending = True
 
     @property
     def server(self) -> ServerId:

@@ -58,12 +58,11 @@ class RemoteGroups(MeshObserver):
         """The groups that were used or had members since the last sweep."""
         self._used_before: dict[str, SharedGroup] = {}
         self._swept_at = -SWEEP_SECONDS
-        self._groups.on_new = self._follow_on_all
-        self._groups.on_use = self._keep
+        self._groups.subscribe(self)
         self._node.on_tick(self._sweep)
         remote.mesh.subscribe(self)
 
-    def _keep(self, group: SharedGroup) -> None:
+    def group_used(self, group: SharedGroup) -> None:
         self._used[group.name] = group
 
     def _sweep(self) -> None:
@@ -85,7 +84,7 @@ class RemoteGroups(MeshObserver):
             if not count % YIELD_EVERY:
                 await asyncio.sleep(0)
         for count, name in enumerate(list(found), 1):
-            self._follow_on_all(name)
+            self.group_created(name)
             if not count % YIELD_EVERY:
                 await asyncio.sleep(0)
 
@@ -93,7 +92,7 @@ class RemoteGroups(MeshObserver):
         with contextlib.suppress(CastyError):
             await self._ask(name, node_id, NO_NUMBER)
 
-    def _follow_on_all(self, name: str) -> None:
+    def group_created(self, name: str) -> None:
         if self._node.is_started:
             for connection in self._remote.mesh.routes.to_all("actor"):
                 self._follow(name, connection.node_id)

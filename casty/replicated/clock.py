@@ -1,4 +1,4 @@
-"""`LogClock` gives the time that a leader writes into a batch, and that actors see (spec REQUEST-3).
+"""`LogClock` gives the time that a leader writes into a batch, and that actors see (spec REQUEST-3). Pure.
 
 The time of the store never decreases, so one wrong clock must not move it. It follows the time that a majority
 of the voters' clocks has reached. If it is ahead of that, it goes on a little slower than real time. So it

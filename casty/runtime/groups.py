@@ -6,10 +6,9 @@ A node of a cluster adds the members on other nodes (`casty.remote.groups`).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from hashlib import sha256
 from itertools import count as numbers_from
-from typing import Any, Final, cast
+from typing import Any, Final, Protocol, cast
 from weakref import WeakValueDictionary
 
 from casty.actor import ActorRef, Group
@@ -30,16 +29,20 @@ YIELD_EVERY: Final = 256
 """After so many messages to a group, other tasks run."""
 
 
+class GroupObserver(Protocol):
+    def group_created(self, name: str) -> None: ...
+
+    def group_used(self, group: SharedGroup) -> None:
+        """Code has asked for the group, or its members have changed."""
+
+
 class Groups:
     """The groups of this system, by name. One lives as long as a member here or other code refers to it."""
 
     def __init__(self, host: Host[Cell]) -> None:
         self.host = host
         self.found: WeakValueDictionary[str, SharedGroup] = WeakValueDictionary()
-        self.on_new: Callable[[str], None] = lambda name: None
-        """Gets the name of each group that is created."""
-        self.on_use: Callable[[SharedGroup], None] = lambda group: None
-        """Gets a group whenever code asks for it, and when its members change."""
+        self._observers: list[GroupObserver] = []
         self.numbers = numbers_from(1)
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
         """Only those who wait for a change keep its event."""
@@ -49,9 +52,17 @@ class Groups:
         group = self.found.get(name)
         if group is None:
             group = self.found[name] = SharedGroup(self, name)
-            self.on_new(name)
-        self.on_use(group)
+            for observer in self._observers:
+                observer.group_created(name)
+        self.note_use(group)
         return group
+
+    def subscribe(self, observer: GroupObserver) -> None:
+        self._observers.append(observer)
+
+    def note_use(self, group: SharedGroup) -> None:
+        for observer in self._observers:
+            observer.group_used(group)
 
     def members_here(self, name: str) -> tuple[int, list[str]]:
         """The addresses of this system's members, and a number that is another one after each change.
@@ -146,7 +157,7 @@ class SharedGroup(Group[Any]):
 
     def _change(self) -> None:
         self._refs = None
-        self._groups.on_use(self)
+        self._groups.note_use(self)
         self._groups.tell(self.name)
 
     @property

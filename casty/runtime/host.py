@@ -135,6 +135,10 @@ class Host[C]:
         elif not asker.done():
             asker.fail(error)
 
+    def number_actors_from(self, first: int) -> None:
+        """Sets the number of the next actor without a name."""
+        self.uids = itertools.count(first)
+
     def note_failure(self, kind: type) -> None:
         if self.meter is not None:
             self.meter.totals[kind].failures += 1

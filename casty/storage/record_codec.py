@@ -1,4 +1,4 @@
-"""Encodes and decodes the payloads of records as msgpack: changes, segment headers and snapshot headers.
+"""Encodes and decodes the payloads of records as msgpack: changes, segment headers and snapshot headers. Pure.
 
 storage.md lists the fields. A tuple becomes an array with the fields in the order of its class.
 """

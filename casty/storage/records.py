@@ -1,4 +1,4 @@
-"""The record format of a store's files, and how damage is told from an interrupted write (storage.md).
+"""The record format of a store's files, and how damage is told from an interrupted write (storage.md). Pure.
 
 Every file is a row of records. Each has a header of 16 bytes and a payload padded to a multiple of 16::
 

@@ -1,4 +1,4 @@
-"""The state of a store after a series of writes: `Metadata`, and `ReplayedState` with the log, too."""
+"""The state of a store after a series of writes: `Metadata`, and `ReplayedState` with the log, too. Pure."""
 
 from __future__ import annotations
 

@@ -56,11 +56,19 @@ class Claims:
     """
 
     def __init__(self, free: Callable[[], int]) -> None:
-        self.may_wait = False
+        self._may_wait = False
         """While this is false, no claim waits."""
         self._free = free
         self._sizes: list[int] = []
         self._pause = platform.current().event()
+
+    def begin_waiting(self) -> None:
+        """Lets claims wait for space from now on."""
+        self._may_wait = True
+
+    def end_waiting(self) -> None:
+        """Makes the claims fail that wait for space, now or later."""
+        self._may_wait = False
 
     @contextlib.contextmanager
     def claim(self, size: int, *, waits: bool = True) -> Generator[None]:
@@ -73,6 +81,6 @@ class Claims:
                     return
             finally:
                 self._sizes.remove(size)
-            if not (waits and self.may_wait):
+            if not (waits and self._may_wait):
                 raise OSError(errno.ENOSPC, f"no space left for {size:,} bytes: {free:,} are free")
             self._pause.wait(RETRY_SECONDS)

@@ -311,7 +311,7 @@ def test_a_store_works_without_statvfs(tmp_path: Path, monkeypatch: pytest.Monke
     ("shortfall", "shares"), [(-0.25, [0.0, 0.5, 1.0]), (0.25, [0.5, 1.0]), (0.75, [1.0]), (1.1, [])]
 )
 async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float, shares: list[float]) -> None:
-    """REQUEST-9, PEER-21: the leader has room itself, and knows the margins of the others from their reports."""
+    """REQUEST-9, PEER-21: the leader has room itself, and the others report their margins."""
     await cluster.start(3, Machines(), snapshot_every=None)
     await commit(cluster, [0, bytes(100_000)])
     await asyncio.sleep(3)

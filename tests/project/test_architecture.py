@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 from collections.abc import Iterator
 from functools import cache
 from itertools import pairwise
@@ -65,28 +66,8 @@ CYCLES = {
     frozenset({"casty.system", "casty.cluster.mixins", "casty.cluster.system"}): "the first of UPWARDS",
 }
 
-PURE = (
-    "casty.base.arguments",
-    "casty.base.text",
-    "casty.raft",
-    "casty.values",
-    "casty.wire",
-    "casty.base.sorted_map",
-    "casty.replicated.layout",
-    "casty.replicated.store",
-    "casty.replicated.clock",
-    "casty.replicated.sessions",
-    "casty.storage.records",
-    "casty.storage.record_codec",
-    "casty.storage.replayed_state",
-    "casty.network.address",
-    "casty.network.address_book",
-    "casty.base.open_requests",
-    "casty.base.log_limiter",
-    "casty.network.cluster_binding",
-    "casty.log.skips",
-    "casty.cli.node.kv",
-)
+PURE_PACKAGES = ("casty.raft", "casty.values", "casty.wire")
+"""Their modules are pure, and so is each one that says "Pure." in its first paragraph."""
 IMPURE = {"asyncio", "socket", "time", "os", "threading", "uuid", "logging", "pathlib", "subprocess", "random"}
 VALUE_TYPES = {("casty.values.extensions", "uuid")}
 """uuid is also a kind of value that can be sent."""
@@ -220,16 +201,82 @@ def test_the_pure_packages_know_only_values_of_each_other() -> None:
             assert is_own or found.of not in MODULES or found.of in allowed, f"{name} imports {found.of}"
 
 
-@pytest.mark.parametrize("pure", PURE)
-def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk(pure: str) -> None:
+def _is_pure(module: str) -> bool:
+    first_paragraph = (ast.get_docstring(_tree(module)) or "").partition("\n\n")[0]
+    return module.startswith(PURE_PACKAGES) or "Pure." in first_paragraph.split()
+
+
+def test_pure_modules_use_no_clock_no_random_numbers_and_no_disk() -> None:
     """architecture.md: so that one seed replays one cluster."""
-    modules = [name for name in MODULES if name == pure or name.startswith(f"{pure}.")]
-    assert modules
+    modules = list(filter(_is_pure, MODULES))
+    assert {"casty.raft.node", "casty.log.entries", "casty.replicated.store"} <= set(modules)
     for name in modules:
         for found in _imports(name):
             root = found.of.split(".")[0]
             if not found.typing_only and (name, root) not in VALUE_TYPES:
                 assert root not in IMPURE, f"{name} imports {found.of}"
+
+
+def _words(name: str) -> set[str]:
+    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
+
+
+def test_the_log_names_nothing_that_is_built_on_it() -> None:
+    """architecture.md: it knows batches and a store. It uses ordinary actors only to reach the leader."""
+    above = {
+        "replica",
+        "replicated",
+        "replicas",
+        "lease",
+        "leases",
+        "session",
+        "sessions",
+        "singleton",
+        "outbox",
+        "transaction",
+    }
+    fields = ("id", "attr", "name", "arg")
+    for module in (name for name in MODULES if name.startswith("casty.log.")):
+        names = {getattr(node, field, None) for node in ast.walk(_tree(module)) for field in fields}
+        assert [name for name in names if isinstance(name, str) and _words(name) & above] == [], module
+
+
+PARTS = tuple(f"casty.{folder}." for folder in ("log", "replicated", "cluster", "remote", "client"))
+RECORDS = {
+    "connection": "what is known about a peer",
+    "frame": "how far the requests of a frame are",
+    "table": "the rows of an actor",
+    "totals": "the metrics of a class",
+    "writes": "the changes of a transaction",
+}
+"""The names of values that have no behaviour of a part, and that several modules fill."""
+
+
+def _own_attributes(module: str) -> set[str]:
+    """Those of the module's classes."""
+    found: set[str] = set()
+    for node in ast.walk(_tree(module)):
+        match node:
+            case ast.Attribute(ast.Name("self"), attribute, ast.Store()):
+                found.add(attribute)
+            case ast.ClassDef(body=body):
+                found |= {ast.unparse(field.target) for field in body if isinstance(field, ast.AnnAssign)}
+            case _:
+                pass
+    return found
+
+
+def test_no_part_assigns_to_an_attribute_of_another() -> None:
+    """CONTRIBUTING.md, Style: it calls a method, or subscribes. A module may fill its own records."""
+    found: list[str] = []
+    for module in (name for name in MODULES if name.startswith(PARTS)):
+        own = _own_attributes(module) | {"__cause__"}
+        for node in ast.walk(_tree(module)):
+            if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and node.attr not in own:
+                owner = ast.unparse(node.value).rpartition(".")[2].lstrip("_")
+                if owner not in RECORDS:
+                    found.append(f"{module}:{node.lineno}: {ast.unparse(node)}")
+    assert found == []
 
 
 def _mixins() -> list[ast.ClassDef]:
