@@ -49,8 +49,11 @@ OPEN_BATCHES_MAX: Final = 4
 """While so many batches are not applied, work waits and makes the next one larger. With fewer, a message often
 waits for a whole commit before its own begins."""
 
+HEAD_BYTES: Final = 64
+"""What a batch needs besides its writes: the stamps and the time."""
+
 BOOKKEEPING_BYTES: Final = 1024
-"""What a batch needs besides one transaction and its reply: its stamps, and the record of a session."""
+"""What a batch needs besides one transaction and its reply: its head, and the record of a session."""
 
 SMALL_REPLY_BYTES: Final = 1024
 """A reply up to this size does not count as growth, so a message that deletes can still answer."""
@@ -230,6 +233,10 @@ class Leader(SliceObserver):
 
     # ------------------------------------------------------------------------------------------ transactions
 
+    def fits(self, size: int) -> bool:
+        """Whether a batch with `size` bytes of writes fits an entry."""
+        return size + HEAD_BYTES <= self._host.proposals.bytes_max
+
     def too_large(self, size: int) -> Response | None:
         """The failure of a transaction whose writes and reply take `size` bytes; None if it fits an entry."""
         if size <= self.bytes_max:
@@ -268,6 +275,7 @@ class Leader(SliceObserver):
     def make_room(self, size: int, *, is_limited: bool = True) -> None:
         """Ends the batch if `size` more bytes do not fit it. Call it before each change of the pending
         state."""
+        assert self.fits(size), "no follower could take this batch"
         if self.pending.size + size > min(BATCH_BYTES, self.bytes_max) and self.pending.size:
             self._append_batch()
         self._next.is_limited |= is_limited

@@ -36,7 +36,7 @@ REPLY_BYTES_MAX = 64 << 20
 """A session forgets older replies, so a client that acknowledges none cannot fill the store."""
 
 REPLY_BYTES: Final = 24
-RECORD_BYTES: Final = 128
+RECORD_BYTES: Final = 160
 """The most that a batch needs for a reply besides its data, and for a session besides its owner."""
 
 type Reply = tuple[int, str, bytes]

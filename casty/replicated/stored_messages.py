@@ -9,6 +9,7 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from typing import Final
 
+from casty.base.text import shown
 from casty.network.node import Node
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
@@ -86,6 +87,9 @@ class StoredMessages(LeaderObserver, ABC):
             writes, sent = consume, ()
             writes.keys[dead_key] = self._dead_letter(stored, writes.size() + len(dead_key), error_text)
             size = writes.size()
+            if not leader.fits(size):  # the writes of a timer also hold its actor, and its next message
+                text = shown(error_text.decode(errors="replace"))
+                return f"it has failed, and its dead letter does not fit an entry: {text}"
             refusal = leader.disk_refusal(size, NO_GROWTH_SHARE)
         if refusal is not None:
             return str(refusal)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from casty import Client, DistributedActorSystem, ReplicatedActor
+from casty import Client, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.replicated.transaction import DUE_KEYS_MAX
 from casty.testing import Cluster
 from tests.replicated.inside import host_of, pause, stored
@@ -236,3 +236,35 @@ async def test_the_timers_of_a_deleted_actor_do_not_reach_the_next_one(
     await asyncio.sleep(20)
     assert await ref.ask(COUNT) == 1
     assert not any(stored(cluster.systems["n1"], space) for space in (b"t", b"d", b"i"))
+
+
+class Failing(ReplicatedActor[str | bytes]):
+    def __init__(self) -> None:
+        self.padding = b""
+
+    async def receive(self, msg: str | bytes, ctx: ReplicatedContext[str | bytes]) -> None:
+        match msg:
+            case "repeat":
+                ctx.send_every(1, bytes(40_000))
+            case "once":
+                ctx.send_after(1, bytes(40_000))
+            case "grow":
+                self.padding = bytes(40_000)
+            case bytes():
+                raise ValueError("no")
+            case _:
+                ctx.reply(msg)
+
+
+@pytest.mark.parametrize("messages", [["repeat"], ["once", "grow"]], ids=" ".join)
+@in_world
+async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messages: list[str]) -> None:
+    """REPLICA-14: no follower could take the entry, so nothing would be committed any more."""
+    await world.start(lambda system: system.replicate("it", Failing), max_frame_size=65_536)
+    for message in messages:
+        await world.ask("it/a", message)
+    await asyncio.sleep(5)
+    assert await world.ask("it/a", "alive") == "alive"
+    [waiting] = (await world.operate("outbox"))["channels"]
+    assert waiting["problem"] == "it has failed, and its dead letter does not fit an entry: 'ValueError: no'"
+    assert await world.operate("drop", id=waiting["id"]) == {"found": True}
