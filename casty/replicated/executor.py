@@ -26,6 +26,7 @@ from casty.replicated.transaction import Environment, Owner, StoredTimer, Transa
 from casty.runtime.no_await import run_without_await
 from casty.runtime.tracing import Tracing
 from casty.values.dataclass_codec import DataclassCodec
+from casty.values.packing import broken_rule, unpack
 from casty.values.types import CommonTypes
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
@@ -72,6 +73,14 @@ def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
             logger.debug("the context variable %s is left out: %s", name, error)
             del headers[name]
     return codec.encode(headers)
+
+
+def _plain_value(data: bytes) -> object:
+    """A message for a built-in actor. Every member reads its state, so no user's type may get in."""
+    try:
+        return unpack(data)
+    except Exception as error:
+        raise SerializationError(broken_rule(error)[1]) from None
 
 
 class Executor:
@@ -183,14 +192,15 @@ class Executor:
                 with self._tracing.around("receive", transaction.self_ref, message):
                     run_without_await(actor.receive(message, transaction))
             writes = Writes() if transaction.stamps is None else transaction.save(actor_class, actor)
-        except (UnreadableError, KeyboardInterrupt):
+        except UnreadableError:
             raise
-        except BaseException as raised:  # also SystemExit: a timer would end one leader after the other
+        except BaseException as raised:  # also SystemExit and KeyboardInterrupt: a timer would end each leader
             if transaction.unreadable is not None:
                 raise transaction.unreadable from None
             error = safe_exception(raised)
             self._log_error(transaction.address, message, error)
-            return Result(*failure(type(error).__name__, text_of(error)), Writes())
+            kind = type(error).__name__.lstrip("$")  # the types with $ tell the client what Casty has done
+            return Result(*failure(kind, text_of(error)), Writes())
         if transaction.unreadable is not None:
             raise transaction.unreadable
         if (record := writes.keys.get(transaction.actor_key)) is not None and len(record) > LARGE_BYTES:
@@ -216,9 +226,10 @@ class Executor:
         actor_class = self.classes.get(transaction.name) or self._built_in.get(transaction.name)
         if actor_class is None:
             raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {transaction.name!r}")
+        decode = self.environment.states.decode if transaction.name in self.classes else _plain_value
         try:
-            message = self.environment.states.decode(data)
-        except SerializationError as error:
+            message = decode(data)
+        except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
             text = f"the message for {transaction.address} cannot be read: {error}"
             raise UnreadableError("UnreadableMessage", text) from error
         if refusal := actor_class.refusal(message):

@@ -124,7 +124,7 @@ class Scheduler:
         try:
             while turns and steps_left > 0 and (now := time()) < end:
                 steps_left -= self._run_turn(next(iter(turns)), now + TURN_SECONDS)
-        finally:  # also after a KeyboardInterrupt in `receive`
+        finally:  # also after a KeyboardInterrupt
             for observer in self._observers:
                 observer.slice_ends()
             self._is_due = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from enum import IntEnum
 from typing import Any
 
 import pytest
@@ -77,6 +78,19 @@ async def test_a_malformed_message_has_no_effect(cluster: Cluster, raw: RawClien
     assert (await raw.lease("a", "expire", token, 0)).startswith("ValueError")
     await raw.request(QUERY, "$lease/a", pack(["expire", token, 0]), None)
     assert await raw.lease("a", "renew", token) is True
+
+
+class Millis(IntEnum):
+    SECOND = 1000
+
+
+async def test_no_type_of_the_user_gets_into_a_lease(cluster: Cluster, raw: RawClient) -> None:
+    """LEASE-1: every member reads the duration when it applies the lease."""
+    for member in cluster.systems.values():
+        member.register_type(Millis)
+    response = await raw.message(await raw.open(), 1, "$lease/a", ["take", 0, "n1", ID, ID, Millis.SECOND])
+    assert response.data.startswith(b"ValueError")
+    assert await raw.take("a", 5000)
 
 
 @pytest.mark.parametrize("changes_leader", [False, True])

@@ -36,9 +36,19 @@ def raise_after_reply(self: Scripted, ctx: Context) -> None:
     raise ValueError("no")
 
 
+def raising(name: str, base: type[BaseException]) -> Script:
+    def script(self: Scripted, ctx: Context) -> None:
+        raise type(name, (base,), {})
+
+    return script
+
+
 MISTAKES: dict[str, tuple[Script, str]] = {
     "raises": (raise_after_reply, "ValueError: no"),
     "exits": (lambda self, ctx: sys.exit(3), "SystemExit: 3"),
+    "interrupts": (raising("KeyboardInterrupt", KeyboardInterrupt), "KeyboardInterrupt"),
+    "error of Casty": (raising("$ResultLostError", Exception), "ResultLostError"),
+    "long type": (raising("E" * (1 << 24), Exception), "EEE"),
     "unsaveable": (lambda self, ctx: self.notes.append(object()), "attribute 'notes' of Scripted cannot be"),
     "unsaveable row": (
         lambda self, ctx: self.rows.update(a=bytearray()),
