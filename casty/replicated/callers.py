@@ -84,6 +84,10 @@ class RequestQueue:
         for frame in frames:
             frame.refuse(error)
 
+    def drop(self) -> None:
+        """Forgets all requests that wait, without an answer."""
+        self._frames = deque()
+
     def _step(self) -> bool:
         frames = self._frames
         if not frames or self._caller.is_busy:
@@ -140,6 +144,12 @@ class Caller:
         for kind in kinds:
             if kind in self._queues:
                 self._queues[kind].refuse(error)
+
+    def drop_reads(self) -> None:
+        """Forgets the reads of a connection that has ended. A refusal for each would block the event loop."""
+        for kind in (Kind.QUERIES, Kind.OBSERVERS):
+            if kind in self._queues:
+                self._queues[kind].drop()
 
     @property
     def has_requests(self) -> bool:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from casty.base.containers import OrderedSet
-from casty.errors import CastyError, NotExecutedError, OverloadedError, SerializationError
+from casty.errors import CastyError, OverloadedError, SerializationError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
@@ -108,7 +108,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
     def connection_ended(self, connection: Connection) -> None:
         """The messages of the connection still run, and so does the end of its session."""
         if (caller := self._callers.pop(connection, None)) is not None:
-            caller.refuse((Kind.QUERIES, Kind.OBSERVERS), NotExecutedError("the connection has ended"))
+            caller.drop_reads()
 
 
 def _owner_of(certified: Certified | None) -> Owner:

@@ -104,7 +104,10 @@ class Reads:
 
     def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         number, address, message, context = item
-        self._answer(frame, (address, message, context), partial(_respond, frame, number))
+        if layout.is_address(address):
+            self._answer(frame, (address, message, context), partial(_respond, frame, number))
+        else:
+            _respond(frame, number, _address_error(address))
         return True
 
     def _observe(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
@@ -112,7 +115,9 @@ class Reads:
         number, address, message, context, known = item
         key, query = layout.actor_key(address), (address, message, context)
         version, shared = layout.version_of(self._store.data.get(key)), self._shared.get(query)
-        if version == known and frame.may_wait:
+        if not layout.is_address(address):  # before it waits, because such a text may be large
+            _respond(frame, number, _address_error(address))
+        elif version == known and frame.may_wait:
             self._observers.add(key, frame, item)
         elif version == known:
             _respond(frame, number, Response(UNCHANGED))
@@ -141,9 +146,6 @@ class Reads:
     def _answer(self, frame: OpenFrame, query: Query, done: Done) -> None:
         """Runs a query, or passes it to a member whose version can run it."""
         address, message, context = query
-        if not layout.is_address(address):
-            done(SerializationError(f"the query is for {shown(address)}; expected the name of an actor"))
-            return
         try:
             result = self._executor.run(View(self._store.data, self._clock.now()), address, message, context)
         except UnreadableError as error:
@@ -172,6 +174,10 @@ class Reads:
             self._sender.send(connection, Request(FORWARD, query, size), end)
         except CastyError as error:
             end(error)
+
+
+def _address_error(address: str) -> SerializationError:
+    return SerializationError(f"the query is for {shown(address)}; expected the name of an actor")
 
 
 def _respond(frame: OpenFrame, number: int, outcome: Response | CastyError) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.log_service import ERRORS, code_of
-from casty.values.packing import has_form, is_array, pack, unpack
+from casty.values.packing import has_form, is_array, pack, unpack, unpack_arrays
 
 ACTOR: Final = "$replicas"
 """The actor of each member that lists keys, and answers operators."""
@@ -59,6 +59,7 @@ ITEM_BYTES: Final = 64
 ITEMS_MAX: Final = 4096
 """A frame with more items is refused, because it would block the event loop."""
 
+KIND_MAX: Final = 200
 TEXT_MAX: Final = 10_000
 """Characters of an error that a response holds: enough for a traceback, and they fit the smallest frame."""
 
@@ -79,6 +80,7 @@ type Answer = tuple[int, str, bytes]
 
 def failure(kind: str, text: str) -> Response:
     """The response for an error: its type and its text, as ActorFailedError shows them."""
+    kind = kind[:KIND_MAX]
     return Response(FAILED, (f"{kind}: {text[:TEXT_MAX]}" if text else kind).encode(errors="replace"))
 
 
@@ -141,7 +143,7 @@ def decode_answers(data: bytes) -> list[Answer]:
 
 def _unpacked(data: bytes) -> object:
     try:
-        return unpack(data)
+        return unpack(data) if len(data) <= FRAME_BYTES else unpack_arrays(data, ITEMS_MAX, _ELEMENTS_MAX)
     except Exception:
         return data
 
@@ -151,6 +153,9 @@ def _bad(field: str, value: object, expected: str) -> ProtocolError:
 
 
 _STATUSES: Final = frozenset({OK, FAILED, EXPIRED, OUTDATED, EARLY, UNCHANGED})
+
+_ELEMENTS_MAX: Final = 4 + 7 * ITEMS_MAX
+"""Those of a frame with the longest kind of request."""
 
 _FRAME: Final = [(str, bytes, int, list)]
 _ANSWER: Final = [(int, str, bytes)]

@@ -136,6 +136,20 @@ def unpack_checked(data: bytes, extension_hook: Callable[[int, bytes], object]) 
     return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
 
 
+def unpack_arrays(data: bytes, length_max: int, elements_max: int) -> object:
+    """Like `unpack`, for arrays of scalars. It raises ValueError as soon as one array is longer, or all have
+    more elements. So few bytes cannot become millions of objects."""
+
+    def count(array: list[object]) -> list[object]:
+        nonlocal elements_max
+        elements_max -= len(array)
+        if elements_max < 0:
+            raise ValueError("the arrays have too many elements")
+        return array
+
+    return unpackb(data, list_hook=count, max_array_len=length_max, max_map_len=0, max_ext_len=0)
+
+
 def _map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     check_keys([key for key, _ in pairs])
     return dict(pairs)

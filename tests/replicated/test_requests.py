@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from casty import Client, CommitUncertainError, OverloadedError, SerializationError
+from casty import Client, CommitUncertainError, NotExecutedError, OverloadedError, SerializationError
 from casty.errors import ProtocolError
 from casty.replicated import callers
 from casty.replicated.requests import (
@@ -26,8 +27,8 @@ from casty.replicated.requests import (
 )
 from casty.testing import Cluster
 from casty.values.packing import pack
-from tests.replicated.inside import RawClient, hold_commits
-from tests.replicated.scripts import ADD, COUNT, Scripted
+from tests.replicated.inside import RawClient, calls_of, hold_commits
+from tests.replicated.scripts import ADD, COUNT, Scripted, setup
 from tests.support import for_each, logged
 
 SESSION = bytes(16)
@@ -102,6 +103,20 @@ def test_responses_of_another_form_are_refused(answers: object) -> None:
     assert isinstance(outcome_of("new", b""), ProtocolError)
 
 
+@pytest.mark.parametrize(
+    "items", [[[]] * 1_000_000, [[[]] * 1000] * 1000, [{}] * 4000 + [[{}] * 4000] * 90], ids=len
+)
+def test_a_malformed_frame_is_refused_before_it_becomes_many_objects(items: list[Any]) -> None:
+    data = pack(frame_of("open", *items))
+    tracemalloc.start()
+    try:
+        with pytest.raises(ProtocolError):
+            RequestFrame.decode(data)
+        assert tracemalloc.get_traced_memory()[1] < 10 * len(data)
+    finally:
+        tracemalloc.stop()
+
+
 async def test_wrong_content_ends_only_its_own_request(
     raw: RawClient, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -114,6 +129,8 @@ async def test_wrong_content_ends_only_its_own_request(
             await raw.request(QUERY, address, pack(1), None)
         with pytest.raises(SerializationError):
             await raw.request(OBSERVE, address, pack(1), None, None)
+        with pytest.raises(SerializationError):  # it does not wait for a change first
+            await asyncio.wait_for(raw.request(OBSERVE, address, pack(1), None, b""), 1)
     for address in ("it/a", "$lease", "$lease/", "$lease/\0"):
         with pytest.raises(SerializationError):
             await raw.request(RENEW, address, 1)
@@ -157,3 +174,21 @@ async def test_only_so_many_requests_of_one_client_wait(
     taken = len(calls) - len(refused)
     assert await asyncio.gather(*calls[:taken]) == [(OK, pack(count)) for count in range(1, taken + 1)]
     assert await raw.message(session, taken + 1, "it", ADD, after=taken) == (OK, pack(taken + 1))
+
+
+async def test_the_reads_of_a_connection_that_has_ended_get_no_refusals(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There may be 250,000 of them, and all would be refused in one step."""
+    await cluster.start(1, setup)
+    monkeypatch.setattr(callers.RequestQueue, "resume", _stay_queued)
+    refused = calls_of(monkeypatch, callers.OpenFrame, "refuse")
+    async with cluster.connect() as client:
+        with pytest.raises(NotExecutedError):
+            await client.ref("it", Scripted).ask(COUNT, timeout=3)
+    await asyncio.sleep(1)
+    assert not refused
+
+
+def _stay_queued(queue: callers.RequestQueue) -> None:
+    """Gives the scheduler no work."""
