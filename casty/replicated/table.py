@@ -34,7 +34,7 @@ class Table[K, V](MutableMapping[K, V]):
     be a part of a value or a reply (ACTOR-59).
     """
 
-    __slots__ = ("__orig_class__", "_deleted", "_is_cleared", "_rows", "_touched")
+    __slots__ = ("__orig_class__", "_deleted", "_is_cleared", "_rows", "_size", "_touched")
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         self._rows: Rows | None = None
@@ -43,6 +43,8 @@ class Table[K, V](MutableMapping[K, V]):
         """The rows that were read or set, by `sort_key`."""
         self._deleted: set[bytes] = set()
         """Stored rows that are gone."""
+        self._size: int | None = None
+        """None until `len` asks for it, because it costs a lookup for each row that is set."""
         if items:
             self.update(items)
 
@@ -58,6 +60,8 @@ class Table[K, V](MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V) -> None:
         place = sort_key(key)
+        if self._size is not None and place not in self._touched and self._stored(place) is None:
+            self._size += 1
         self._touched[place] = key, value
         self._deleted.discard(place)
 
@@ -68,10 +72,15 @@ class Table[K, V](MutableMapping[K, V]):
             raise KeyError(key)
         if is_stored:
             self._deleted.add(place)
+        if self._size is not None:
+            self._size -= 1
 
     def __len__(self) -> int:
-        stored = 0 if self._rows is None or self._is_cleared else self._rows.data.count(self._rows.prefix)
-        return stored - len(self._deleted) + sum(self._stored(place) is None for place in self._touched)
+        if self._size is None:
+            stored = 0 if self._rows is None or self._is_cleared else self._rows.data.count(self._rows.prefix)
+            added = sum(self._stored(place) is None for place in self._touched)
+            self._size = stored - len(self._deleted) + added
+        return self._size
 
     def __bool__(self) -> bool:
         return bool(self._touched) or next(self._places(b"", _LAST), None) is not None
@@ -95,6 +104,7 @@ class Table[K, V](MutableMapping[K, V]):
     def clear(self) -> None:
         """Deletes all rows."""
         self._is_cleared = True
+        self._size = None
         self._touched.clear()
         self._deleted.clear()
 
