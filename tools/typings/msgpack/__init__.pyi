@@ -71,6 +71,9 @@ def unpackb(
     object_pairs_hook: Callable[[list[tuple[Any, Any]]], Any] | None = ...,
     ext_hook: Callable[[int, bytes], Any] = ...,
     timestamp: int = ...,
+    max_array_len: int = ...,
+    max_map_len: int = ...,
+    max_ext_len: int = ...,
 ) -> Any: ...
 
 class PackException(Exception): ...
