@@ -34,7 +34,7 @@ class Table[K, V](MutableMapping[K, V]):
     be a part of a value or a reply (ACTOR-59).
     """
 
-    __slots__ = ("__orig_class__", "_deleted", "_is_cleared", "_rows", "_size", "_touched")
+    __slots__ = ("__orig_class__", "_deleted", "_ends", "_is_cleared", "_rows", "_size", "_touched")
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         self._rows: Rows | None = None
@@ -43,6 +43,8 @@ class Table[K, V](MutableMapping[K, V]):
         """The rows that were read or set, by `sort_key`."""
         self._deleted: set[bytes] = set()
         """Stored rows that are gone."""
+        self._ends = [b"", _LAST]
+        """The stored rows outside this range are deleted or touched. So emptying a table skips each once."""
         self._size: int | None = None
         """None until `len` asks for it, because it costs a lookup for each row that is set."""
         if items:
@@ -136,16 +138,24 @@ class Table[K, V](MutableMapping[K, V]):
 
     def _places(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
         touched = sorted((place for place in self._touched if start <= place < stop), reverse=reverse)
-        stored: Iterable[bytes] = ()
-        if self._rows is not None:
-            data, prefix, _ = self._rows
-            stored = (
-                key[len(prefix) :] for key, _ in data.items(prefix + start, prefix + stop, reverse=reverse)
-            )
         last = None
-        for place in merge(touched, stored, reverse=reverse):
+        for place in merge(touched, self._stored_places(start, stop, reverse), reverse=reverse):
             if place != last and (place in self._touched or self._stored(place) is not None):
                 yield (last := place)
+
+    def _stored_places(self, start: bytes, stop: bytes, reverse: bool) -> Iterator[bytes]:
+        if self._rows is None or self._is_cleared:
+            return
+        data, prefix, _ = self._rows
+        low, high = self._ends
+        is_at_end = stop >= high if reverse else start <= low
+        for key, _ in data.items(prefix + max(start, low), prefix + min(stop, high), reverse=reverse):
+            place = key[len(prefix) :]
+            is_at_end = is_at_end and place in self._deleted
+            if is_at_end:
+                self._ends[reverse] = place
+            else:
+                yield place
 
     # A transaction calls these. They have no underscore only because Python has no "internal".
 

@@ -15,6 +15,7 @@ from casty.base.sorted_map import SortedMap
 from casty.replicated.store import Writes
 from casty.replicated.table import Rows, sort_key
 from casty.values.packing import pack, unpack
+from tests.replicated.inside import calls_of
 from tests.support import seeds
 
 
@@ -73,6 +74,10 @@ def test_a_table_is_a_sorted_dict_from_message_to_message(seed: int) -> None:
                 table[key], model[key] = [key], [key]
             elif step < 0.7:
                 assert table.pop(key, None) == model.pop(key, None)
+            elif step < 0.8 and model:
+                end = next(reversed(table) if key % 2 else iter(table))
+                assert end == (max if key % 2 else min)(model)
+                assert table.pop(end) == model.pop(end)
             elif step < 0.9:
                 for mapping in (table, model):
                     mapping.setdefault(key, []).append(1)
@@ -88,6 +93,20 @@ def test_a_table_is_a_sorted_dict_from_message_to_message(seed: int) -> None:
     table = Table.stored_at(Rows(data, b"r", unpack))
     assert table == model
     assert not writes_of(table), "rows that were only read are not written"
+
+
+def test_filling_and_emptying_a_table_look_at_each_row_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-59]."""
+    data, looks = SortedMap(), calls_of(monkeypatch, Table, "_stored")
+    table = Table.stored_at(Rows(data, b"r", unpack))
+    for _ in range(300):
+        table[len(table)] = 0
+    writes_of(table).apply_to(data)
+    table = Table.stored_at(Rows(data, b"r", unpack))
+    while table:
+        table.popitem()
+        del table[next(reversed(table))]
+    assert len(looks) < 300 * 10
 
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
