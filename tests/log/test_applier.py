@@ -14,7 +14,7 @@ from casty.raft.events import Committed
 from casty.raft.types import Entry, EntryKind, Index, Term
 from tests.cluster.harness import until, within
 from tests.log.appliers import batch, bench
-from tests.support import UnspeakableError, run
+from tests.support import UnspeakableError, run, settle
 from tests.support.raising import ClosedError, OutcomeError
 from tests.support.steady_loop import block
 
@@ -351,3 +351,23 @@ async def test_a_snapshot_is_refused_if_its_request_is_older_than_a_callback_wit
         with pytest.raises(RuntimeError, match="needs set_snapshot_callbacks"):
             await within(snapshot)
         assert b.saved == []
+
+
+async def test_batches_do_not_take_the_callback_past_values_that_it_lacks(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """SNAP-6, ACTOR-74: the disk has lost them to a snapshot, which the store has not reached yet."""
+    monkeypatch.setattr("casty.log.backlog.MEMORY_BYTES_MAX", -1)
+    async with bench() as b:
+        seen: list[Any] = []
+        b.applier.set_apply_callback(seen.append)
+        b.applier.set_snapshot_callbacks(bytes, seen.append)
+        b.follow(1)
+        b.stored = ()
+        await settle()
+        b.commit(2, batch(0, 2))
+        await settle()
+        assert (b.applier.in_store.value, b.applier.last_applied) == (2, 0)
+        b.restored(9, b"state")
+        await b.applied(9)
+        assert seen == [b"state"]
