@@ -149,8 +149,8 @@ class _Starter:
             self._thread, self.client = None, Client(self._seeds, **self._options)
             for register in self.types:
                 register(self.client)
-            for kind in actors:
-                parts_of(self.client).trust(kind)
+            for kind in actors.known:
+                parts_of(self.client).actors.add(kind)
 
     def close(self) -> None:
         with self._lock:

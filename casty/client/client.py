@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, NoReturn, Self, TypedDict, Unpack, get_origin, overload
+from typing import Any, NoReturn, Self, TypedDict, Unpack, overload
 
 from casty.actor import ActorRef, Interceptor
 from casty.base import platform
@@ -34,8 +34,8 @@ from casty.replicated.actor import ReplicatedActor, ReplicatedRef
 from casty.replicated.leases import Lease, LeaseClient
 from casty.replicated.refs import ReplicaClient
 from casty.replicated.route import Route
+from casty.replicated.trust import TrustedActors
 from casty.runtime.host import running_loop
-from casty.runtime.message_types import message_hint
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of
 from casty.values.types import TypeRegistry
@@ -134,21 +134,12 @@ class ClientParts(Endpoint):
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref, stored=True)
         self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), messages)
         self.leases = LeaseClient(self, self.replicas)
-        self.actors: set[Any] = set()
-        """The classes that `trust` has got."""
+        self.actors = TrustedActors(self.types)
         self._closing: asyncio.Task[None] | None = None
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """The ref for the parts on the wire."""
         return self.replicas.ref(address) if node_id == EVERY_MEMBER else ForeignRef(node_id, address)
-
-    def trust(self, actor: Any) -> None:
-        """Accepts the messages of a class of actors in replies, and trusts its package (spec VALUE-2)."""
-        if actor not in self.actors:
-            self.actors.add(actor)
-            self.types.admit(message_hint(actor))
-            if (kind := get_origin(actor) or actor) is not ReplicatedActor:
-                self.types.trust(kind)
 
     def check_loop(self) -> None:
         loop = running_loop()
@@ -279,8 +270,7 @@ class Client:
         replies hold the types of its package.
         """
         checked_replicated(name, actor)
-        if actor is not None:
-            self._parts.trust(actor)
+        self._parts.actors.add(actor)
         return self._parts.replicas.ref(name)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:

@@ -155,7 +155,8 @@ class MessagingMixin(ClusterSystem):
         ordinary actor with that name on the node with this id.
 
         It costs no lookup, and does not check whether the actor exists. You may call this at any time. `actor`
-        is its class, or `ReplicatedActor[M]` if you have only the messages: it types the ref.
+        is its class, or `ReplicatedActor[M]` if you have only the messages: it types the ref. The class of a
+        replicated actor also lets replies hold the types of its package.
 
         The caller's fault: TypeError or ValueError for an invalid name or node id, and TypeError for the class
         of an ordinary actor without `node`, or for another class than that of `replicate`.
@@ -171,6 +172,7 @@ class MessagingMixin(ClusterSystem):
             and (declared := self._parts.replicas.class_at(name)) is not None
         ):
             check_class(name, kind, declared)
+        self._parts.actors.add(actor)
         return self._parts.replica_client.ref(name)
 
 

@@ -52,6 +52,7 @@ from casty.replicated.requests import ACTOR as REPLICAS_ACTOR
 from casty.replicated.service import ReplicaService
 from casty.replicated.store import Store
 from casty.replicated.transaction import OutboxRef, current
+from casty.replicated.trust import TrustedActors
 from casty.runtime.registry import Registry
 from casty.values.types import CommonTypes, TypeRegistry
 from casty.values.value_codec import ValueCodec
@@ -67,6 +68,7 @@ class Parts:
 
     def __init__(self, options: NodeOptions, registry: Registry, types: TypeRegistry, tls: TLS | None) -> None:
         self.types = types
+        self.actors = TrustedActors(types)
         self._has_roles = tls is not None
         values = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref)
         commands = ValueCodec(

@@ -1,0 +1,37 @@
+"""`ref(name, Class)` works alike on a node and on a light client."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from casty import ReplicatedActor, ReplicatedContext, ResultLostError
+from casty.testing import Cluster
+from tests.cluster.actors import Echo
+
+
+@dataclass(frozen=True)
+class Receipt:
+    amount: int
+
+
+class Till(ReplicatedActor[int]):
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        ctx.reply(Receipt(msg))
+
+
+@pytest.mark.parametrize("kind", ["node", "client"])
+async def test_the_class_lets_replies_hold_the_types_of_its_package(cluster: Cluster, kind: str) -> None:
+    """VALUE-2: without it, the caller trusts no package."""
+    node = await cluster.start(1, lambda member: member.replicate("till", Till))
+    async with cluster.connect() as client:
+        caller: Any = node if kind == "node" else client
+        for untrusted in (None, ReplicatedActor[int]):
+            with pytest.raises(ResultLostError, match="Receipt"):
+                await caller.ref("till/1", untrusted).ask(1)
+        assert await caller.ref("till/1", Till).ask(2) == Receipt(2)
+        assert caller.ref("till/1", Till) == caller.ref("till/1")
+        with pytest.raises(TypeError, match="a node reaches an ordinary actor with node="):
+            caller.ref("echo", Echo)
