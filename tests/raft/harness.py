@@ -86,10 +86,10 @@ class Server:
         for message in messages:
             self.step(Received(sender, message, via))
 
-    def proposes(self, *data: bytes, is_awaited: bool = False) -> None:
+    def proposes(self, *data: bytes) -> None:
         """The application proposes these; its data stands for each proposal."""
         for item in data:
-            self.step(Proposed(item, item, is_awaited))
+            self.step(Proposed(item, item))
 
     def connects(self, *peers: ServerId, boot: bytes = b"boot 1") -> None:
         for peer in peers:

@@ -6,9 +6,9 @@ from itertools import product
 
 import pytest
 
-from casty.raft.events import Committed, Role
+from casty.raft.events import Committed, Proposed, Role
 from casty.raft.options import Options
-from casty.raft.types import ServerId
+from casty.raft.types import EntryKind, ServerId
 from tests.raft.harness import Server
 from tests.raft.servers import acknowledge, campaign, leader, member, steady, win
 from tests.raft.shorthand import (
@@ -271,15 +271,13 @@ def test_without_entries_the_commit_index_is_told_soon() -> None:
     assert (early, told(n1, N2), told(n1, N3)) == (([], []), [(3, 0)], [(3, 0)])
 
 
-def test_a_commit_that_another_server_waits_for_is_told_at_once() -> None:
-    """COMMIT-7: "Callers on a follower wait until the command is applied there"."""
-    n1 = unhurried(100)
-    n1.proposes(b"a", is_awaited=True)
+def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
+    """COMMIT-1, REQUEST-9: a snapshot needs a new entry, also if all commands are refused."""
+    n1 = unhurried()
+    n1.step(Proposed("no-op", b"", EntryKind.NOOP))
     acknowledge(n1, N2)
-    assert told(n1, N2) == [(3, 0)]
-    n1.proposes(b"b")
-    acknowledge(n1, N2)
-    assert told(n1, N2) == []
+    assert n1.raft.log.entry(n1.raft.commit_index).kind is EntryKind.NOOP
+    assert n1.raft.commit_index == 3
 
 
 # ------------------------------------------------------------------------------------ the new leader's log
