@@ -8,15 +8,14 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from random import Random
+from typing import NamedTuple
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
+    ActorFailedError,
     ActorUnavailableError,
-    AskTimeoutError,
     CastyError,
-    CommitUncertainError,
     NotExecutedError,
-    OverloadedError,
     SystemStoppedError,
 )
 from casty.log.snapshot_data import SnapshotData
@@ -34,9 +33,6 @@ PAUSE_SECONDS = 0.2
 LINES_MAX = 60
 FINISH_SECONDS = 600.0
 """How long calls may take after the faults."""
-
-_MISSED = (ActorUnavailableError, AskTimeoutError, CommitUncertainError, NotExecutedError, OverloadedError)
-"""What a call may raise because of a fault."""
 
 type Operation = Callable[[DistributedActorSystem, Random], Awaitable[object]]
 
@@ -64,11 +60,13 @@ def run_with_faults(
     paused and cut off, leaders change, and disks are slow or fail. `operation` need not catch the errors of
     calls that such a fault prevents.
 
-    Each command whose result a caller got must take effect once, and in the order of the calls. A command whose
-    error says that it has no effect must have none. No read barrier and no query may miss a command.
+    Each message to a replicated actor, and each command of `append_command` on any node, takes effect at most
+    once, and in the order of the calls. It has taken effect if its caller got a result. It never does after an
+    error whose `effect` is "no". No read barrier and no query may miss one, and no message takes effect after a
+    later query of its node.
 
-    Then the faults end. All members must have the same state, and `check` must not raise. The states are
-    compared by their snapshots, in which the order of items does not count.
+    Then the faults end. All members must have the same state, and `check` must not raise. The states of an
+    apply callback are compared by their snapshots, in which the order of items does not count.
 
     The error names the seed and shows what happened. `seeds=[17]` runs only seed 17 again.
     """
@@ -100,7 +98,7 @@ class _Trial:
         random = Random(f"{self.seed} trial")
         options = {"snapshot_every": random.choice((None, 20, 100)), "kept_entries": random.choice((0, 20))}
         system = await self.cluster.start(self.size, self._prepare, **options)
-        self.recorder.attach(system, is_member=False)
+        self.recorder.attach(system)
         computers = self.cluster.computers
         kinds = random.sample(FAULTS, random.randint(2, len(FAULTS)))
         faults = Faults(computers, self.seed, kinds, random.choice((0.5, 2.0)), random.choice((0.5, 2.0)))
@@ -116,7 +114,7 @@ class _Trial:
             self._require_no_violation()
 
     def _prepare(self, system: DistributedActorSystem) -> object:
-        self.recorder.attach(system, is_member=True)
+        self.recorder.attach(system)
         return self.setup(system)
 
     async def _repeat(self, name: str, step: Operation, system: DistributedActorSystem) -> None:
@@ -124,14 +122,16 @@ class _Trial:
         random = Random(f"{self.seed} {name}")
         loop = asyncio.get_running_loop()
         until = loop.time() + self.seconds
-        while loop.time() < until and self.recorder.history.violation is None:
+        while loop.time() < until and self.recorder.violation is None:
             await step(system, random)
             await asyncio.sleep(random.uniform(0, PAUSE_SECONDS))
 
     async def _call(self, system: DistributedActorSystem, random: Random) -> None:
         try:
             await self.operation(system, random)
-        except _MISSED as error:
+        except CastyError as error:
+            if not _is_of_fault(error):
+                raise
             self.cluster.computers.note(f"a caller got {error!r}")
 
     async def _read(self, system: DistributedActorSystem, random: Random) -> None:
@@ -143,7 +143,7 @@ class _Trial:
     # -------------------------------------------------------------------------------------------- the promises
 
     def _require_no_violation(self) -> None:
-        if (violation := self.recorder.history.violation) is not None:
+        if (violation := self.recorder.violation) is not None:
             raise AssertionError(f"this guarantee is broken: {violation}")
 
     async def _compare_states(self) -> None:
@@ -153,28 +153,43 @@ class _Trial:
             await cluster.wait_ready()
             with contextlib.suppress(SystemStoppedError):  # the last fault may be a restart that has just begun
                 found = [await cluster.run_on(name, _states) for name in names if name in cluster.systems]
-                if len(found) == len(names) and len({index for index, _ in found}) == 1:
+                if len(found) == len(names) and len({each.last_applied for each in found}) == 1:
                     break
             await asyncio.sleep(PAUSE_SECONDS)
-        (_, expected), *others = found
-        for number, (_, states) in enumerate(others, 2):
-            for name in sorted(expected.keys() & states.keys()):
-                if not are_equal(expected[name], states[name]):
-                    text = f"{name} has {_difference(expected[name], states[name])}"
-                    raise AssertionError(
-                        f"n1 and n{number} have other snapshots after the same commands: {text}"
-                    )
+        first, *others = found
+        for number, other in enumerate(others, 2):
+            text = f"n1 and n{number} have other snapshots after the same commands"
+            if first.store != other.store:
+                raise AssertionError(f"{text}: the store has {_difference(first.store, other.store)}")
+            if first.callback is None or other.callback is None:
+                continue
+            if not are_equal(first.callback, other.callback):
+                raise AssertionError(f"{text}: the callback has {_difference(first.callback, other.callback)}")
 
 
-async def _states(system: DistributedActorSystem) -> tuple[int, dict[str, bytes]]:
-    """The index of a member's last command, and the snapshots of the user's state machines and actors."""
+def _is_of_fault(error: CastyError) -> bool:
+    """Whether a fault explains the error: the outcome is open, or a later call may succeed."""
+    if error.effect == "maybe":
+        return not isinstance(error, ActorFailedError)
+    return isinstance(error, NotExecutedError | ActorUnavailableError)
+
+
+class _States(NamedTuple):
+    """The snapshots of one member."""
+
+    last_applied: int
+    store: bytes
+    callback: bytes | None
+    """None without snapshot callbacks."""
+
+
+async def _states(system: DistributedActorSystem) -> _States:
     await system.read_barrier()
-    index = system.last_applied
-    parts, states = parts_of(system), dict[str, bytes]()
-    states["the store"] = b"".join(parts.replicas.store.snapshot() or ())
+    parts = parts_of(system)
+    states = _States(system.last_applied, b"".join(parts.replicas.store.snapshot() or ()), None)
     if (callbacks := parts.raft_host.applier.callbacks).has_snapshots:
-        states["the apply callback"] = SnapshotData(None, await callbacks.create()).whole()
-    return index, states
+        return states._replace(callback=SnapshotData(None, await callbacks.create()).whole())
+    return states
 
 
 def _difference(one: bytes, other: bytes) -> str:

@@ -1,70 +1,230 @@
-"""`Recorder`: reports the messages of any program to a `History`, without the program's help.
+"""`Recorder`: reports the calls of any program to two histories, without the program's help.
 
-Each batch stores the replies of the messages that it has run. So the store shows which have taken effect.
+It wraps methods of each node. A batch stores the replies of the messages that it has run, so the store shows
+which have taken effect. The log shows it for commands.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
+from weakref import WeakKeyDictionary
 
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError
+from casty.log.backlog import Item
+from casty.log.entries import is_batch
+from casty.raft.events import Committed
+from casty.raft.types import EntryKind
 from casty.replicated import session_client
+from casty.replicated.executor import Result
 from casty.replicated.layout import REPLIES
-from casty.replicated.requests import SESSION_BYTES, Done, Response
-from casty.replicated.store import Store, Writes
+from casty.replicated.pending import View
+from casty.replicated.requests import OK, SESSION_BYTES, Done, Response
+from casty.replicated.store import Writes
 from casty.testing.history import Call, History
 from casty.values.packing import unpack
 
 
+def wrap(owner: object, method: str, wrapper: Callable[..., object]) -> None:
+    """Replaces a method of one object. The wrapper gets the method before the arguments."""
+    setattr(owner, method, partial(wrapper, getattr(owner, method)))
+
+
+@dataclass(eq=False)
+class _Query:
+    """One that has no answer yet."""
+
+    address: str
+    message: bytes
+    seen: dict[bytes, int] = field(default_factory=dict[bytes, int])
+    """For each answer that a member has given to an equal query meanwhile: the latest stamp of its store."""
+
+
 class Recorder:
-    """Equal messages are told apart by their sessions and serials. Those of Casty itself are left out."""
+    """What all nodes of one cluster have done. The messages of Casty itself are left out."""
 
     def __init__(self) -> None:
-        self.history = History()
-        self._sent: dict[session_client.Call, Call] = {}
-        """The calls that may still get a serial, or another one."""
-        self._calls: dict[tuple[bytes, int], Call] = {}
-        """By session and serial. A call has several if its session ends."""
+        self.messages = History()
+        self.commands = History()
+        self.sent: dict[session_client.Call, Call] = {}
+        """The messages that may still get a serial, or another one."""
+        self.by_serial: dict[tuple[bytes, int], Call] = {}
+        """By session and serial, which tell equal messages apart. A message has several if its session ends."""
+        self.proposed: dict[tuple[int, bytes], list[Call]] = defaultdict(list)
+        """The commands by their term and their bytes, in order."""
+        self.queries: list[_Query] = []
 
-    def attach(self, system: DistributedActorSystem, *, is_member: bool) -> None:
+    @property
+    def violation(self) -> str | None:
+        """The first broken guarantee of one of the histories."""
+        return self.messages.violation or self.commands.violation
+
+    def attach(self, system: DistributedActorSystem) -> None:
         """Records what this node does from now on."""
-        parts, name = parts_of(system), str(system.node_id)
-        session: Any = parts.replica_client.session
-        begin = session.begin
+        _NodeRecorder(self, system)
 
-        def recorded(address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> object:
-            if not address or address.startswith("$"):
-                return begin(address, message, context, seconds, done)
-            call = self.history.begin(session, f"{message!r:.100} from {name} to {address}")
-            sent = begin(address, message, context, seconds, partial(self._end, call, done))
-            self._sent[sent] = call
-            return sent
 
-        session.begin = recorded
-        if is_member:
-            parts.replicas.store.subscribe(partial(self._note_batch, parts.replicas.store, name))
+class _NodeRecorder:
+    """The wrappers of one node."""
 
-    def _end(self, call: Call, done: Done, outcome: Response | CastyError) -> None:
-        self.history.end(call, None if isinstance(outcome, Response) else outcome)
+    def __init__(self, recorder: Recorder, system: DistributedActorSystem) -> None:
+        self._recorder = recorder
+        self._name = str(system.node_id)
+        self._parts = parts = parts_of(system)
+        self._calls: WeakKeyDictionary[Any, Call] = WeakKeyDictionary()
+        """The last call of each task."""
+        wrap(parts.replica_client.session, "begin", self._begin_message)
+        wrap(parts.replica_client, "ask", partial(self._check_outcome, recorder.messages))
+        wrap(parts.replica_client, "_query", self._query)
+        wrap(parts.replicas.executor, "run", self._run)
+        parts.replicas.store.subscribe(self._note_batch)
+        wrap(parts.raft_host.proposals, "propose", self._propose)
+        wrap(parts.raft_host.proposals, "append", partial(self._check_outcome, recorder.commands))
+        wrap(parts.raft_host.applier, "submit", self._submit)
+        wrap(parts.barriers, "wait", self._pass_barrier)
+
+    @property
+    def _stamp(self) -> int:
+        return int.from_bytes(self._parts.replicas.store.stamp)
+
+    async def _check_outcome(
+        self, history: History, method: Callable[..., Awaitable[object]], *arguments: object
+    ) -> object:
+        """Checks what the program gets from `ask` or `append_command`."""
+        task = asyncio.current_task()
+        self._calls.pop(task, None)
+        try:
+            result = await method(*arguments)
+        except CastyError as error:
+            if task in self._calls:
+                history.end(self._calls.pop(task), error)
+            raise
+        if task in self._calls and history is self._recorder.commands and not result:
+            history.refuse(self._calls.pop(task), "False")
+        elif task in self._calls:
+            history.end(self._calls.pop(task), None)
+        return result
+
+    # ------------------------------------------------------------------------------------------------ messages
+
+    def _begin_message(
+        self,
+        begin: Callable[..., session_client.Call],
+        address: str,
+        message: bytes,
+        context: bytes | None,
+        seconds: float,
+        done: Done,
+    ) -> session_client.Call:
+        if not address or address.startswith("$"):
+            return begin(address, message, context, seconds, done)
+        call = self._recorder.messages.begin(self, f"{message!r:.100} from {self._name} to {address}")
+        self._calls[asyncio.current_task()] = call
+        sent = begin(address, message, context, seconds, partial(self._end_message, call, done))
+        self._recorder.sent[sent] = call
+        return sent
+
+    def _end_message(self, call: Call, done: Done, outcome: Response | CastyError) -> None:
+        """Also a message that was sent ends here."""
+        history = self._recorder.messages
+        if isinstance(outcome, CastyError):
+            history.end(call, outcome)
+        elif outcome.status == OK:
+            history.end(call, None)
+        else:
+            history.refuse(call, repr(outcome.data))
         done(outcome)
 
-    def _note_batch(self, store: Store, member: str, writes: Writes | None) -> None:
-        for sent, call in list(self._sent.items()):
+    def _note_batch(self, writes: Writes | None) -> None:
+        recorder = self._recorder
+        for sent, call in list(recorder.sent.items()):
             if sent.session is not None:
-                self._calls[sent.session.id, sent.serial] = call
+                recorder.by_serial[sent.session.id, sent.serial] = call
             if sent.done is None:
-                del self._sent[sent]
-        for place, request in enumerate(_requests_in(writes)):
-            if (found := self._calls.get(request)) is not None:
-                self.history.apply(found, int.from_bytes(store.stamp), member, place)
+                del recorder.sent[sent]
+        for place, request in enumerate(_successes_in(writes)):
+            if (found := recorder.by_serial.get(request)) is not None:
+                recorder.messages.apply(found, self._stamp, self._name, place)
+
+    # ------------------------------------------------------------------------------------------------ commands
+
+    def _propose(self, propose: Callable[..., None], data: bytes, done: object, batch: object = None) -> None:
+        if batch is None and (raft := self._parts.raft_host.raft) is not None:
+            call = self._recorder.commands.begin(self, f"{data!r:.100} on {self._name}")
+            self._calls[asyncio.current_task()] = call
+            self._recorder.proposed[raft.term, data].append(call)
+        propose(data, done, batch)
+
+    def _submit(self, submit: Callable[[Item], None], item: Item) -> None:
+        for index, entry in enumerate(item.entries, item.first_index) if isinstance(item, Committed) else ():
+            if entry.kind is EntryKind.COMMAND and not is_batch(entry):
+                self._note_command(index, self._recorder.proposed[entry.term, entry.data])
+        submit(item)
+
+    def _note_command(self, index: int, equal: list[Call]) -> None:
+        """A leader appends equal commands in the order of their calls. If all have an entry or were refused,
+        this entry breaks a guarantee of the last one."""
+        fitting = (call for call in equal if call.index == index or (call.index is None and not call.refusal))
+        refused = [call for call in equal if call.refusal]
+        if equal:
+            self._recorder.commands.apply(next(fitting, (refused or equal)[-1]), index, self._name)
+        else:
+            self._recorder.commands.violate("each command has a caller", f"entry {index} has none")
+
+    # --------------------------------------------------------------------------------------------------- reads
+
+    async def _pass_barrier(self, wait: Callable[[float], Awaitable[None]], seconds: float) -> None:
+        messages, commands, applier = (
+            self._recorder.messages,
+            self._recorder.commands,
+            self._parts.raft_host.applier,
+        )
+        stamp, index = messages.last_index, commands.last_index
+        await wait(seconds)
+        messages.read(stamp, self._stamp, f"a barrier on {self._name}")
+        if applier.is_active:
+            commands.read(index, applier.last_applied, f"a barrier on {self._name}")
+
+    async def _query(
+        self, ask: Callable[..., Awaitable[Response]], address: str, message: bytes, *others: object
+    ) -> Response:
+        history, query = self._recorder.messages, _Query(address, message)
+        needed, count = history.last_index, len(history.calls)
+        self._recorder.queries.append(query)
+        try:
+            response = await ask(address, message, *others)
+        finally:
+            self._recorder.queries.remove(query)
+        if response.status == OK:
+            history.read(needed, query.seen.get(response.data, -1), f"a query of {self._name} to {address}")
+        history.settle(self, count)
+        return response
+
+    def _run(
+        self,
+        run: Callable[..., Result],
+        view: View,
+        address: str,
+        message: bytes,
+        *others: object,
+        **named: object,
+    ) -> Result:
+        result = run(view, address, message, *others, **named)
+        for query in self._recorder.queries if view.stamps is None else ():
+            if (query.address, query.message) == (address, message):
+                query.seen[result.data] = max(self._stamp, query.seen.get(result.data, 0))
+        return result
 
 
-def _requests_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:
-    """The session and the serial of each message that a batch has run."""
+def _successes_in(writes: Writes | None) -> Iterator[tuple[bytes, int]]:
+    """The session and the serial of each message that takes effect in a batch."""
     for key, value in writes.keys.items() if writes is not None else ():
         if key.startswith(REPLIES) and value is not None:
-            for serial, _, _ in cast("list[Any]", unpack(value)):
-                yield key[len(REPLIES) :][:SESSION_BYTES], serial
+            for serial, status, _ in cast("list[Any]", unpack(value)):
+                if status == OK:
+                    yield key[len(REPLIES) :][:SESSION_BYTES], serial

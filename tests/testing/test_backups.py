@@ -15,12 +15,17 @@ from casty.cli.admin.backup import back_up
 from casty.testing import Cluster, check_backup, run
 from casty.testing.backups import EXAMPLES_MAX
 from casty.testing.cluster import Setup
-from tests.cli.test_status import Notes
 
 
 class Idle(Actor[object]):
     async def receive(self, msg: object, ctx: Context[object]) -> None:
         pytest.exit("a message was delivered")
+
+
+def keep_notes(system: DistributedActorSystem) -> None:
+    """An apply callback with a state."""
+    system.set_apply_callback(lambda note: None)
+    system.set_snapshot_callbacks(lambda: b"notes", lambda data: None)
 
 
 def version(attributes: str = "free holds me", rows: str = "who", notes: str = "text", **more: Any) -> Setup:
@@ -48,7 +53,7 @@ def version(attributes: str = "free holds me", rows: str = "who", notes: str = "
         system.register_type(row)
         system.register_type(note)
         system.replicate("event", event)
-        system.replicate("notes", Notes())
+        keep_notes(system)
         if not more.get("is_first"):
             system.replicate("fair", event)
 
@@ -59,8 +64,9 @@ def make_backup(file: Path) -> Path:
     """Five events. Each has a timer, a dead letter, and messages for a later class and an ordinary actor."""
 
     async def main() -> None:
-        system = await Cluster().start(1, version(is_first=True))
-        await system.execute("note", to="notes")
+        cluster = Cluster()
+        system = await cluster.start(1, version(is_first=True))
+        assert await cluster.run_on("n1", lambda member: member.append_command("note"))
         for number in range(5):
             await (await system.lookup(f"event/{number}")).ask("begin")
         await asyncio.sleep(1)
@@ -131,9 +137,11 @@ def test_each_stored_name_must_be_declared_or_retired(backup: Path) -> None:
     async def retire(system: DistributedActorSystem) -> None:
         await system.spawn(Idle, name="payments")
         system.retire("event")
-        system.retire("notes")
+        keep_notes(system)
 
-    with pytest.raises(AssertionError, match=r"'notes' is a stored state .*\n'event' has stored actors \(5\)"):
+    with pytest.raises(
+        AssertionError, match=r"the apply callback has a stored state.*\n'event' has stored actors \(5\)"
+    ):
         check_backup(backup, lambda system: None)
     assert not any(check_backup(backup, retire).values())
 

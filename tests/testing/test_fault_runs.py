@@ -1,88 +1,35 @@
-"""`run_with_faults`: finds state machines that do not keep their promises, and names the seed."""
+"""`run_with_faults`: finds each broken promise, and names the seed."""
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
+from typing import Any
 
 import pytest
 
-from casty import DistributedActorSystem, NotExecutedError, Query, ReplicatedActor, ReplicatedContext
+from casty import (
+    Actor,
+    ActorFailedError,
+    CastyError,
+    Context,
+    DistributedActorSystem,
+    NotExecutedError,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+)
+from casty.log.proposals import Proposals
 from casty.raft.types import Index
-from casty.replicated.sessions import Applied, Done, Response, Status
+from casty.replicated.requests import NIL, OK, Done, Response
+from casty.replicated.sessions import Session, Sessions
 from casty.testing import run_with_faults
-from casty.types import LogPosition
-from casty.values.packing import pack
+from casty.testing.fault_runs import Operation
 from tests.support import seeds
-from tests.testing.test_cluster import Total, prepare
-
-
-async def add(system: DistributedActorSystem, random: Random) -> None:
-    await system.execute(random.randint(1, 9), to="total")
-
-
-@pytest.mark.slow
-@seeds(3)
-def test_a_state_machine_survives(seed: int) -> None:
-    async def check(system: DistributedActorSystem) -> None:
-        assert await system.execute(0, to="total") > 0
-
-    run_with_faults(prepare, add, check, seeds=[seed])
-
-
-def test_members_with_different_states_are_found() -> None:
-    """This machine counts in a variable that all members of this process share."""
-    counter = itertools.count()
-
-    class Wrong(Total):
-        def apply(self, command: int, at: LogPosition) -> int:
-            self.value = next(counter)
-            return 0
-
-    with pytest.raises(AssertionError, match="other snapshots after the same commands") as caught:
-        run_with_faults(lambda system: system.replicate("total", Wrong()), add, seeds=[5], seconds=2)
-    replay, trace = caught.value.__notes__
-    assert replay == "Seed 5 failed. To repeat it, call run_with_faults(..., seeds=[5])."
-    assert re.search(r"\d+\.\d{4} +--- \w+", trace)
-
-
-def test_a_lost_command_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    def lie(client: object, request: object, seconds: object, done: Done) -> None:
-        done(Applied(Index(1), Response(Status.OK, pack(1))))
-
-    monkeypatch.setattr("casty.replicated.log_client.NodeLogClient.send", lie)
-    with pytest.raises(AssertionError, match="an acknowledged command is not lost"):
-        run_with_faults(prepare, add, seeds=[1], seconds=1)
-
-
-@pytest.mark.slow
-def test_a_command_that_takes_effect_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The members forget what they have executed, so a command that is sent again is applied again."""
-    monkeypatch.setattr("casty.replicated.sessions.Session.earlier_response", lambda *call: None)
-    with pytest.raises(AssertionError, match="a command takes effect once"):
-        run_with_faults(prepare, add, seeds=range(30))
-
-
-@pytest.mark.slow
-def test_a_false_refusal_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def hurry(system: DistributedActorSystem, random: Random) -> None:
-        await system.execute(1, to="total", timeout=0.005)
-
-    monkeypatch.setattr("casty.replicated.session_client.CommitUncertainError", NotExecutedError)
-    with pytest.raises(AssertionError, match="a refused command has no effect"):
-        run_with_faults(prepare, hurry, seeds=range(5), seconds=2)
-
-
-@pytest.mark.slow
-def test_a_stale_read_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def any_index(*call: object) -> Index:
-        return Index(1)
-
-    monkeypatch.setattr("casty.log.read_barriers.ReadBarriers._read_index", any_index)
-    with pytest.raises(AssertionError, match="a read is not stale"):
-        run_with_faults(prepare, add, seeds=range(5))
 
 
 @dataclass(frozen=True)
@@ -96,23 +43,143 @@ class Account(ReplicatedActor[int | Sum]):
 
     async def receive(self, msg: int | Sum, ctx: ReplicatedContext[int | Sum]) -> None:
         if isinstance(msg, int):
+            if msg < 0:
+                raise ValueError("no debts")
             self.total += msg
         ctx.reply(self.total)
 
 
-@pytest.mark.slow
-@seeds(3)
-def test_replicated_actors_with_several_keys_survive(seed: int) -> None:
-    async def use(system: DistributedActorSystem, random: Random) -> None:
-        account = await system.lookup(f"account/{random.choice('abc')}")
-        await account.ask(random.choice((1, Sum())))
+class Agent(Actor[float | Sum]):
+    """Makes calls on a member: a query, or a command with this timeout."""
 
-    run_with_faults(lambda system: system.replicate("account", Account), use, seeds=[seed])
+    def __init__(self, system: DistributedActorSystem) -> None:
+        self._system = system
+
+    async def receive(self, msg: float | Sum, ctx: Context[float | Sum]) -> None:
+        with contextlib.suppress(CastyError):
+            if isinstance(msg, Sum):
+                await self._system.ref("account/a").ask(msg)
+            else:
+                await self._system.append_command(1, timeout=msg)
+        ctx.reply(None)
+
+
+async def prepare(system: DistributedActorSystem, value_of: Callable[[int], int] = int) -> None:
+    total = 0
+
+    def apply(command: int) -> None:
+        nonlocal total
+        total += value_of(command)
+
+    def restore(data: bytes) -> None:
+        nonlocal total
+        total = int(data)
+
+    system.set_apply_callback(apply)
+    system.set_snapshot_callbacks(lambda: str(total).encode(), restore)
+    system.replicate("account", Account)
+    await system.spawn(lambda: Agent(system), name="agent")
+
+
+async def add(system: DistributedActorSystem, random: Random) -> None:
+    await system.ref("account/a").ask(1)
+
+
+async def append(system: DistributedActorSystem, random: Random) -> None:
+    await system.ref("agent", node=system.leader_id or "n1").ask(random.choice((0.001, 5.0)))
+
+
+async def add_and_query(system: DistributedActorSystem, random: Random) -> None:
+    await add(system, random)
+    await system.ref("agent", node=random.choice(("n1", "n2", "n3"))).ask(Sum())
+
+
+async def use_all(system: DistributedActorSystem, random: Random) -> None:
+    account = system.ref(f"account/{random.choice('abc')}")
+    await account.send(random.choice((1, -1)))
+    await account.ask(random.choice((1, Sum())), timeout=random.choice((0.003, 5.0)))
+    await random.choice((append, add_and_query))(system, random)
+
+
+@pytest.mark.slow
+@seeds(4)
+def test_replicated_actors_and_a_callback_survive(seed: int) -> None:
+    async def check(system: DistributedActorSystem) -> None:
+        assert await system.ref("account/a").ask(Sum()) > 0
+
+    run_with_faults(prepare, use_all, check, seeds=[seed])
+
+
+def test_members_with_different_states_are_found() -> None:
+    """This callback counts in a variable that all members of this process share."""
+    counter = itertools.count()
+
+    async def prepare_wrong(system: DistributedActorSystem) -> None:
+        await prepare(system, lambda command: next(counter))
+
+    with pytest.raises(AssertionError, match="other snapshots after the same commands") as caught:
+        run_with_faults(prepare_wrong, append, seeds=[5], seconds=2)
+    replay, trace = caught.value.__notes__
+    assert replay == "Seed 5 failed. To repeat it, call run_with_faults(..., seeds=[5])."
+    assert re.search(r"\d+\.\d{4} +--- \w+", trace)
+
+
+def answer_at_once(client: object, address: str, message: bytes, context: object, _: float, done: Done) -> Any:
+    done(Response(OK, NIL))
+
+
+def forget_last(sessions: Sessions, session: Session, serial: int, status: str, data: bytes) -> None:
+    record(sessions, session, serial, status, data)
+    session.last = 0
+
+
+def propose_twice(proposals: Proposals, data: bytes, done: Any, decoded: object = None) -> None:
+    propose(proposals, data, done, decoded)
+    if decoded is None:
+        propose(proposals, data, lambda error: None)
+
+
+async def first_index(*call: object) -> Index:
+    return Index(1)
+
+
+async def do_nothing(*call: object) -> None:
+    pass
+
+
+record, propose = Sessions.record, Proposals.propose
+
+BUGS: list[tuple[str, object, Operation, str]] = [
+    ("replicated.session_client.SessionClient.begin", answer_at_once, add, "an acknowledged call is not lost"),
+    ("replicated.sessions.Sessions.record", forget_last, add, "a call takes effect once"),
+    ("replicated.refs.AskTimeoutError", NotExecutedError, use_all, "a refused call has no effect"),
+    ("replicated.session_client.SessionClient.settle", do_nothing, use_all, "a query follows the earlier"),
+    ("replicated.reads.Reads.barrier", do_nothing, add_and_query, "a read is not stale: a query"),
+    ("log.read_barriers.ReadBarriers._read_index", first_index, add, "a read is not stale: a barrier"),
+    ("log.read_barriers.ReadBarriers._read_index", first_index, append, "a read is not stale: a barrier"),
+    ("log.proposals.Proposals.propose", propose_twice, append, "a call takes effect once"),
+    ("log.proposals.CommitUncertainError", NotExecutedError, append, "a refused call has no effect"),
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("place", "bug", "operation", "guarantee"), BUGS)
+def test_a_bug_of_the_library_is_found(
+    monkeypatch: pytest.MonkeyPatch, place: str, bug: object, operation: Operation, guarantee: str
+) -> None:
+    monkeypatch.setattr(f"casty.{place}", bug)
+    with pytest.raises(AssertionError, match=guarantee):
+        run_with_faults(prepare, operation, seeds=range(20), seconds=5)
+
+
+def test_the_failure_of_an_actor_is_not_taken_for_a_fault() -> None:
+    with pytest.raises(ActorFailedError, match="no debts"):
+        run_with_faults(prepare, lambda system, random: system.ref("account/a").ask(-1), seeds=[1], seconds=1)
 
 
 def test_a_failed_check_names_its_seed() -> None:
     async def check(system: DistributedActorSystem) -> None:
-        assert await system.execute(0, to="total") < 0, "too much"
+        assert await system.ref("account/a").ask(Sum()) < 0, "too much"
 
     with pytest.raises(AssertionError, match="too much") as caught:
         run_with_faults(prepare, add, check, seeds=range(2, 9), seconds=1)

@@ -13,9 +13,7 @@ def test_a_command_that_overtakes_is_found() -> None:
     history.apply(second, 6, "n1")
     assert history.violation is None
     history.apply(first, 7, "n1")
-    assert (
-        history.violation == "the commands of a node keep their order: call 0 (a) is applied after call 1 (b)"
-    )
+    assert history.violation == "the calls of a client keep their order: call 0 (a) is applied after call 1 (b)"
 
 
 def test_an_effect_after_the_refusal_is_found() -> None:
@@ -26,7 +24,7 @@ def test_an_effect_after_the_refusal_is_found() -> None:
     history.apply(uncertain, 5, "n1")
     assert history.violation is None
     history.apply(refused, 6, "n1")
-    assert str(history.violation).startswith("a refused command has no effect")
+    assert str(history.violation).startswith("a refused call has no effect")
 
 
 def test_a_restore_takes_effects_back_but_a_late_answer_stays_true() -> None:
