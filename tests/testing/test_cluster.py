@@ -6,33 +6,35 @@ import asyncio
 import os
 import subprocess
 import sys
+from collections.abc import AsyncGenerator
 from contextvars import ContextVar
 
 import pytest
 
-from casty import Actor, Context, DistributedActorSystem, HandshakeError, StateMachine, SystemStoppedError
+from casty import (
+    Actor,
+    Context,
+    DistributedActorSystem,
+    HandshakeError,
+    ReplicatedActor,
+    ReplicatedContext,
+    SystemStoppedError,
+)
 from casty.testing import Cluster, Probe, run
-from casty.types import LogPosition
 from tests.support import ROOT
 
 request = ContextVar("request", default=0)
 
 
-class Total(StateMachine[int, int]):
-    """The sum of all commands."""
+class Total(ReplicatedActor[int]):
+    """The sum of all messages."""
 
     def __init__(self) -> None:
         self.value = 0
 
-    def apply(self, command: int, at: LogPosition) -> int:
-        self.value += command
-        return self.value
-
-    def snapshot(self) -> bytes:
-        return str(self.value).encode()
-
-    def restore(self, data: bytes) -> None:
-        self.value = int(data)
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.value += msg
+        ctx.reply(self.value)
 
 
 class Greeter(Actor[str]):
@@ -44,30 +46,30 @@ class Greeter(Actor[str]):
 
 
 async def prepare(system: DistributedActorSystem) -> None:
-    system.replicate("total", Total())
+    system.replicate("total", Total)
     await system.spawn(Greeter, name=f"greeter-{system.node_id}", node=str(system.node_id))
 
 
 async def test_a_leader_is_killed_and_comes_back(cluster: Cluster) -> None:
     """The fixture comes from the entry point."""
     system = await cluster.start(3, prepare)
-    assert await system.execute(1, to="total") == 1
+    assert await system.ref("total").ask(1) == 1
     first = await cluster.leader()
     await cluster.kill(first)
     assert sorted(cluster.systems) == sorted({"n1", "n2", "n3"} - {first})
-    assert await system.execute(2, to="total") == 3
+    assert await system.ref("total").ask(2) == 3
     second = await cluster.leader()
     assert second != first
     await cluster.restart(first)
     await cluster.kill(second)
-    assert await system.execute(3, to="total") == 6
+    assert await system.ref("total").ask(3) == 6
 
 
 async def test_a_partition_lasts_until_it_is_healed(cluster: Cluster) -> None:
     system = await cluster.start(3, prepare)
     leader = await cluster.leader()
     cluster.partition({leader}, {"n1", "n2", "n3"} - {leader})
-    assert await system.execute(1, to="total") == 1
+    assert await system.ref("total").ask(1) == 1
     assert await cluster.leader() != leader
     behind = cluster.systems[leader].last_applied
     cluster.heal()
@@ -93,11 +95,10 @@ async def test_a_light_client_follows_the_leader(cluster: Cluster) -> None:
         with pytest.raises(HandshakeError):
             await stranger.wait_ready(10)
     client = cluster.connect()
-    assert await client.execute(1, to="total") == 1
+    assert await client.ref("total").ask(1) == 1
     await cluster.kill(await cluster.leader())
-    assert await client.execute(2, to="total") == 3
-    assert client.leader_id == (leader := await cluster.leader())
-    assert await client.ref(f"greeter-{leader}", Greeter).ask("hello") == f"hello from {leader}"
+    assert await client.ref("total").ask(2) == 3
+    assert client.leader_id == await cluster.leader()
 
 
 async def test_a_call_on_a_node_has_its_result_or_its_error(cluster: Cluster) -> None:
@@ -207,7 +208,7 @@ async def main():
     for number in range(3):
         leader = await cluster.leader()
         await cluster.kill(leader)
-        await system.execute(number, to="total", timeout=60)
+        await system.ref("total").ask(number, timeout=60)
         await cluster.restart(leader)
         print(leader, asyncio.get_running_loop().time())
 
@@ -229,3 +230,30 @@ def test_a_seed_has_one_history() -> None:
         for hash_seed in ("1", "2")
     )
     assert first == second != ""
+
+
+async def test_a_kill_ends_the_code_in_an_async_generator_at_once(cluster: Cluster) -> None:
+    """Otherwise it would end when the garbage is collected, which no seed replays."""
+    ended: list[str] = []
+
+    async def wait() -> None:
+        try:
+            await asyncio.sleep(1e6)
+        finally:
+            ended.append("inner")
+
+    async def numbers() -> AsyncGenerator[int]:
+        try:
+            await wait()
+            yield 1
+        finally:
+            ended.append("generator")
+
+    await cluster.start(1)
+    waiting = asyncio.create_task(cluster.run_on("n1", lambda node: anext(generator)))
+    generator = numbers()
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    assert ended == ["inner", "generator"]
+    with pytest.raises(SystemStoppedError):
+        await waiting

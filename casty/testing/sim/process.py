@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import gc
 import socket
 from collections.abc import Callable, Coroutine, Iterator
 from queue import SimpleQueue
 from random import Random
 from threading import Condition, Event, Thread
-from types import CoroutineType
+from types import AsyncGeneratorType, CoroutineType
 from typing import Any, cast
 
 from casty.base import platform
@@ -30,6 +31,8 @@ from casty.testing.sim.threads import (
 
 SIZES = Sizes(segment_bytes_max=64 << 10, room_bytes=4 << 10, step_bytes=8 << 10)
 """Small, so that a short run fills several segments."""
+
+_STEPS = ("async_generator_asend", "async_generator_athrow")
 
 
 class Host:
@@ -158,6 +161,17 @@ def awaited(coroutine: Any) -> Iterator[Any]:
 
 def _close(coroutine: object) -> None:
     """Closes the coroutine where it waits. It cannot wait again in its `finally` blocks."""
-    while parts := list(awaited(coroutine)):
+    while (innermost := _innermost(coroutine)) is not None:
         with contextlib.suppress(BaseException):
-            parts[-1].close()
+            innermost.throw(GeneratorExit())
+
+
+def _innermost(awaitable: Any) -> Any:
+    """The coroutine, or the step of an async generator, in which it waits; None if it has ended."""
+    if isinstance(awaitable, CoroutineType):
+        return None if awaitable.cr_frame is None else _innermost(awaitable.cr_await) or awaitable
+    # Closing a step does not reach its generator, and no attribute names that.
+    for generator in gc.get_referents(awaitable) if type(awaitable).__name__ in _STEPS else ():
+        if isinstance(generator, AsyncGeneratorType) and generator.ag_await is not None:
+            return _innermost(generator.ag_await) or awaitable
+    return None
