@@ -235,9 +235,11 @@ class DiskWatch(MeshObserver):
             return DiskFullError(reason)
         if (space := self.space) is None or cost <= self._room(self._node.server, margin_share):
             return None
-        if cost <= space.room or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
-            cost = max(cost, space.room + COST * space.log)  # an equal disk would soon hand back
-        if (successor := self._health.successor(lambda server: self._room(server) >= cost)) is not None:
+        measured = space.room + int(margin_share * space.margin)
+        if cost <= measured or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
+            cost = max(cost, measured + COST * space.log)  # an equal disk would soon hand back
+        successor = self._health.successor(lambda server: self._room(server, margin_share) >= cost)
+        if successor is not None:
             self._health.transfer(successor)
         return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")
 
