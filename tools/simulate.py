@@ -1,15 +1,16 @@
 #!/usr/bin/env python3
 """Simulates clusters with all kinds of faults in virtual time. Each seed is one cluster.
 
-`core` simulates only the core of Raft. `nodes` simulates whole nodes with connections, threads and disks, and
-is many times slower. `apps` runs an application on whole nodes while an operator restores, deploys and so on,
-and checks the guarantees by what the clients saw.
+`core` simulates only the core of Raft. `apps` runs an application on whole nodes, with connections, threads and
+disks, while an operator restores, deploys and so on. It checks the guarantees by what the clients saw, and is
+many times slower.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
-    tools/simulate.py nodes 230                   replay one seed and print all events
-    tools/simulate.py nodes 0..1000000 --minutes 10 --keep-going
+    tools/simulate.py apps 230                    replay one seed and print all events
+    tools/simulate.py apps 0..1000000 --minutes 10 --keep-going
     tools/simulate.py core 0..1000000 --guided    prefer variations of seeds that reached new situations
     tools/simulate.py apps --without clock,leases leave out some events, kinds of work or faults
+    tools/simulate.py apps --only-with restore    run only the seeds that have all these parts
     tools/simulate.py core --mutants              check that the simulator finds the mutants
 
 Exit status: 0 if every seed kept every rule; 1 if one did not. The output then has the command that replays it.
@@ -23,7 +24,7 @@ import sys
 import time
 import traceback
 from collections import Counter, deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from multiprocessing import Pool
@@ -66,7 +67,7 @@ def main() -> int:
         [table] = (table for table, name in TOOLS.items() if name == options.simulator.name)
         return run_mutants(options.jobs, options.only, table)
     if options.until_failure:
-        return _run_until_failure(options.simulator, options.seeds)
+        return _run_until_failure(options.simulator, _chosen(options))
     if len(options.seeds) == 1:
         return _replay(options.simulator, options.seeds[0])
     return _run_many(options)
@@ -77,7 +78,7 @@ def _parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("simulator", choices=("core", "nodes", "apps"))
+    add("simulator", choices=("core", "apps"))
     add("seeds", type=_seeds, nargs="?", default=range(100), help="one seed, or A..B without B (0..100)")
     add("--jobs", type=_jobs, default=2, help="number of processes (2)")
     add("--minutes", type=_minutes, help="start no more seeds after this time")
@@ -85,13 +86,14 @@ def _parse() -> argparse.Namespace:
     add("--until-failure", action="store_true", help="print only the first failure, in one line")
     add("--guided", action="store_true", help="core: vary seeds that reach new situations")
     add("--without", type=_parts, default=(), metavar="A,B", help="apps: leave out these parts of each seed")
+    add("--only-with", type=_parts, default=(), metavar="A,B", help="apps: only the seeds with these parts")
     add("--mutants", action="store_true", help="check that the simulator finds the mutants")
     add("--only", metavar="PATTERN", help="with --mutants: only those whose name matches")
     options = parser.parse_intermixed_args()
     if options.guided and options.simulator != "core":
         parser.error("--guided: only the simulator of the core records situations")
-    if options.without and options.simulator != "apps":
-        parser.error("--without: only the simulator of applications has parts to leave out")
+    if (options.without or options.only_with) and options.simulator != "apps":
+        parser.error("--without and --only-with: only the seeds of applications have parts")
     options.simulator = Simulator(options.simulator, options.without)
     return options
 
@@ -103,6 +105,16 @@ def _parts(text: str) -> tuple[str, ...]:
     if unknown := [name for name in names if name not in PARTS]:
         raise argparse.ArgumentTypeError(f"expected some of {', '.join(PARTS)}; got {unknown[0]!r:.80}")
     return names
+
+
+def _chosen(options: argparse.Namespace) -> Iterable[int]:
+    """The seeds that have the parts of `--only-with`."""
+    seeds: range = options.seeds
+    if not options.only_with:
+        return seeds
+    from tests.simulation.apps.plan import draw_plan
+
+    return (seed for seed in seeds if draw_plan(seed, options.without).parts.issuperset(options.only_with))
 
 
 def _seeds(text: str) -> range:
@@ -128,11 +140,10 @@ def _minutes(text: str) -> float:
 def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
     if simulator.name == "core":
         return run_seed(seed, traced=traced)
-    # These import the whole library, and `core` must start fast.
+    # This imports the whole library, and `core` must start fast.
     from tests.simulation.apps import run as apps
-    from tests.simulation.nodes import run as nodes
 
-    found = nodes.run_seed(seed) if simulator.name == "nodes" else apps.run_seed(seed, simulator.without)
+    found = apps.run_seed(seed, simulator.without)
     return Outcome(
         seed,
         verdict="no failure" if found.failure is None else found.failure[:200],
@@ -162,7 +173,7 @@ def _replay(simulator: Simulator, seed: int) -> int:
     return 0 if outcome.failure is None else 1
 
 
-def _run_until_failure(simulator: Simulator, seeds: range) -> int:
+def _run_until_failure(simulator: Simulator, seeds: Iterable[int]) -> int:
     for seed in seeds:
         if (outcome := _run(simulator, seed)).failure is not None:
             print(seed, outcome.verdict)
@@ -172,7 +183,7 @@ def _run_until_failure(simulator: Simulator, seeds: range) -> int:
 
 def _run_many(options: argparse.Namespace) -> int:
     began, total = time.monotonic(), Summary()
-    seeds = Guided(options.seeds) if options.guided else Plain(options.seeds)
+    seeds = Guided(options.seeds) if options.guided else Plain(_chosen(options))
     for outcome in _in_parallel(options, seeds):
         seeds.learn(outcome)
         total.add(outcome)
@@ -195,9 +206,9 @@ def _in_parallel(options: argparse.Namespace, seeds: Plain) -> Iterator[Outcome]
 
 
 class Plain:
-    """The seeds of a range, in order."""
+    """The seeds in their order."""
 
-    def __init__(self, seeds: range) -> None:
+    def __init__(self, seeds: Iterable[int]) -> None:
         self._left = iter(seeds)
 
     def take(self, count: int) -> list[int]:

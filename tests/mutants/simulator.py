@@ -1,7 +1,6 @@
 """Checks that a simulator kills the mutants of a table.
 
-`tools/simulate.py core --mutants` does so for the core, `nodes --mutants` for what is around it, and
-`apps --mutants` for the guarantees above Raft.
+`tools/simulate.py core --mutants` does so for the core, and `apps --mutants` for all that is around it.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.mutants.edits import LIBRARY
-from tests.mutants.table import APPS, NODES, SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.table import APPS, SIMULATOR, Mutant, load, note_seeds
 
-TOOLS = {SIMULATOR: "core", NODES: "nodes", APPS: "apps"}
+TOOLS = {SIMULATOR: "core", APPS: "apps"}
 """What runs the seeds that kill the mutants of each table."""
 
 SEEDS_MAX = 800
@@ -59,8 +58,9 @@ def try_mutant(mutant: Mutant, seeds: range = range(SEEDS_MAX), tool: str = TOOL
     with TemporaryDirectory() as folder:
         mutant.write_to(Path(folder))
         simulate = LIBRARY.parent / "tools" / "simulate.py"
+        parts = ["--only-with", ",".join(mutant.only_with)] if mutant.only_with else []
         run = subprocess.run(
-            [sys.executable, simulate, tool, f"{seeds.start}..{seeds.stop}", "--until-failure"],
+            [sys.executable, simulate, tool, f"{seeds.start}..{seeds.stop}", "--until-failure", *parts],
             env=os.environ | {"PYTHONPATH": folder, "PYTHONDONTWRITEBYTECODE": "1"},
             capture_output=True,
             text=True,

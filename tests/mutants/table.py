@@ -1,5 +1,5 @@
-"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml`, `nodes.toml` and
-`apps.toml` for the simulators of the core, of whole nodes and of applications."""
+"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml` and `apps.toml` for the
+simulators of the core and of applications."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from tests.mutants.edits import LIBRARY, Edit, Library
 
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
-NODES: Final = Path(__file__).with_name("nodes.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
@@ -37,6 +36,8 @@ class Mutant:
     """The layers whose cases a benign change must pass; by default, the scripted one."""
     seeds: int | None = None
     """In the simulators' tables: how many seeds the last run needed to find it."""
+    only_with: tuple[str, ...] = ()
+    """In the table of applications: the parts that a seed needs to find it. Other seeds are left out."""
     raises: str = ""
     """One of `STALE_ERRORS` that is the effect of the bug, as when the bug removes a check of types."""
 
@@ -75,6 +76,7 @@ def load(path: Path) -> list[Mutant]:
             nonstrict=tuple(row.get("nonstrict", ())),
             layers=tuple(row.get("layers", ())),
             seeds=row.get("seeds"),
+            only_with=tuple(row.get("only_with", ())),
             raises=row.get("raises", ""),
         )
         for name, row in rows.items()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.mutants.simulator import TOOLS, try_mutant
+from tests.mutants.simulator import SEEDS_MAX, TOOLS, try_mutant
 from tests.mutants.table import APPS, Mutant, load
 
 QUICK = (
@@ -13,6 +13,10 @@ QUICK = (
     "a result that cannot be decoded denies its effect",
     "a counter for each actor is its version",
     "messages leave the outbox in any order",
+    "writes without a sync",
+    "sends nothing where it cannot dial",
+    "leaves the store open",
+    "says done when a command is committed and not applied",
 )
 MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 
@@ -21,4 +25,4 @@ MUTANTS = {mutant.name: mutant for mutant in load(APPS)}
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("mutant", [MUTANTS[name] for name in QUICK], ids=QUICK)
 def test_the_mutant_is_killed(mutant: Mutant) -> None:
-    assert try_mutant(mutant, range(30), TOOLS[APPS]).seed is not None
+    assert try_mutant(mutant, range(SEEDS_MAX), TOOLS[APPS]).seed is not None

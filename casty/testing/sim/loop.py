@@ -66,6 +66,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._timer_count = 0
         self._iteration_at: float | None = None
         self._is_turning = False
+        self._worked = 0.0
+        """The seconds of `work` in this iteration."""
         self._closed = False
         self._thread = get_ident()
         base: Any = self
@@ -119,10 +121,16 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             handle = self._ready.popleft()
             if not handle.cancelled():
                 handle._run()
+        self._worked = 0.0
 
     def block(self, seconds: float) -> None:
         """A callback has waited so long: nothing else runs here meanwhile."""
         self.free_at = max(self.free_at, self.clock.now) + seconds
+
+    def work(self, seconds: float) -> None:
+        """Like `block`, but the callbacks of this iteration see that the time has passed."""
+        self.block(seconds)
+        self._worked += seconds
 
     def close(self) -> None:
         """Nothing runs any more. Later calls of its methods have no effect."""
@@ -143,7 +151,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         return self._closed
 
     def time(self) -> float:
-        return self.clock.now
+        return self.clock.now + self._worked
 
     def set_debug(self, enabled: bool) -> None:
         self._debug = False  # it measures how long callbacks take, and here they take none

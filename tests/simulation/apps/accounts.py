@@ -49,6 +49,16 @@ class Order:
     """How long a hold lasts."""
     interval: float = 0.0
     """Between the ticks of a hold; 0 for none."""
+    padding: int = 0
+    """So many bytes make the reply large."""
+    wants_receipt: bool = False
+
+
+@dataclass(frozen=True)
+class Receipt:
+    """A reply that only members can read."""
+
+    run: str
 
 
 @dataclass(frozen=True)
@@ -80,6 +90,8 @@ class Attempt:
     after: State | None = None
     """None if it has raised."""
     sent: list[tuple[str, Order]] = field(default_factory=list[tuple[str, Order]])
+    position: int = 0
+    """That of the state of its account after it has taken effect; see `Books.states`."""
 
 
 class Refused(Exception):
@@ -112,6 +124,7 @@ def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
     members: dict[str, object] = {"node": node, "Hold": hold}
     if "funds" in node.features:
         members |= {"money": "funds", "migrate": _renaming("balance", "funds")}
+    system.register_type(Receipt)
     system.register_type(hold, "Hold")
     system.replicate("account", type("Account", (Account,), members))
 
@@ -144,7 +157,8 @@ class Account(ReplicatedActor[Order | Statement]):
             run, f"account/{ctx.key}", msg, ctx.time, self._state(), getattr(self, "visits", None)
         )
         self.node.world.books.attempts[run] = attempt
-        ctx.reply(run)
+        self.node.engine.last_run = attempt
+        ctx.reply(Receipt(run) if msg.wants_receipt else run + " " * msg.padding)
         if msg.kind != "look" or ctx.is_new:
             self.run = run
             if attempt.visits is not None:

@@ -1,4 +1,5 @@
-"""The application: commands in two versions, a state machine, and actors. They report to the world."""
+"""The application besides its replicated actors: commands in two versions, their apply callback, and ordinary
+actors. They report to the world."""
 
 from __future__ import annotations
 
@@ -6,30 +7,20 @@ import asyncio
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import batched
 from typing import TYPE_CHECKING, Any
 
-from casty import (
-    Actor,
-    ApplyError,
-    CommandRefusedError,
-    Context,
-    DiskStateMachine,
-    ResultLostError,
-    StateMachine,
-)
+from casty import Actor, Context, DistributedActorSystem
 from casty.types import Lease, LogPosition
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-FEATURES = ("field", "type", "machine")
-"""What a new version may add: `NewPut.note`, `Tag`, or the state machine `audit`."""
+FEATURES = ("callback", "field", "type")
+"""What a new version may add: the apply callback, `NewPut.note`, or `Tag`."""
 
 POISON = -1
 """The number of a command that no member can apply."""
-UNREADABLE, REFUSED = -1, -2
-ERRORS = {UNREADABLE: ResultLostError, REFUSED: ApplyError}
-"""Two sizes of a result mean an error: only members know the result's type, or `apply` refuses the command."""
 
 LEASE_SECONDS = 2.0
 TICK_SECONDS = 0.5
@@ -39,8 +30,8 @@ TICK_SECONDS = 0.5
 class Put:
     number: int
     """That of its call in the history."""
-    size: int
-    """Of its result, in bytes."""
+    is_refused: bool
+    """Whether the callback raises after it has counted the command."""
 
 
 @dataclass(frozen=True)
@@ -55,18 +46,8 @@ class Tag(Put):
     """A command that only the next version knows."""
 
 
-@dataclass(frozen=True)
-class Receipt:
-    number: int
-
-
-def result_of(command: Put) -> object:
-    """A result that no other command has."""
-    return Receipt(command.number) if command.size in ERRORS else [command.number, bytes(command.size)]
-
-
-class Ledger(StateMachine[Any, Any]):
-    """The numbers of all its commands, in order."""
+class Ledger:
+    """The state of the apply callback: the numbers of all its commands, in order."""
 
     def __init__(self, node: Node) -> None:
         self.numbers: list[int] = []
@@ -74,47 +55,53 @@ class Ledger(StateMachine[Any, Any]):
         """Of the last command."""
         self.error: Exception | None = None
         """What the next command raises, on this member only."""
-        self.diverges = False
-        """Whether its results differ from those of the other members."""
         self._node = node
+        self._world = node.world
 
-    async def apply(self, command: Any, at: LogPosition) -> object:
-        world = self._node.world
-        if world.apply_seconds:
-            await asyncio.sleep(world.apply_seconds)
-        error, self.error = MemoryError() if command.number == POISON else self.error, None
+    def attach(self, system: DistributedActorSystem) -> None:
+        system.set_apply_callback(self._apply)
+        if self._world.plan.has_chunks:
+            system.set_snapshot_callbacks(self._create, lambda data: self._restore(b"".join(data)), chunks=True)
+        else:
+            system.set_snapshot_callbacks(self._create, self._restore)
+
+    async def _apply(self, command: Any, at: LogPosition) -> None:
+        world = self._world
+        if (seconds := max(world.plan.apply_seconds, world.hangs_until - world.clock.now)) > 0:
+            await asyncio.sleep(seconds)
+        error = MemoryError() if command.number == POISON else self.error
         if error is not None:
             self._node.may_fail = True
             raise error
         self.numbers.append(command.number)
         self.index = at.index
         world.note_applied(self._node, command.number, at, len(self.numbers))
-        if command.size == REFUSED:
-            raise CommandRefusedError("the ledger has only counted it")
-        return "another result" if self.diverges else result_of(command)
+        if command.is_refused:
+            raise ValueError("the ledger has only counted it")
 
-    def snapshot(self) -> Any:
-        return self._snapshot_slowly()
+    async def _create(self) -> bytes | Iterator[bytes]:
+        await asyncio.sleep(self._world.snapshot_seconds)
+        data = json.dumps([self.index, self.numbers]).encode()
+        return map(bytes, batched(data, 100)) if self._world.plan.has_chunks else data
 
-    async def _snapshot_slowly(self) -> bytes:
-        await asyncio.sleep(self._node.world.snapshot_seconds)
-        return self._encoded()
-
-    def _encoded(self) -> bytes:
-        return json.dumps([self.index, self.numbers]).encode()
-
-    def restore(self, data: bytes) -> None:
+    def _restore(self, data: bytes) -> None:
         self.index, self.numbers = json.loads(data)
 
 
-class DiskLedger(Ledger, DiskStateMachine[Any, Any]):
-    """The same state, saved and restored in chunks."""
+class Echo(Actor[list[Any]]):
+    """Each node has one. A message is its sender, a number that rises, and padding. The reply is the number."""
 
-    def snapshot(self) -> Iterator[bytes]:
-        yield self._encoded()
+    def __init__(self, node: Node) -> None:
+        self._world = node.world
+        self._last: dict[str, int] = {}
 
-    def restore_chunks(self, chunks: Iterator[bytes]) -> None:
-        self.restore(b"".join(chunks))
+    async def receive(self, msg: list[Any], ctx: Context[list[Any]]) -> None:
+        sender, number, _ = msg
+        if number <= (last := self._last.get(sender, -1)):
+            self._world.violate("messages arrive once, and in order", f"{number} of {sender} follows {last}")
+        self._last[sender] = number
+        self._world.counts["messages to ordinary actors"] += 1
+        ctx.reply(number)
 
 
 class Scheduler(Actor[str]):

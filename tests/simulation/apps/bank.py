@@ -1,57 +1,27 @@
 """The events that concern the accounts, and what must be true of the accounts afterwards.
 
-A run fails its conditions only if an earlier one of the same leader has had no effect. That is rare, so
-`conflicts` and `rush` cause it.
+A batch has no effect only if an earlier one of the same leader has had none. That is rare, so `conflicts` and
+`rush` cause it.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
-from collections.abc import Callable
+from contextlib import aclosing
 from functools import partial
 
-from casty import OverloadedError
-from casty.base.deadlines import OverdueError
 from casty.cluster.system import parts_of
-from casty.log.requests import SESSIONS, ClientRequest
-from casty.raft.types import Millis
 from casty.replicated import layout
-from casty.replicated.sessions import Done, Limits
-from casty.replicated.store import ActorStore, Batch
-from casty.values.packing import pack
+from casty.replicated.store import Store
 from tests.simulation.apps import health, tellers
-from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES
-from tests.simulation.apps.node import Node
-from tests.simulation.apps.world import SYNC_SECONDS, World
+from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, Statement
+from tests.simulation.apps.engine import REFUSAL_SECONDS
+from tests.simulation.apps.node import ENOUGH_SECONDS, Node
+from tests.simulation.apps.world import World
 
 BUSY = ("account/x", "account/y")
 """Only the events use them, so no random order closes them."""
-
-REFUSAL_SECONDS = 0.0004
-"""Until the runner learns that the core has refused a batch. It is less than any commit takes."""
-
-
-async def end_sessions(leader: Node, kept: int = 0) -> None:
-    """Ends all sessions but the `kept` ones that were used last, as if many other clients had come."""
-    request = ClientRequest(pack(Limits(sessions=kept + 1)), machine=SESSIONS)
-    with contextlib.suppress(OverdueError):
-        await parts_of(leader.started).raft_host.proposals._append(request, leader.world.clock.now + 1.0)
-
-
-def _refuse_next_batch(leader: Node, meanwhile: Callable[[], object] = lambda: None) -> None:
-    """As the core does while too many bytes are not committed. It takes the next batch again, with the
-    calls that begin `meanwhile`."""
-    proposals, loop = parts_of(leader.started).raft_host.proposals, leader.process.loop
-
-    def refuse(batch: Batch, time: Millis, done: Done) -> None:
-        del vars(proposals)["propose_runs"]
-        leader.world.counts["batches refused"] += 1
-        loop.call_later(REFUSAL_SECONDS, done, OverloadedError("too much is not committed"))
-        meanwhile()
-
-    vars(proposals)["propose_runs"] = refuse
 
 
 def _leaders(world: World) -> list[Node]:
@@ -59,47 +29,46 @@ def _leaders(world: World) -> list[Node]:
 
 
 def conflicts(world: World) -> None:
-    """All nodes make calls at once. Meanwhile sessions end, batches are refused, and the leader changes."""
+    """All nodes make calls at once. Meanwhile answers are lost, sessions end, batches are refused or wait for
+    the disks, and the leader changes."""
     world.forgets_until = math.inf
+    world.loses_answers = True
     rng = world.rng
 
     async def start_calls(node: Node) -> None:
         tellers.start_calls(node, rng)
 
     for _ in range(12):
+        if rng.random() < 0.3:
+            for host in world.members:
+                host.disk.stalled_until = max(host.disk.stalled_until, world.clock.now + 0.2)
         for leader in _leaders(world):
-            if (chance := rng.random()) < 0.5:
-                leader.do(end_sessions(leader, rng.randrange(len(world.hosts))))
+            if (chance := rng.random()) < 0.4:
+                leader.do(leader.engine.end_sessions(rng.randrange(len(world.hosts))))
             elif chance < 0.9:
-                _refuse_next_batch(leader, partial(tellers.start_calls, leader, rng))
+                leader.engine.refuse_next_batch(partial(tellers.start_calls, leader, rng))
             else:
                 leader.do(leader.started.transfer_leadership(world.name_of(rng.choice(world.members))))
         for node in world.running(rng.choices(world.hosts, k=5)):
             node.do(start_calls(node))
             world.wait(rng.choice((0.0, 0.0, world.plan.latency[0])))
         world.wait(rng.choice((0.02, 0.3)))
+    world.loses_answers = False
     health.require_service(world)
-    for exists in (False, True):
-        _reopen(world, exists=exists)
+    health.become_healthy(world)
+    world.insist("a healthy cluster serves", world.clients[0], _reopen)
 
 
-def _reopen(world: World, *, exists: bool) -> None:
-    """The run that opens or closes an account is refused. Later runs do the opposite, so the leader's state
-    looks like the true one again."""
-    account, client = f"{BRIEF}-{len(world.history.calls)}", world.clients[0]
-    order = partial(tellers.order, caller="reopen", timeout=5.0)
-    world.wait(0.5)
-    world.attempt(client, partial(order, account=account if exists else BUSY[0], kind="look"))
-
-    def follow(leader: Node) -> None:
-        leader.do(order(leader, account=BUSY[0], kind="transfer", to=account))
-        if exists:
-            leader.do(order(leader, account=account, kind="look"))
-
-    for leader in _leaders(world):
-        world.attempt(leader.host, partial(order, account=BUSY[0], kind="look"))  # so that it has a session
-        _refuse_next_batch(leader, partial(follow, leader))
-    world.attempt(client, partial(order, account=account, kind="close" if exists else "look"))
+async def _reopen(node: Node) -> None:
+    """An account closes and opens again in one batch. Its observer must notice that."""
+    books, account = node.world.books, f"{BRIEF}-{len(node.world.history.calls)}"
+    order = partial(tellers.order, node, account, timeout=ENOUGH_SECONDS)
+    await order("look")
+    async with aclosing(node.caller.ref(account).observe(Statement())) as answers:
+        run = await anext(answers)
+        await asyncio.gather(order("look"), order("close"), order("look"))
+        while run != books.states[account][-1].run:
+            run = await node.in_time("an observer", anext(answers), ENOUGH_SECONDS)
 
 
 def rush(world: World) -> None:
@@ -107,17 +76,17 @@ def rush(world: World) -> None:
     runs must take effect."""
     require_service(world)
     health.become_healthy(world)
-    books, commit_seconds = world.books, 2 * world.plan.latency[1] + SYNC_SECONDS[1]
+    books, commit_seconds = world.books, world.commit_seconds
     fields = {"seconds": 20 * commit_seconds, "interval": commit_seconds / 4}
 
     async def start_timers(node: Node) -> None:
-        await asyncio.gather(*(tellers.order(node, "rush", each, "hold", 5.0, **fields) for each in BUSY))
+        await asyncio.gather(*(tellers.order(node, each, "hold", 5.0, **fields) for each in BUSY))
 
     world.attempt(world.clients[0], start_timers)
     world.wait(3 * commit_seconds)
     refusals = world.counts["batches refused"]
     for leader in _leaders(world):
-        _refuse_next_batch(leader)
+        leader.engine.refuse_next_batch()
     world.until("timers fire", lambda: world.counts["batches refused"] > refusals, "the leader has no batch")
     world.wait(2 * REFUSAL_SECONDS)
     first = len(books.attempts)
@@ -144,7 +113,7 @@ def upgrade(world: World) -> None:
     world.roll_out(old | {change}, world.members)
     require_service(world)
     world.counts[f"upgrade: {change}"] += 1
-    write = partial(tellers.order, caller="upgrade", account=BUSY[0], kind="release", timeout=5.0)
+    write = partial(tellers.order, account=BUSY[0], kind="release", timeout=5.0)
     world.attempt(world.clients[0], write)  # the other accounts may close, which hides a loss
     if not is_one_way or world.rng.random() < 0.5:
         world.counts[f"rollback: {change}"] += 1
@@ -164,16 +133,13 @@ def require_service(world: World) -> None:
     health.require_service(world)
 
     async def probe(node: Node) -> None:
-        await asyncio.gather(*(tellers.order(node, "probe", each, "look", 2.0) for each in ACCOUNTS))
+        await asyncio.gather(*(tellers.order(node, each, "look", 2.0) for each in ACCOUNTS))
 
-    if "accounts" in world.plan.work:
-        world.insist("a healed cluster runs its actors", world.clients[0], probe)
+    world.insist("a healed cluster runs its actors", world.clients[0], probe)
 
 
 def require_settled(world: World) -> None:
     """After the last call, all messages arrive, all timers fire, and all nodes see the same accounts."""
-    if "accounts" not in world.plan.work:
-        return
     books = world.books
     world.until("sent messages and timers arrive", lambda: not books.waiting, books.waiting)
     if books.total:
@@ -185,9 +151,12 @@ def require_settled(world: World) -> None:
             world.insist(
                 "a healthy cluster serves", node.host, partial(tellers.query, account=account, timeout=2.0)
             )
-    stores = [parts_of(node.started).raft_host.applier.machines.actors for node in world.running(world.members)]
+    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
     world.until("the outbox empties", lambda: not any(map(_has_work, stores)), "messages or timers are stored")
-    if len({b"".join(store.snapshot()) for store in stores}) > 1:
+    world.until(
+        "members apply all batches", lambda: len({each.stamp for each in stores}) == 1, "some are behind"
+    )
+    if len({b"".join(store.snapshot() or ()) for store in stores}) > 1:
         world.fail("members have equal states", "their snapshots of the replicated actors differ")
     if (count := stores[0].data.count(layout.DEAD)) != len(books.dead_letters):
         world.fail(
@@ -198,5 +167,5 @@ def require_settled(world: World) -> None:
     world.counts.update(f"run: {attempt.order.kind}" for attempt in books.effects.values())
 
 
-def _has_work(store: ActorStore) -> bool:
+def _has_work(store: Store) -> bool:
     return any(store.data.first(space) for space in (layout.OUTBOX, layout.TIMERS, layout.DUE))

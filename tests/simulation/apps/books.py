@@ -1,17 +1,19 @@
 """`Books`: the true state of the accounts. It checks each run at the moment at which the run takes effect.
 
-Each run has a random id, which is in its reply, its state, its error or its messages. So the books find what
-`receive` saw and did, and compare that with their own accounts, outbox and timers.
+`engine` says which runs each batch has. So the books know what `receive` saw and did, and compare that with
+their own accounts, outbox and timers.
 """
 
 from __future__ import annotations
 
 import math
 import re
+from bisect import bisect_left
 from collections import Counter, defaultdict, deque
 from uuid import UUID
 
-from casty.replicated.store import Run
+from casty.replicated.layout import LAST_TOKEN, SESSIONS
+from casty.replicated.store import Writes
 from casty.testing.history import History
 from tests.simulation.apps.accounts import PAYMENTS, Attempt, Order, State, worth
 
@@ -23,7 +25,17 @@ class Books:
         self.attempts: dict[str, Attempt] = {}
         """All runs, by id."""
         self.effects: dict[tuple[int, int], Attempt] = {}
-        """Those that took effect, by log index and place in the entry."""
+        """Those that took effect, by the stamp of their batch and their place in it."""
+        self.proposed: dict[bytes, list[Attempt]] = {}
+        """The runs of each batch that a leader has made, by its stamp."""
+        self.stamps: list[bytes] = [b""]
+        """Of the batches that took effect, in order."""
+        self.sessions: set[bytes] = set()
+        """Those that are open in the latest store. After a restore it lacks the older ones."""
+        self._tokens: dict[bytes, int] = {}
+        """The last token of any lease, by the stamps of the batches that have changed it."""
+        self.timers_may_wait = False
+        """Whether disks were full. A timer that waits for room holds up no other."""
         self.restores = 0
         self.charged: set[int | str] = set()
         """The charges whose `receive` has returned, by their source."""
@@ -41,39 +53,58 @@ class Books:
         """For each account: when each is due in milliseconds, by its hold and its kind."""
         self.dead_letters: list[Order] = []
         self._visits: Counter[str] = Counter()
+        self._time = 0.0
 
-    def note_effect(self, run: Run, index: int, place: int, member: str) -> None:
-        """Each member reports each run, also again after a restart."""
-        values = [*(write[1] for write in run.writes if len(write) > 1), run.record, run.reply]
-        ids = RUN_ID.findall(b"".join(filter(None, values)).decode("latin-1"))
-        if not ids:  # no `receive` has run
+    def note_batch(self, stamp: bytes, writes: Writes, member: str) -> None:
+        """Each member reports each batch that takes effect, also again after a restart."""
+        if stamp <= self.stamps[-1]:
+            if self.stamps[bisect_left(self.stamps, stamp)] != stamp:
+                self._history.violate("all members have one log", f"only {member} applies {stamp.hex()}")
             return
-        attempt = self.attempts[ids[-1]]
-        if isinstance(attempt.order.source, int):
-            self._history.apply(self._history.calls[attempt.order.source], index, member, place)
-        if (known := self.effects.get((index, place))) is None:
+        self.stamps.append(stamp)
+        for key, value in writes.keys.items():
+            if key.startswith(SESSIONS):
+                (self.sessions.discard if value is None else self.sessions.add)(key.removeprefix(SESSIONS))
+        if (token := writes.keys.get(LAST_TOKEN)) is not None:
+            self._tokens[stamp] = int.from_bytes(token)
+        index = int.from_bytes(stamp)
+        for place, attempt in enumerate(self.proposed[stamp]):
+            if isinstance(attempt.order.source, int):
+                self._history.apply(self._history.calls[attempt.order.source], index, member, place)
             self.effects[index, place] = attempt
             self._enter(attempt)
-        elif known is not attempt:
-            self._history.violate("all members have one log", f"{known} is {attempt} on {member}")
 
-    def go_back(self, index: int) -> None:
-        """Takes back the effects after this entry."""
+    def go_back(self, stamp: bytes) -> None:
+        """Takes back the effects after this batch."""
+        index = int.from_bytes(stamp)
+        self._history.go_back(index)
         self.effects = {at: attempt for at, attempt in self.effects.items() if at[0] <= index}
+        self.stamps = [each for each in self.stamps if each <= stamp]
+        self._tokens = {at: token for at, token in self._tokens.items() if at <= stamp}
+        self.sessions.clear()
         self.restores += 1
         self._clear()
         for attempt in self.effects.values():
             self._enter(attempt)
+
+    @property
+    def last_token(self) -> int:
+        """The store has granted no lease with a higher one."""
+        return max(self._tokens.values(), default=0)
 
     def _enter(self, attempt: Attempt) -> None:
         account, order, after = attempt.account, attempt.order, attempt.after
         state, visits = self.states[account][-1], self._visits[account]
         if attempt.before != state or attempt.visits not in (None, visits):
             self._history.violate("a run has read the true state", f"{attempt}; expected {state}, {visits=}")
+        if attempt.time < self._time:
+            self._history.violate("the time of the store never decreases", f"{attempt} follows {self._time}")
+        self._time = attempt.time
         if order.kind in ("expire", "tick"):
             self._fire(attempt)
         elif isinstance(order.source, str):
             self._consume(attempt)
+        attempt.position = len(self.states[account]) - (after is None or after == state)
         if after is None or after == state:
             self._send(attempt)
             return
@@ -108,7 +139,7 @@ class Books:
         due, now = timers.pop((hold, attempt.order.kind), None), _millis(attempt.time)
         if due is None:
             self._history.violate("a timer fires once, and not after its end", str(attempt))
-        elif now < due or due > min(timers.values(), default=due):
+        elif now < due or (due > min(timers.values(), default=due) and not self.timers_may_wait):
             self._history.violate("timers fire at their times, in order", f"{attempt}, {due=}, before {timers}")
         elif attempt.order.kind == "tick":
             interval = math.ceil(self.attempts[hold].order.interval * 1000)

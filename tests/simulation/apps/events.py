@@ -9,23 +9,34 @@ import errno
 import math
 import re
 import sqlite3
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from random import Random
 
-from casty import NotExecutedError
-from casty.cli.admin.status import look
+from casty import ActorNotFoundError, CastyError, NotExecutedError
+from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank, health, mail, new_clusters
-from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, POISON, NewPut, Put
+from tests.simulation.apps import bank, health, load, new_clusters
+from tests.simulation.apps.accounts import MAIN
+from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, POISON
 from tests.simulation.apps.health import require_service
-from tests.simulation.apps.node import Node
-from tests.simulation.apps.work import burst
-from tests.simulation.apps.world import EPOCH, PATIENCE_SECONDS, World
+from tests.simulation.apps.node import PORT, Node
+from tests.simulation.apps.tellers import order
+from tests.simulation.apps.work import burst, echo
+from tests.simulation.apps.world import EPOCH, World
 
 YEAR_SECONDS = 365 * 86_400.0
 FROZEN_SECONDS = 8.0
 SEARCH_SECONDS = 3.5
 """A light client pings a silent leader, waits for the answer, and dials the other members within this time."""
+REDIAL_SECONDS = 1.0
+"""A node dials at once when it loses a connection that was stable (spec PEER-5)."""
+ONE_WAY_SECONDS = 2.0
+"""After this, a node that cannot dial another one uses the connections of that one (spec PEER-13)."""
+READY_SECONDS = 5.0
+
+CHANGES = "a healed cluster changes its members"
 
 
 def idle(world: World) -> None:
@@ -80,7 +91,7 @@ def evict(world: World) -> None:
     for _ in range(3):
         _start_burst(world, world.hosts)
         if world.leader is not None:
-            world.attempt(world.leader, bank.end_sessions)
+            world.attempt(world.leader, lambda leader: leader.engine.evict_sessions())
         world.wait(1.0)
 
 
@@ -88,10 +99,15 @@ def evict(world: World) -> None:
 
 
 def slow_apply(world: World) -> None:
-    """A batch keeps the state machines busy for longer than a lease lasts."""
-    world.slow_until, world.apply_seconds = math.inf, 2 * LEASE_SECONDS / 40
-    world.attempt(world.rng.choice(world.hosts), lambda node: node.execute("batch", [0] * 40, timeout=20.0))
-    world.apply_seconds = 0.0
+    """The apply callback hangs for longer than a lease lasts. Replicated actors do not wait for it."""
+    is_calm = world.healthy_since < math.inf
+    world.slow_until = math.inf
+    world.hangs_until = world.clock.now + 2 * LEASE_SECONDS
+    _start_burst(world, [world.leader or world.members[0]])
+    world.wait(0.5)
+    if is_calm:
+        load.require_progress(world, "a callback that hangs")
+    world.wait(2 * LEASE_SECONDS)
 
 
 def slow_snapshot(world: World) -> None:
@@ -101,16 +117,16 @@ def slow_snapshot(world: World) -> None:
     world.wait(2 * LEASE_SECONDS)  # other members may have begun one, too
 
 
-def wrong_machine(world: World) -> None:
-    """A command for a state machine that does not exist is refused at once."""
+def wrong_actor(world: World) -> None:
+    """A message for a class that does not exist is refused at once."""
 
     async def call(node: Node) -> None:
         began = world.clock.now
         try:
-            await node.execute("mistake", [0], timeout=8.0, to="legder")
-        except NotExecutedError:
-            if (took := world.clock.now - began) > 1.0:
-                node.require_unhealthy("refuses at once", f"a wrong command has taken {took:.1f} s", took)
+            await node.caller.ref("acount/1").ask("look", timeout=8.0)
+        except CastyError as error:
+            if (took := world.clock.now - began) > 1.0 or not isinstance(error, ActorNotFoundError):
+                node.require_unhealthy("refuses at once", f"{error!r} after {took:.1f} s", took)
 
     world.attempt(world.rng.choice(world.hosts), call)
     world.wait(1.0)
@@ -122,27 +138,30 @@ def wrong_machine(world: World) -> None:
 def local_error(world: World) -> None:
     """`apply` fails on one member, for a reason that the others do not have."""
     errors = [OSError(errno.ENOSPC, "no space left"), MemoryError(), sqlite3.OperationalError("disk is full")]
-    errors += [KeyError("a row is missing")] * 3 * world.plan.has_disk_machine
     for node in world.running([_leader_or_any(world)]):
-        node.machines["ledger"].error = world.rng.choice(errors)
+        if node.ledger is not None:
+            node.ledger.error = world.rng.choice(errors)
         _start_burst(world, world.hosts)
         require_service(world)
+        world.wait(1.0)
 
 
 def poison(world: World) -> None:
     """A command stops all members. The operator skips the entry that their errors name."""
     require_service(world)
     world.failures.clear()
+    if "callback" not in world.used_features:
+        return
 
     async def call(node: Node) -> None:
-        command = NewPut(POISON, 0) if "field" in node.features else Put(POISON, 0)
-        await node.caller.execute(command, to="ledger", timeout=2.0)
+        if not await node.started.append_command(node.command(POISON), timeout=2.0):
+            raise NotExecutedError(f"{node.name} does not lead")
 
-    outcome = world.attempt(world.rng.choice(world.hosts), call)
+    outcome = world.attempt(world.leader or world.members[0], call)
     if not world.wait(5.0, lambda: world.failures):
         if outcome is None or outcome.startswith("ApplyError"):
             world.fail(
-                "an error of the machine is no result", f"no member has stopped; the call has ended: {outcome}"
+                "an error of the computer is no result", f"no member has stopped; the call has ended: {outcome}"
             )
         return  # no leader took it
     if (name := re.search(r"\d+:\d+:[0-9a-f]{8}", world.failures[0])) is None:
@@ -156,40 +175,14 @@ def poison(world: World) -> None:
     world.skips.clear()
 
 
-def diverge(world: World) -> None:
-    """A follower gets other results than the majority. It must stop serving, and the operator replaces it."""
-    require_service(world)
-    health.become_healthy(world)
-    world.healthy_since = math.inf
-    if not (followers := [host for host in world.members if host is not world.leader]):
-        return
-    host = world.rng.choice(followers)
-    name, others = world.name_of(host), [each for each in world.hosts if each is not host]
-    world.programs[host].machines["ledger"].diverges = True
-    deadline = world.clock.now + PATIENCE_SECONDS
-    while world.attempt(host, Node.probe) is None:
-        world.wait(3.0)
-        if world.clock.now > deadline:
-            world.fail("a member that differs serves no reads", f"{name} still does")
-    if (report := world.operate(look)) is None or name not in report.troubles:
-        world.fail("the status is true", f"{name} differs; got {report and report.summary()}")
-    world.attempt(others[0], lambda node: node.started.transfer_leadership(name, timeout=2.0))
-    require_service(world, others)
-    world.take_down([host])
-    host.disk.replace()
-    world.joiners.append(host)
-    world.bring_up()
-    world.wait(health.NOTICE_SECONDS)
-    world.insist("a lost disk is replaced", others[0], lambda node: node.started.change_members([name]))
-
-
 # ------------------------------------------------------------------------------------------------------ deploys
 
 
 def deploy(world: World) -> None:
     """Gives a new version to one node after the other. If its feature stays unused, rolls it back."""
     old = world.features[world.members[0]]
-    feature = world.rng.choice([each for each in FEATURES if each not in old] or FEATURES)
+    new = [each for each in FEATURES if each not in old] or FEATURES
+    feature = world.rng.choice(new) if "callback" in old else "callback"
     if feature in old:
         return
     if is_used := world.rng.random() < 0.5:
@@ -201,30 +194,46 @@ def deploy(world: World) -> None:
     require_service(world)
     if not is_used:
         _take_snapshots(world)
-        require_service(world)  # so that the log has commands of the new version, too
+        require_service(world)  # so that the log has entries of the new version, too
         world.roll_out(old, world.hosts)
-    elif feature == "machine" and world.plan.size > 1:
+    elif feature == "callback" and world.plan.size > 1:
         _roll_back_by_mistake(world, old)
 
 
 def _roll_back_by_mistake(world: World, old: frozenset[str]) -> None:
-    """One member loses a state machine that is in use, and is then asked to lead. The others must serve."""
-    host, new = world.rng.choice(world.members), old | {"machine"}
-    world.insist(
-        "a healed cluster serves", host, lambda node: node.execute("audit", [0], timeout=2.0, to="audit")
-    )
+    """One member loses the callback that is in use, and is then asked to lead. It must hand over again."""
+    host, others = world.rng.choice(world.members), world.clients
     world.roll_out(old, [host])
-    others = [each for each in world.hosts if each is not host]
-    world.attempt(others[0], lambda node: node.started.transfer_leadership(world.name_of(host), timeout=2.0))
     require_service(world, others)
-    world.roll_out(new, [host])
+    world.attempt(
+        world.nodes[-1], lambda node: node.started.transfer_leadership(world.name_of(host), timeout=2.0)
+    )
+    world.until("a member that cannot apply hands over", lambda: world.leader not in (None, host), "it leads")
+    require_service(world, others)
+    world.roll_out(old | {"callback"}, [host])
 
 
 # ---------------------------------------------------------------------------------------- members that are away
 
 
+def _ends(host: Host) -> list[End]:
+    """Those of its connections; an attempt to make one has no other end."""
+    return [end for end in host.interface.ends if hasattr(end, "peer")]
+
+
+def _reset_connections(host: Host) -> None:
+    for end in _ends(host):
+        end.reset()
+        end.peer.reset()
+
+
+def _any_follower(world: World) -> Host:
+    """Or the only member."""
+    return world.rng.choice([host for host in world.members if host is not world.leader] or world.members)
+
+
 def failover(world: World) -> None:
-    """The leader commits commands, and dies before its answers arrive."""
+    """The leader commits messages, and dies before its answers arrive."""
     leader, client = world.leader, world.rng.choice(world.clients)
     if leader is not None:
         world.network.cut(leader.address, client.address)
@@ -248,9 +257,7 @@ def fall_behind(world: World) -> None:
         world.network.cut(host.address, late.address)
     world.wait(world.rng.uniform(1, 7))
     _take_snapshots(world)
-    for end in [end for end in late.interface.ends if hasattr(end, "peer")]:
-        end.reset()
-        end.peer.reset()
+    _reset_connections(late)
     for host in others:
         world.network.heal(host.address, late.address)
 
@@ -263,10 +270,117 @@ def remove(world: World) -> None:
     others, names = [each for each in world.members if each is not host], [world.name_of(host)]
     world.attempt(others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
     world.end_faults()
-    guarantee = "a healed cluster changes its members"
-    world.insist(guarantee, others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
+    world.insist(CHANGES, others[0], lambda node: node.started.change_members(remove=names, timeout=3.0))
     health.require_singleton(world, others)
-    world.insist(guarantee, others[0], lambda node: node.started.change_members(add=names, timeout=3.0))
+    world.insist(CHANGES, others[0], lambda node: node.started.change_members(add=names, timeout=3.0))
+
+
+def reshuffle(world: World) -> None:
+    """All nodes remove and add members at once, and let others lead."""
+    names = [world.name_of(host) for host in world.members]
+
+    async def change(node: Node, rng: Random) -> None:
+        one, other = rng.sample(names, 2)
+        changes: list[dict[str, list[str]]] = [
+            {"add": [one, other]},
+            {"remove": [one]},
+            {"add": [one], "remove": [other]},
+            {"learners": [one]},
+        ]
+        timeout = rng.choice((0.2, 3.0))
+        if rng.random() < 0.2:
+            call = node.started.transfer_leadership(one, timeout=timeout)
+        else:
+            call = node.started.change_members(**rng.choice(changes), timeout=timeout)
+        await node.in_time("a change", call, timeout)
+
+    if world.plan.size == 1:
+        return
+    for host in world.rng.choices(world.nodes, k=12):
+        for node in world.running([host]):
+            node.do(change(node, world.rng))
+        world.wait(world.rng.uniform(0, 1))
+    world.end_faults()
+    for _ in range(2):  # a request to remove a member may have been on its way since before a partition
+        world.wait(health.NOTICE_SECONDS / 2)
+        world.insist(CHANGES, world.nodes[-1], lambda node: node.started.change_members(names, timeout=5.0))
+
+
+def lost_disk(world: World) -> None:
+    """A member returns with an empty disk. A call on any other node adds it again."""
+    require_service(world)
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    if world.plan.size == 1:
+        return
+    host = _any_follower(world)
+    world.take_down([host])
+    host.disk.replace()
+    world.joiners.append(host)
+    world.bring_up()
+    world.wait(health.NOTICE_SECONDS)
+    other, names = world.rng.choice([each for each in world.nodes if each is not host]), [world.name_of(host)]
+    world.insist("a lost disk is replaced", other, lambda node: node.started.change_members(names))
+
+
+def power_cuts(world: World) -> None:
+    """All members lose their power again and again, while they write. Some have just saved a snapshot."""
+    for _ in range(4):
+        if world.rng.random() < 0.5:
+            _take_snapshots(world)
+        _start_burst(world, [world.leader or world.members[0]])
+        if world.rng.random() < 0.5:
+            for host in world.members:
+                host.disk.stalled_until = max(
+                    host.disk.stalled_until, world.clock.now + 3 * world.commit_seconds
+                )
+        world.wait(world.rng.uniform(1, 3) * world.commit_seconds)
+        for host in world.members:
+            if host.process is not None:
+                world.kill(host, power=True)
+        world.wait(2.0)
+
+
+def quiet(world: World) -> None:
+    """No user calls, so the nodes alone repair what breaks. Work hides some bugs: the next command completes
+    what a snapshot left open, and the next list of peers makes a node dial."""
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    world.is_working = False
+    world.wait(health.NOTICE_SECONDS)
+    world.is_quiet = True
+    host = world.rng.choice(world.nodes)
+
+    def connections() -> Counter[tuple[str, bool]]:
+        """How many it has with each node, dialled (True) and accepted."""
+        nodes = {each.address for each in world.nodes}
+        return Counter(
+            (end.there.host, end.there.port == PORT) for end in _ends(host) if end.there.host in nodes
+        )
+
+    before = connections()
+    _reset_connections(host)
+    if not world.wait(REDIAL_SECONDS, lambda: connections() == before):
+        world.fail("lost connections are dialled again", f"{host.address} had {before}; now {connections()}")
+    world.wait(ONE_WAY_SECONDS)
+    world.is_quiet = False
+    _return_after_snapshot(world)
+    world.is_working = True
+    for host in world.hosts:  # so that their users begin again
+        world.restart(host)
+        world.wait(1.0)
+
+
+def _return_after_snapshot(world: World) -> None:
+    """The power of a member fails. It gets ready although no command follows, and it reaches all nodes."""
+    host = _any_follower(world)
+    world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    world.kill(host, power=True)
+    world.until("a member starts", lambda: world.running([host]), world.name_of(host))
+    if (failure := world.attempt(host, lambda node: node.become_ready(READY_SECONDS))) is not None:
+        world.fail("a member gets ready", failure)
+    for other in world.nodes:
+        world.insist("nodes reach each other", host, partial(echo, to=other, padding=300_000))
 
 
 def outage(world: World) -> None:
@@ -288,8 +402,6 @@ def cut_off(world: World) -> None:
     """A light client and the leader lose each other, in one direction or both. All others notice nothing."""
     light, leader = world.rng.choice(world.lights), world.leader or world.members[0]
     ways = [(light.address, leader.address), (leader.address, light.address)]
-    for node in world.running([light]) if "mail" in world.plan.work else ():
-        node.start_user(partial(mail.write_some, pause=0.2, count=40), "letters")
     _start_burst(world, [light])
     for way in (cut := world.rng.choice((ways, ways[:1], ways[1:]))):
         world.network.cut(*way)
@@ -314,7 +426,7 @@ def silent_leader(world: World) -> None:
     world.until(
         "a leader is elected", lambda: any(node.started.is_leader for node in others), "the old one froze"
     )
-    failure = world.attempt(world.lights[0], lambda node: node.execute("search", [0], timeout=SEARCH_SECONDS))
+    failure = world.attempt(world.lights[0], lambda node: order(node, MAIN, "look", SEARCH_SECONDS))
     if failure is not None:
         world.fail("a light client leaves a silent leader", failure)
     world.wait(max(0.0, end - world.clock.now))
@@ -323,8 +435,9 @@ def silent_leader(world: World) -> None:
 EVENTS: dict[str, Callable[[World], None]] = {
     event.__name__.replace("_", " "): event
     for event in (
-        *(idle, clock, evict, slow_apply, slow_snapshot, wrong_machine, local_error, poison, diverge, deploy),
-        *(failover, fall_behind, remove, outage, cut_off, silent_leader),
+        *(idle, clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
+        *(failover, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
+        *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade),
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import Counter, deque
 from typing import Any, cast
@@ -11,11 +12,10 @@ from casty.base.containers import OrderedSet
 from casty.base.open_requests import OpenRequests
 from casty.cli.admin.status import look
 from casty.client.client import parts_of as client_parts
-from casty.cluster.parts import Parts
 from casty.cluster.system import parts_of
-from casty.replicated.batches import RequestHandler
-from casty.replicated.leases import FORGET_SECONDS
+from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
+from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.work import GROUP
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
@@ -29,11 +29,45 @@ SLACK = 4
 TABLES = (dict, list, set, deque, OpenRequests, OrderedSet, WeakValueDictionary)
 
 
+EXPECTED_ERRORS = (
+    *("failed in receive of Order", "the apply callback raised", "cannot be applied on this node"),
+    *("applies nothing more", "wait, see `casty actors outbox`", "is full", "cannot be decoded on this node"),
+    "actor payments",
+    "it was cancelled from outside",
+)
+"""Parts of the errors that the application and the events cause."""
+
+
+class Listener(TraceHandler):
+    """Hears what the nodes log. Some lines are violations."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._world = world
+
+    def inspect(self, record: logging.LogRecord, host: Host) -> None:
+        world = self._world
+        text = f"{world.name_of(host)}: {record.getMessage()}"
+        if record.levelno >= logging.ERROR:
+            if not host.disk.has_failed and not any(part in text for part in EXPECTED_ERRORS):
+                world.violate("no errors are logged", f"{text}: {record.exc_info and record.exc_info[1]!r}")
+        elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_others(record):
+            world.violate("healthy nodes warn of nothing", text)
+
+
+def _is_about_others(record: logging.LogRecord) -> bool:
+    """Whether a node warns of other nodes: not of what a power cut left on its disk, nor of missing TLS."""
+    is_of_cluster = record.name.startswith(("casty.network", "casty.remote", "casty.log", "casty.cluster"))
+    return is_of_cluster and "without TLS" not in record.getMessage()
+
+
 def require_service(world: World, hosts: list[Host] | None = None) -> None:
-    """Ends the faults. Then each node must execute a command, and each member must read."""
+    """Ends the faults. Then each node must get a reply, each member must read, and the leader must append."""
     world.end_faults()
     for host in hosts or world.clients + world.members:
         world.insist("a healed cluster serves", host, Node.probe)
+    if hosts is None and "callback" in world.used_features:
+        world.on_leader("a healed cluster takes commands", lambda node: node.append(2.0))
 
 
 def require_singleton(world: World, hosts: list[Host]) -> None:
@@ -58,9 +92,9 @@ def become_healthy(world: World) -> None:
 
 
 def log_time(world: World) -> float:
-    """The time that a new command gets."""
+    """The time that a new message gets."""
     world.insist("a healthy cluster serves", world.clients[0], Node.probe)
-    return world.positions[world.last_command][0].time
+    return next(each.time for each in reversed(world.books.effects.values()) if each.account == MAIN)
 
 
 def require_time_passes(world: World) -> None:
@@ -101,11 +135,11 @@ def require_calls_end(world: World) -> None:
 
 def require_equal_states(world: World) -> None:
     """Each member has each command that took effect, once."""
-    expected = [world.history.applied[index, 0].number for index in world.positions]
+    expected = [world.commands.applied[index, 0].number for index in world.positions]
     for node in world.running(world.members):
         world.insist("a healthy cluster serves", node.host, lambda node: node.read(5.0))
-        found = [number for machine in node.machines.values() for number in machine.numbers]
-        if sorted(found) != sorted(expected):
+        found = [] if node.ledger is None else node.ledger.numbers
+        if found != expected:
             wrong = sorted(set(found) ^ set(expected))
             world.fail("members have equal states", f"{node.name} has {len(found)} commands; wrong: {wrong}")
 
@@ -132,7 +166,7 @@ def require_one_connection(world: World) -> None:
         ends = [end for host in world.lights for end in host.interface.ends]
         members = [(node.name, parts_of(node.started)) for node in world.running(world.members)]
         served = [(each.node_id, name) for name, parts in members for each in parts.mesh.clients.connections]
-        is_tidy = all(each.is_open for _, parts in members for each in _handler(parts)._callers)
+        is_tidy = all(each.is_open for _, parts in members for each in parts.replicas.handler._callers)
         return (
             is_tidy
             and [(names[end.here.host], names[end.there.host]) for end in ends] == sorted(served) == expected
@@ -141,21 +175,24 @@ def require_one_connection(world: World) -> None:
     world.until("a light client has one connection", is_settled, expected)
 
 
-def _handler(parts: Parts) -> RequestHandler:
-    return next(each for each in parts.mesh.observers if isinstance(each, RequestHandler))
-
-
 def _parts_with_tables(node: Node) -> list[object]:
     if node.is_light:
         client = client_parts(node.light)
         leader = client.leader
-        own = client.log, client.log.session, client.deadlines, client.leases, client.replicas.sends
+        own = client.replicas.session, client.deadlines, client.leases, client.replicas.sends
         return [*own, leader, leader.sender, leader.connections]
     parts = parts_of(node.started)
-    host, handler = parts.raft_host, _handler(parts)
-    calls = parts.log_client, parts.barriers, parts.node.deadlines, parts.leader, parts.leases, parts.remote
-    for_others = parts.reads, parts._relay, parts.mesh.clients, handler, *handler._callers.values()
-    return [*calls, host.applier, host.proposals, *for_others]
+    host, replicas, handler = parts.raft_host, parts.replicas, parts.replicas.handler
+    calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
+    of_leader = replicas.leader, replicas.timers, replicas.outbox, replicas.deliveries, replicas.leases
+    for_others = (
+        replicas.reads,
+        replicas.reads._observers,
+        parts.mesh.clients,
+        handler,
+        *handler._callers.values(),
+    )
+    return [*calls, parts.remote, host.applier.in_store, host.proposals, *of_leader, *for_others]
 
 
 def sizes(world: World) -> Counter[str]:
@@ -173,11 +210,18 @@ def sizes(world: World) -> Counter[str]:
 
 def require_no_leaks(world: World, before: Counter[str]) -> None:
     """Tasks and tables return to their size. A group costs a task and an ask for each other node. An observer
-    costs the same. A relay has a route to each node."""
-    allowed = SLACK + 3 * len(world.hosts) * len({"groups", "accounts"} & set(world.plan.work))
-    allowed += len(world.nodes) * ("mail" in world.plan.work)
-    deadline = world.clock.now + PATIENCE_SECONDS + FORGET_SECONDS  # an abandoned lease stays for so long
+    costs the same."""
+    allowed = SLACK + 3 * len(world.hosts) * (1 + ("groups" in world.plan.work))
+    deadline = world.clock.now + PATIENCE_SECONDS
     while grown := [(name, size) for name, size in sizes(world).items() if size > before[name] + allowed]:
         if world.clock.now > deadline:
             world.fail("tasks and tables return to their size", f"{grown}; at the start: {dict(+before)}")
         world.wait(1.0)
+
+
+def require_clean_end(world: World) -> None:
+    """All nodes end in order, one after the other. Each leaves nothing behind."""
+    world.healthy_since = math.inf
+    world.kept_down += world.hosts
+    for host in reversed(world.hosts) if world.rng.random() < 0.5 else world.hosts:
+        world.restart(host)

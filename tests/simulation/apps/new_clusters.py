@@ -9,8 +9,11 @@ from casty import ChangeRefusedError, DistributedActorSystem
 from casty.cli.admin.backup import _log_after, _snapshot_of, _sources
 from casty.cli.admin.status import look_at_one_cluster
 from casty.cluster.admin import ACTOR
+from casty.log.entries import is_batch
 from casty.log.new_cluster import begin_new_cluster
+from casty.log.snapshot_data import read_chunks, read_contents
 from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
+from casty.replicated.store import Batch, Store
 from casty.storage.files import FileStorage
 from casty.testing.sim.process import Host
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service
@@ -25,7 +28,7 @@ type Remains = tuple[Term, Snapshot | None, bytes, list[Entry]]
 
 def restore(world: World) -> None:
     """Takes a backup, loses all members a little later, and restores it. Sometimes it does so twice."""
-    needed = world.history.last_index
+    needed, needed_batch = world.last_command, world.history.last_index
     if (backup := world.operate(_back_up)) is None:
         require_service(world)
         world.wait(NOTICE_SECONDS)
@@ -33,12 +36,14 @@ def restore(world: World) -> None:
     if backup is None:
         world.fail("a healed cluster can be backed up", world.trace[-1])
     snapshot, data = backup
-    world.history.read(needed, snapshot.last_included_index, "the backup")
+    stamp = _stamp_in(data)
+    world.commands.read(needed, snapshot.last_included_index, "the backup")
+    world.history.read(needed_batch, int.from_bytes(stamp), "the backup")
     world.restart(world.clients[0])  # so that it has a session that the backup lacks
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
-        world.go_back(snapshot.last_included_index)
+        world.go_back(snapshot.last_included_index, stamp)
         _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, []))
         for client in world.clients if is_sibling else ():
             world.wait(1.0)
@@ -46,15 +51,31 @@ def restore(world: World) -> None:
         require_service(world)
 
 
+def _stamp_in(data: bytes) -> bytes:
+    """That of the store in the data of a snapshot."""
+
+    def read(offset: int, size: int) -> bytes:
+        return data[offset : offset + size]
+
+    store = Store()
+    store.load(read_chunks(read, *read_contents(read, len(data)).store))()
+    return store.stamp
+
+
 async def _back_up(system: DistributedActorSystem) -> tuple[Snapshot, bytes]:
-    """As `casty backup`, for a snapshot that has one part."""
+    """As `casty backup`."""
     if not (sources := _sources(await look_at_one_cluster(system))):
         raise ChangeRefusedError("no member can give a backup")
-    request = {"op": "snapshot", "backup": None, "offset": 0}
-    part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
-    if part["reason"] or len(part["data"]) < part["size"]:
-        raise ChangeRefusedError(part["reason"])
-    return _snapshot_of(part), part["data"]
+    number, data = None, b""
+    while True:
+        request = {"op": "snapshot", "backup": number, "offset": len(data)}
+        part = await system.ref(ACTOR, node=sources[0]).ask(request, timeout=10.0)
+        if part["reason"]:
+            raise ChangeRefusedError(part["reason"])
+        number = part["backup"]
+        data += part["data"]
+        if len(data) == part["size"]:
+            return _snapshot_of(part), data
 
 
 def recover(world: World) -> None:
@@ -62,11 +83,13 @@ def recover(world: World) -> None:
     world.wait(world.rng.uniform(0, 3))
     _lose_all_members(world)
     host = world.rng.choice(world.members)
-    remains = _, snapshot, _, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
+    remains = _, snapshot, data, log = world.run_offline(host, lambda: asyncio.to_thread(_read_directory))
     base = base_after(snapshot).index
     terms = {index: at.term for index, (at, _) in world.positions.items()}
     kept = [index for index, entry in enumerate(log, base + 1) if terms.get(index) == entry.term]
-    world.go_back(max(kept, default=base))  # the rest of this log was not committed, and may take effect now
+    stamps = {Batch.decode(entry.data).stamp for entry in log if is_batch(entry)} & set(world.books.stamps)
+    # The rest of this log was not committed, and may take effect now.
+    world.go_back(max(kept, default=base), max(stamps, default=_stamp_in(data)))
     _begin_again(world, host, remains)
 
 
@@ -114,7 +137,7 @@ def restart_all(world: World) -> None:
     """A cluster without disks ends, and a new one forms at its addresses."""
     world.wait(world.rng.uniform(0, 3))
     _lose_all_members(world)
-    world.go_back(0)
+    world.go_back(0, b"")
     world.holders.clear()
     world.bring_up()
 

@@ -3,31 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Hashable
-from itertools import count
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from casty import CastyError, Client, DistributedActorSystem, connect
+from casty import ApplyError, CastyError, Client, DistributedActorSystem, NotExecutedError, connect
+from casty.client.client import parts_of as client_parts
 from casty.cluster.system import parts_of
-from casty.log.requests import REPLICAS, ClientRequest
-from casty.replicated.store import Run
-from casty.testing.history import NO_EFFECT, Call
+from casty.testing.history import Call
 from casty.testing.sim.computers import Program
 from casty.testing.sim.process import Process
 from casty.types import DeadLetter
-from tests.simulation.apps import mail, tellers, work
-from tests.simulation.apps.accounts import Order, add_accounts
-from tests.simulation.apps.application import (
-    ERRORS,
-    DiskLedger,
-    Ledger,
-    NewPut,
-    Put,
-    Receipt,
-    Tag,
-    result_of,
-)
+from tests.simulation.apps import tellers, work
+from tests.simulation.apps.accounts import MAIN, Order, add_accounts
+from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
+from tests.simulation.apps.crowd import add_crowd
+from tests.simulation.apps.engine import Engine, watch_requests
 
 if TYPE_CHECKING:
     from tests.simulation.apps.world import World
@@ -38,11 +30,12 @@ ENOUGH_SECONDS = 2.0
 """A healthy cluster answers a call with this timeout."""
 LATE_SECONDS = 0.25
 """From its timeout until a call has ended."""
-FUTILE_MAX = 100
-"""No faults explain more batches in a row without an effect."""
 
 
 class Node(Program):
+    engine: Engine
+    """Only a light client has none."""
+
     def __init__(self, world: World, process: Process) -> None:
         super().__init__(process)
         self.world = world
@@ -55,9 +48,7 @@ class Node(Program):
         self.client: Client | None = None
         """A light client has this instead of a system."""
         self.features = world.features[host]
-        ledger = DiskLedger if world.plan.has_disk_machine else Ledger
-        names = ("ledger", "audit") if "machine" in self.features else ("ledger",)
-        self.machines = {name: ledger(self) for name in names if self.is_member}
+        self.ledger = Ledger(self) if self.is_member and "callback" in self.features else None
         self.workers: list[str] = []
         """The names of its actors in the group."""
         self.users: list[asyncio.Task[None]] = []
@@ -65,6 +56,8 @@ class Node(Program):
         """Those users that never end."""
         self.observed: dict[str, str] = {}
         """Their latest answers, by account."""
+        self.orders: dict[str, list[Call]] = {}
+        """Its calls to each account since its last query there."""
         self.dead_orders: set[int | str] = set()
         """The calls whose sent orders became dead letters."""
         self.is_served = False
@@ -79,6 +72,7 @@ class Node(Program):
             if isinstance(started, Client):
                 self.client = started
             else:
+                await started.spawn(Echo, name=f"echo-{self.name}", node=self)
                 self.system = started
             if self.world.is_working:
                 self.start_users()
@@ -106,51 +100,30 @@ class Node(Program):
             skip_entries=world.skips,
             trusted_modules=[],  # so that it knows only the types of its version
         )
-        self._register_commands(system)
-        if self.is_member:
-            system.register_type(Receipt)
-        for name, machine in self.machines.items():
-            system.replicate(name, machine)
-        if "accounts" in plan.work:
-            add_accounts(system, self)
-            self._report_runs(system)
+        parts = parts_of(system)
+        options = parts.node.options
+        limits = {"log_memory_bytes": plan.log_memory_bytes, "chunk_bytes_max": plan.chunk_bytes}
+        vars(options)["raft"] = replace(options.raft, **cast("dict[str, Any]", limits))  # users cannot set them
+        system.register_type(NewPut if "field" in self.features else Put, "Put")
+        if "type" in self.features:
+            system.register_type(Tag)
+        if self.ledger is not None:
+            self.ledger.attach(system)
+        add_accounts(system, self)
+        add_crowd(system, self.world, self.process if self.is_member else None)
+        self.engine = Engine(self, parts)
+        watch_requests(self, parts.replicas.route)
         return system
 
     def _new_client(self) -> Client:
         client = connect(self.world.seeds, name=self.name, trusted_modules=[], on_dead_letter=self._note_dead)
-        self._register_commands(client)
         add_accounts(client, self)
+        add_crowd(client, self.world, None)
+        watch_requests(self, client_parts(client).replicas.route)
         return client
 
-    def _register_commands(self, caller: DistributedActorSystem | Client) -> None:
-        caller.register_type(NewPut if "field" in self.features else Put, "Put")
-        if "type" in self.features:
-            caller.register_type(Tag)
-
     def _note_dead(self, dead: DeadLetter) -> None:
-        if isinstance(dead.message, Order):
-            tellers.note_dead_order(self, dead.message, dead)
-        else:
-            letter = self.world.letters[cast("int", dead.message)]
-            mail.note_failure(self, letter, dead.reason, may_be_handled=dead.may_be_handled)
-
-    def _report_runs(self, system: DistributedActorSystem) -> None:
-        machines, index, places, futile = parts_of(system).raft_host.applier.machines, 0, count(), 0
-
-        def note_entry(at: int, request: ClientRequest) -> None:
-            nonlocal index, places, futile
-            index, places, futile = at, count(), futile + (request.machine == REPLICAS)
-            if futile > FUTILE_MAX:
-                self.world.violate("the leader makes progress", f"{futile} batches up to {at} have no effect")
-
-        def note_effect(run: Run) -> None:
-            nonlocal futile
-            futile = 0
-            if self.is_stranger:
-                self.world.violate("a client keeps to its cluster", f"another cluster has applied {run}")
-            self.world.books.note_effect(run, index, next(places), self.name)
-
-        machines.on_command, machines.actors.on_effect = note_entry, note_effect
+        tellers.note_dead_order(self, cast("Order", dead.message), dead)
 
     @property
     def started(self) -> DistributedActorSystem:
@@ -183,6 +156,10 @@ class Node(Program):
         self.users.append(task)
         return task
 
+    def maybe_cancel(self, call: asyncio.Task[Any], rng: Random) -> None:
+        if "cancels" in self.world.plan.work and rng.random() < 0.2:
+            self.process.loop.call_later(rng.choice((0.0, 0.001, 0.01, 0.3)), call.cancel)
+
     def _inspect_job(self, task: asyncio.Task[Any]) -> None:
         self.users.remove(task)
         error = None if task.cancelled() else task.exception()
@@ -199,46 +176,42 @@ class Node(Program):
 
     # ---------------------------------------------------------------------------------------------------- calls
 
-    async def execute(
-        self, caller: Hashable, sizes: list[int], *, timeout: float, feature: str = "", to: str = "ledger"
-    ) -> None:
-        """Executes a command for each size of a result. The commands of one `caller` must keep their order."""
+    async def append(self, timeout: float, feature: str = "", *, is_refused: bool = False) -> None:
+        """Appends a command for the ledger. Raises NotExecutedError if this member does not lead."""
         world, began = self.world, self.world.clock.now
-        text = f"from {self.name} to {to} at {began:.4f}"
-        calls = [world.history.begin((self.process, caller), text) for _ in sizes]
-        commands = [self._command(call.number, size, feature) for call, size in zip(calls, sizes, strict=True)]
+        call = world.commands.begin(self.process, f"on {self.name} at {began:.4f}")
+        command = self.command(call.number, feature, is_refused=is_refused)
         try:
-            if len(commands) == 1:
-                results = [await self.caller.execute(commands[0], to=to, timeout=timeout)]
-            else:
-                results = await self.caller.execute_many(commands, to=to, timeout=timeout)
-        except CastyError as error:
-            self._end(calls, error)
-            if type(error) is not ERRORS.get(sizes[0]):
-                self._inspect_error(
-                    str(calls[0]), error, began, timeout, is_plain=to == "ledger" and not feature
-                )
-            raise
-        self._end(calls, None)
-        self.is_served = True
-        if results != list(map(result_of, commands)):
-            world.violate("a command returns its own result", f"{calls[0]} has returned {results!r:.100}")
-        if self.is_member and self.index < (calls[-1].index or 0):
-            self.require_unhealthy(
-                "applies a command before it returns", str(calls[-1]), world.clock.now - began
+            is_appended = await self.in_time(
+                str(call), self.started.append_command(command, timeout=timeout), timeout
             )
+        except CastyError as error:
+            world.counts[f"append: {type(error).__name__}"] += 1
+            world.commands.end(call, error)
+            if not (is_refused and isinstance(error, ApplyError)):
+                self.inspect_delay(str(call), error, began, timeout, is_plain=not feature)
+            raise
+        world.counts[f"append: {is_appended}"] += 1
+        if not is_appended:
+            world.commands.refuse(call, "False")
+            raise NotExecutedError(f"{self.name} does not lead")
+        world.commands.end(call, None)
+        if is_refused:
+            world.violate("the caller gets the error of the callback", f"{call} has returned True")
+        if self.ledger is None or self.ledger.index < (call.index or 0):
+            world.violate("a command is applied before its call returns", str(call))
 
-    def _command(self, number: int, size: int, feature: str) -> Put:
+    def command(self, number: int, feature: str = "", *, is_refused: bool = False) -> Put:
         if feature == "type":
-            return Tag(number, size)
+            return Tag(number, is_refused)
         if "field" in self.features:
-            return NewPut(number, size, "new" if feature == "field" else "")
-        return Put(number, size)
+            return NewPut(number, is_refused, "new" if feature == "field" else "")
+        return Put(number, is_refused)
 
-    def _end(self, calls: list[Call], error: CastyError | None) -> None:
-        self.world.counts[f"execute: {type(error).__name__ if error else 'done'}"] += 1
-        for call in calls:
-            self.world.history.end(call, error)
+    @property
+    def may_append(self) -> bool:
+        """Whether it leads, and the application has begun to use commands."""
+        return self.ledger is not None and "callback" in self.world.used_features and self.started.is_leader
 
     def inspect_delay(
         self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
@@ -253,37 +226,58 @@ class Node(Program):
             self.require_unhealthy("serves", failure, took)
         return failure
 
-    def _inspect_error(
-        self, call: str, error: CastyError, began: float, timeout: float, *, is_plain: bool
-    ) -> None:
-        """Also checks that a call has not given up early."""
+    def inspect_error(self, call: str, error: CastyError, began: float, timeout: float) -> None:
+        """For a message or a query. Also checks that it has not given up early."""
         world, took = self.world, self.world.clock.now - began
-        failure = self.inspect_delay(call, error, began, timeout, is_plain=is_plain)
+        failure = self.inspect_delay(call, error, began, timeout, is_plain=True)
         is_ending = self.may_fail or self.host.disk.has_failed or self.told_to_leave.done()
-        has_given_up = not isinstance(error, NO_EFFECT) and took < 0.85 * timeout
-        is_refused = not is_plain and "a repetition failed" in str(error)  # after an uncertain first attempt
-        if has_given_up and not (is_ending or is_refused) and began > world.forgets_until:
+        has_given_up = error.effect != "no" and took < 0.85 * timeout
+        if has_given_up and not is_ending and not world.may_lack_types and began > world.forgets_until:
             world.violate("a result is kept while its caller waits", failure)
 
-    @property
-    def index(self) -> int:
-        """That of the last command in the state of this member."""
-        return max(machine.index for machine in self.machines.values())
-
     async def read(self, timeout: float) -> None:
-        """Reads the state of this member."""
+        """Reads the state of the apply callback on this member."""
         world, began, needed = self.world, self.world.clock.now, self.world.last_command
         try:
             await self.started.read_barrier(timeout=timeout)
-        except NO_EFFECT as error:
+        except CastyError as error:
             world.counts[f"read: {type(error).__name__}"] += 1
-            self._inspect_error("a read", error, began, timeout, is_plain=True)
+            self.inspect_delay("a read", error, began, timeout, is_plain=True)
             raise
         world.counts["read: done"] += 1
-        world.history.read(needed, self.index, self.name)
+        if self.ledger is not None:
+            world.commands.read(needed, self.ledger.index, self.name)
+
+    async def become_ready(self, timeout: float) -> None:
+        """In a healthy cluster, a member that is ready has all commands."""
+        began, needed = self.world.clock.now, self.world.last_command
+        await self.in_time("wait_ready", self.started.wait_ready(timeout), timeout)
+        if self.ledger is not None and self.ledger.index < needed:
+            text = f"it has {self.ledger.index}; expected {needed}"
+            self.require_unhealthy("has all commands on a ready node", text, self.world.clock.now - began)
+
+    async def in_time[T](self, name: str, call: Awaitable[T], timeout: float) -> T:
+        """Checks that a call ends within its timeout, whatever its outcome is."""
+        began, clock = self.world.clock.now, self.world.clock
+        is_over = False
+
+        def check() -> None:
+            left = began + timeout + LATE_SECONDS + self.process.paused_since(began) - clock.now
+            if is_over or self.process.is_over:
+                return
+            if left > 0:
+                clock.after(left + LATE_SECONDS, check)
+            else:
+                self.world.violate("calls end in time", f"{name} on {self.name} at {began:.4f}, {timeout:g} s")
+
+        check()
+        try:
+            return await call
+        finally:
+            is_over = True
 
     async def probe(self) -> None:
-        """Executes one command, and reads on a member."""
-        await self.execute("probe", [0], timeout=ENOUGH_SECONDS)
+        """Asks an account, and reads on a member."""
+        await tellers.order(self, MAIN, "look", ENOUGH_SECONDS)
         if self.is_member:
             await self.read(ENOUGH_SECONDS)

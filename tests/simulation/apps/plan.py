@@ -8,39 +8,35 @@ from random import Random
 from typing import NamedTuple
 
 from casty.testing.sim.faults import FAULTS
+from casty.testing.sim.network import Quality
 
-USERS = ("commands", "reads", "leases", "lease races", "singleton", "groups")
-"""Each is a function in `work`, as `accounts` and `mail` are."""
-CALLS = ("batches", "cancels", "large results", "unreadable results", "refusals")
-"""What the user of commands does besides single calls with small results."""
+USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes")
+"""Each is a function in `work`."""
+CALLS = ("cancels", "large results", "unreadable results", "refusals")
+"""What users do besides calls with small results."""
 
-HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong machine")
+HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan")
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
-ANY_CLUSTER = (*HARMLESS, "fall behind", "idle")
+CALM = ("flood", "full disks", "orphan", "quiet")
+"""They check what holds only without faults."""
+ANY_CLUSTER = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "fall behind", "idle", "orphan")
 WITH_DISKS = (
-    "restore",
-    "recover",
-    "stranger",
-    "deploy",
-    "local error",
-    "poison",
-    "diverge",
-    "failover",
-    "remove",
-    "outage",
+    *("restore", "recover", "stranger", "deploy", "local error", "poison", "failover", "remove", "outage"),
+    *("lost disk", "power cuts", "reshuffle", "quiet"),
 )
 WITHOUT_DISKS = ("restart all",)
-OF_ACCOUNTS = ("conflicts", "rush", "upgrade")
-"""Each is a function in `bank`. The last needs disks."""
+OF_ENGINE = ("conflicts", "conflicts", "rush", "flood", "flood")
+OF_ENGINE_WITH_DISKS = ("upgrade", "upgrade", "full disks")
+"""Each seed has two events of these two lists."""
 OF_LIGHTS = ("cut off", "silent leader")
 """The events for light clients."""
 
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
 
-EVENTS = (*ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ACCOUNTS, *OF_LIGHTS)
-PARTS = (*USERS, "accounts", "mail", "light clients", *CALLS, *EVENTS, *FAULTS)
-"""What `--without` can leave out."""
+EVENTS = (*ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ENGINE, *OF_ENGINE_WITH_DISKS, *OF_LIGHTS)
+PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, "light clients", "walls", "late callback")))
+"""What `--without` can leave out, and `--only-with` can ask for."""
 
 
 class Round(NamedTuple):
@@ -56,17 +52,36 @@ class Plan:
     clients: int
     """Nodes with `member=False`."""
     has_disks: bool
-    has_disk_machine: bool
-    """Whether the ledger is a `DiskStateMachine`."""
+    has_callback: bool
+    """Whether the first version has an apply callback."""
+    has_chunks: bool
+    """Whether its snapshots come in chunks."""
+    apply_seconds: float
     snapshot_every: int | None
     kept_entries: int
-    latency: tuple[float, float]
+    log_memory_bytes: int
+    chunk_bytes: int
+    """A leader sends snapshots in chunks of this size."""
+    quality: Quality
+    has_walls: bool
+    """Whether some members cannot dial some others, from the beginning to the end."""
     pause_seconds: float
     """The mean time between two calls of one user."""
     work: tuple[str, ...]
     rounds: tuple[Round, ...]
     lights: tuple[float, ...] = ()
     """The rate of the clock of each light client. The clocks of the nodes are exact."""
+
+    @property
+    def latency(self) -> tuple[float, float]:
+        return self.quality.latency
+
+    @property
+    def parts(self) -> set[str]:
+        """Those of `PARTS` that it has."""
+        flags = {"light clients": self.lights, "walls": self.has_walls, "late callback": not self.has_callback}
+        found = {name for name, is_set in flags.items() if is_set}
+        return found.union(self.work, *((event, *faults) for event, faults in self.rounds))
 
 
 def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
@@ -77,33 +92,39 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         return tuple(name for name in names if rng.random() < chance and name not in without)
 
     has_disks = rng.random() < 0.85
-    events = (*ANY_CLUSTER, *(2 * WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
 
-    def draw_rounds(events: Sequence[str], count: int) -> list[Round]:
-        faults = FAULTS if has_disks else KEEP_MEMORY
-        return [Round(event, some(faults, rng.choice((0.0, 0.3)))) for event in rng.choices(events, k=count)]
+    def draw_round(events: Sequence[str]) -> Round:
+        event = rng.choice(events)
+        chance = 0.0 if event in CALM else rng.choice((0.0, 0.3))
+        return Round(event, some(FAULTS if has_disks else KEEP_MEMORY, chance))
 
-    rounds = draw_rounds(events, rng.randint(2, 4))
+    of_cluster = (*ANY_CLUSTER, *(WITH_DISKS if has_disks else 4 * WITHOUT_DISKS))
+    of_engine = (*OF_ENGINE, *OF_ENGINE_WITH_DISKS * has_disks)
+    rounds = [draw_round(events) for events in (of_cluster, of_cluster, of_engine, of_engine)]
+    rng.shuffle(rounds)
+    events = {each.event for each in rounds}
+    latency = rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02)))
     plan = Plan(
         seed,
         size=rng.choice((1, 3, 3, 3, 3, 3, 3, 5)),
         clients=rng.choice((1, 2)),
         has_disks=has_disks,
-        has_disk_machine=rng.random() < 0.3,
-        snapshot_every=rng.choice((None, 20, 100)),
+        has_callback=not some(("late callback",), 0.4 if "deploy" in events else 0.1),
+        has_chunks=rng.random() < 0.3,
+        apply_seconds=rng.choice((0.0, 0.0, 0.002)),
+        snapshot_every=rng.choice((20, 100) if "full disks" in events else (None, 20, 100)),
         kept_entries=rng.choice((0, 0, 20)),
-        latency=rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02))),
-        pause_seconds=rng.choice((0.5, 1.0, 2.0)),
-        work=some(USERS[:1], 0.9) + some(USERS[1:] + CALLS, 0.5),
+        log_memory_bytes=rng.choice((64 << 20, 5000)),
+        chunk_bytes=rng.choice((1 << 20, 1 << 20 if "full disks" in events else 10_000)),
+        quality=Quality(
+            latency, window=rng.choice((64 << 10, 256 << 10)), split_chance=rng.choice((0.05, 0.3))
+        ),
+        has_walls=bool(some(("walls",), 0.15)),
+        pause_seconds=rng.choice((1.0, 2.0)),
+        work=some(USERS[:1], 1.0) + some(USERS[1:2], 0.9) + some(USERS[2:] + CALLS, 0.4),
         rounds=(),
     )
-    if accounts := some(("accounts",), 0.5):
-        del rounds[2:]
-        for each in draw_rounds(("conflicts", *OF_ACCOUNTS, "upgrade")[: 5 if has_disks else 3], 2):
-            rounds.insert(rng.randint(0, len(rounds)), each)
     if seed % 2 == 0 and "light clients" not in without:
-        rates = tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2))))
-        plan = replace(plan, lights=rates, work=plan.work + some(("mail",), 0.8))
-        rounds.insert(rng.randint(0, len(rounds)), *draw_rounds(OF_LIGHTS, 1))
-    kept = tuple(each for each in rounds if each.event not in without)
-    return replace(plan, work=plan.work + accounts, rounds=kept)
+        plan = replace(plan, lights=tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2)))))
+        rounds.insert(rng.randint(0, len(rounds)), draw_round(OF_LIGHTS))
+    return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))

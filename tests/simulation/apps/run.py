@@ -4,30 +4,39 @@ from __future__ import annotations
 
 import contextlib
 import math
+from collections import Counter
 from collections.abc import Collection
+from dataclasses import dataclass
 
-from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.faults import Faults
 from tests.simulation.apps import bank, health
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.events import EVENTS
 from tests.simulation.apps.plan import HARMLESS, Round, draw_plan
 from tests.simulation.apps.world import Broken, World
-from tests.simulation.nodes.run import Outcome
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    seed: int
+    failure: str | None
+    virtual_seconds: float
+    counts: Counter[str]
+    trace: list[str]
 
 
 def run_seed(seed: int, without: Collection[str] = ()) -> Outcome:
     """Runs one seed. A broken guarantee is returned in the outcome, not raised."""
     world = World(draw_plan(seed, without))
     world.note(str(world.plan))
-    with TraceHandler(world):
+    with health.Listener(world):
         try:
             with contextlib.suppress(Broken):
                 _live(world)
-            violation = world.history.violation  # before the end, which cuts calls short
+            violation = world.violation  # before the end, which cuts calls short
         finally:
             world.end()
-    world.counts["commands committed"] = len(world.history.applied)
+    world.counts["commands committed"] = len(world.commands.applied)
     return Outcome(seed, violation, world.clock.now, world.counts, world.trace)
 
 
@@ -35,7 +44,7 @@ def _live(world: World) -> None:
     for host in world.hosts:
         world.start(host)
     health.require_service(world)
-    world.wait(1.0)
+    world.wait(3.0 if world.plan.has_walls else 1.0)
     sizes = health.sizes(world)
     world.healthy_since, world.is_working = world.clock.now, True
     for node in world.running(world.hosts):
@@ -53,6 +62,7 @@ def _live(world: World) -> None:
     health.require_status(world, down=[])
     health.require_one_connection(world)
     health.require_no_leaks(world, sizes)
+    health.require_clean_end(world)
 
 
 def _live_through(world: World, round_: Round, number: int) -> None:

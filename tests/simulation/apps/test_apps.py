@@ -24,8 +24,8 @@ def test_clients_get_what_is_guaranteed(seed: int) -> None:
     if outcome.failure is not None:
         replay = f"replay it with: tools/simulate.py apps {seed}"
         pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
-    assert outcome.counts["commands committed"] > 0
-    assert (outcome.counts["runs with effect"] > 0) == ("accounts" in plan.draw_plan(seed).work)
+    assert outcome.counts["runs with effect"] > 0
+    assert outcome.counts["commands committed"] > 0 or not plan.draw_plan(seed).has_callback
 
 
 def test_plans_draw_all_users_and_events() -> None:
@@ -45,7 +45,7 @@ def test_leaving_parts_out_keeps_the_rest_of_a_plan() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_a_seed_has_one_history() -> None:
-    """In two processes whose hashes, and places in memory, differ. The seed has replicated actors."""
+    """In two processes whose hashes, and places in memory, differ."""
     command = [sys.executable, str(ROOT / "tools" / "simulate.py"), "apps", "16"]
     first, second = (
         subprocess.run(

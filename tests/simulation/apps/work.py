@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Hashable
 from itertools import count
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
-from tests.simulation.apps import mail, tellers
+from casty.testing.sim.process import Host
+from tests.simulation.apps import tellers
 from tests.simulation.apps.accounts import ACCOUNTS, PAYMENTS, Payments
-from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, REFUSED, UNREADABLE, Scheduler, Worker
+from tests.simulation.apps.application import LEASE_SECONDS, Scheduler, Worker
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-LARGE_BYTES = 70_000
 RACE_SECONDS = 2.0
 GROUP = "workers"
+ASK_SECONDS_MAX = 15.0
+"""An ask without a timeout ends sooner: its node or its connection is given up by then."""
 
 
 async def _goes_on(node: Node, rng: Random) -> bool:
@@ -29,40 +30,33 @@ async def _goes_on(node: Node, rng: Random) -> bool:
 
 
 async def commands(node: Node, rng: Random) -> None:
-    """Begins calls without waiting for the earlier ones."""
-    work = node.world.plan.work
-    while await _goes_on(node, rng):
-        feature = rng.choice(("", "", *sorted(node.features & node.world.used_features & set(FEATURES))))
-        sizes = [result_size(node, rng)]
-        if "batches" in work and not feature and rng.random() < 0.2:
-            sizes += [0] * rng.randint(1, 5)
-        elif "unreadable results" in work and rng.random() < 0.1:
-            sizes = [UNREADABLE]
-        elif "refusals" in work and rng.random() < 0.1:
-            sizes = [REFUSED]
-        to, timeout = "audit" if feature == "machine" else "ledger", rng.choice((0.05, 0.5, 5.0, 10.0))
-        call = node.do(node.execute("commands", sizes, timeout=timeout, feature=feature, to=to))
-        if "cancels" in work and rng.random() < 0.2:
-            node.process.loop.call_later(rng.choice((0.0, 0.001, 0.01, 0.3)), call.cancel)
+    while node.is_member and await _goes_on(node, rng):
+        start_commands(node, rng)
 
 
-def result_size(node: Node, rng: Random) -> int:
-    return LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
+def start_commands(node: Node, rng: Random) -> None:
+    """Begins calls without waiting for the earlier ones, so that a write has several."""
+    features = sorted(node.features & node.world.used_features & {"field", "type"})
+    for _ in range(rng.choice((1, 2, 5))) if node.may_append else ():
+        is_refused = "refusals" in node.world.plan.work and rng.random() < 0.1
+        timeout, feature = rng.choice((0.05, 0.5, 5.0, 10.0)), rng.choice(("", "", *features))
+        node.maybe_cancel(node.do(node.append(timeout, feature, is_refused=is_refused)), rng)
 
 
 async def burst(node: Node, rng: Random) -> None:
     """Makes calls faster than they are answered, so that an event meets some of them on their way."""
-    caller: Hashable = object()
     for _ in range(12):
-        node.do(node.execute(caller, [result_size(node, rng)], timeout=10.0))
-        if "accounts" in node.world.plan.work and rng.random() < 0.3:
+        padding = tellers.LARGE_BYTES if "large results" in node.world.plan.work and rng.random() < 0.3 else 0
+        node.do(tellers.order(node, rng.choice(ACCOUNTS), "release", 10.0, padding=padding))
+        if rng.random() < 0.3:
             tellers.start_calls(node, rng)
+            start_commands(node, rng)
         await asyncio.sleep(node.world.plan.latency[1] / 2)
 
 
 async def reads(node: Node, rng: Random) -> None:
     while node.is_member and await _goes_on(node, rng):
-        node.do(node.read(rng.choice((0.05, 5.0))))
+        node.do(rng.choice((node.read, node.read, node.become_ready))(rng.choice((0.05, 5.0))))
 
 
 # ------------------------------------------------------------------------------------------------------- leases
@@ -102,7 +96,25 @@ async def singleton(node: Node, rng: Random) -> None:
         )
 
 
-# ------------------------------------------------------------------------------------------- groups and watches
+# ---------------------------------------------------------------------------------------------- ordinary actors
+
+
+async def echoes(node: Node, rng: Random) -> None:
+    """Writes to the actor of some node. Now and then it is more than a connection takes at once."""
+    while not node.is_light and await _goes_on(node, rng):
+        to, padding = rng.choice(node.world.nodes), 300_000 if rng.random() < 0.02 else 0
+        node.do(echo(node, to, padding, rng.choice((0.05, 1.0, None))))
+
+
+async def echo(node: Node, to: Host, padding: int = 0, timeout: float | None = None) -> None:
+    """Sends some messages at once, and then asks."""
+    name, sender = node.world.name_of(to), f"{node.name} {node.process.random.random()}"
+    ref = node.started.ref(f"echo-{name}", node=name)
+    sends = asyncio.gather(*(ref.send([sender, number, bytes(padding)]) for number in range(6)))
+    await node.in_time("a send", sends, ASK_SECONDS_MAX)
+    ask = ref.ask([sender, 6, b""], timeout=timeout)
+    if (answer := await node.in_time("an ask", ask, timeout or ASK_SECONDS_MAX)) != 6:
+        node.world.violate("an ask gets its own reply", f"{node.name} has asked {ref}, and got {answer!r}")
 
 
 async def groups(node: Node, rng: Random) -> None:
@@ -154,14 +166,8 @@ async def accounts(node: Node, rng: Random) -> None:
             tellers.start_calls(node, rng)
         if node.is_light:
             node.do(rng.choice((tellers.send_and_query, tellers.list_keys))(node, rng))
-
-
-async def letters(node: Node, rng: Random) -> None:
-    """Light clients write to the inboxes of the nodes."""
-    if not node.is_light:
-        await mail.open_inboxes(node)
-    while node.is_light and await _goes_on(node, rng):
-        await mail.write_some(node, rng)
+        elif rng.random() < 0.1:
+            node.do(tellers.list_keys(node, rng))
 
 
 USERS = {
@@ -172,5 +178,5 @@ USERS = {
     "singleton": singleton,
     "groups": groups,
     "accounts": accounts,
-    "mail": letters,
+    "echoes": echoes,
 }

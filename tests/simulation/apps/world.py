@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from itertools import combinations
 from random import Random
 from typing import Any, NoReturn
 
@@ -18,11 +19,10 @@ from casty.testing.history import History
 from casty.testing.sim.clock import Clock
 from casty.testing.sim.computers import Computers
 from casty.testing.sim.faults import RESTART_SECONDS, Faults
-from casty.testing.sim.network import Network, Quality
+from casty.testing.sim.network import Network
 from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
 from tests.simulation.apps.books import Books
-from tests.simulation.apps.mail import Letter
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
 
@@ -31,6 +31,11 @@ EPOCH = 1.8e9
 SYNC_SECONDS = (0.0005, 0.005)
 PATIENCE_SECONDS = 40.0
 """How long anything may take without faults: to notice dead connections, dial again, and elect a leader."""
+SILENT_SECONDS_MAX = 8.0
+"""A connection on which nothing comes for so long has ended before (spec PEER-9)."""
+ENDS_MAX = 100
+THREADS_MAX = 60
+"""One process has more connections or threads only if it never ends some."""
 
 
 class Broken(Exception):
@@ -39,7 +44,7 @@ class Broken(Exception):
 
 class World(Computers[Node]):
     def __init__(self, plan: Plan) -> None:
-        network = Network(Clock(), plan.seed, Quality(latency=plan.latency))
+        network = Network(Clock(), plan.seed, plan.quality)
         self.plan = plan
         self.members = [self._new_host(network, f"10.0.0.{number + 1}") for number in range(plan.size)]
         others = [self._new_host(network, f"10.0.1.{number + 1}") for number in range(plan.clients)]
@@ -55,9 +60,14 @@ class World(Computers[Node]):
         self.rng = Random(f"{plan.seed} operator")
         self.faults: Faults | None = None
         self.counts: Counter[str] = Counter()
+        for pair in combinations(self.members, 2) if plan.has_walls else ():
+            source, target = self.rng.sample(pair, 2)
+            network.wall(source.address, target.address, refuses=self.rng.random() < 0.5)
+        self.clock.after(1.0, self._inspect_processes)
 
         # The setup. A node reads it when it starts.
-        self.features: dict[Host, frozenset[str]] = defaultdict(frozenset)
+        first = frozenset(["callback"] * plan.has_callback)
+        self.features: dict[Host, frozenset[str]] = defaultdict(lambda: first)
         self.joiners: list[Host] = []
         self.skips: list[str] = []
         self.stranger: Host | None = None
@@ -65,21 +75,28 @@ class World(Computers[Node]):
 
         # What the application does.
         self.is_working = False
-        self.used_features: set[str] = set()
-        self.apply_seconds = self.snapshot_seconds = 0.0
+        self.used_features = set(first)
+        self.hangs_until = 0.0
+        """Until then, the apply callback does not return."""
+        self.snapshot_seconds = 0.0
+        self.loses_answers = False
 
         # The excuses for a call that fails.
         self.healthy_since = math.inf
         self.slow_until = 0.0
-        """Until then, the state machines may be too slow for a timeout."""
+        """Until then, the callback may be too slow for a timeout, or the disks full."""
         self.forgets_until = 0.0
         """Until then, sessions may end."""
         self.may_lack_types = False
+        self.is_quiet = False
+        """Nothing has happened for a while, so no node has a reason to warn of others."""
         self.unreadable_until = 0.0
         """Until then, the version that can read an account may be missing."""
 
         # The truth.
         self.history = History()
+        """Of the orders to accounts."""
+        self.commands = History()
         self.books = Books(self.history)
         self.positions: dict[int, tuple[LogPosition, int]] = {}
         """By log index: where each command was applied, and how many commands its ledger had then."""
@@ -89,9 +106,13 @@ class World(Computers[Node]):
         """Where and when the singleton has last worked."""
         self.lost_leases: list[Lease] = []
         """Their holders have outlived the cluster that granted them."""
-        self.letters: list[Letter] = []
         self.failures: list[str] = []
         """The errors that have ended nodes."""
+
+    @property
+    def commit_seconds(self) -> float:
+        """The longest time of one commit without faults."""
+        return 2 * self.plan.latency[1] + SYNC_SECONDS[1]
 
     def _new_host(self, network: Network, address: str) -> Host:
         host = Host(network.clock, network, address, self.plan.seed, SYNC_SECONDS)
@@ -111,12 +132,36 @@ class World(Computers[Node]):
         return Node(self, process)
 
     def inspect_end(self, program: Node, error: BaseException | None) -> None:
+        self._require_nothing_left(program)
         if error is None:
             return
         self.failures.append(str(error))
         has_excuse = program.may_fail or program.host.disk.has_failed or self.may_lack_types
         if not isinstance(error, StorageError) or isinstance(error, UnusableStorageError) or not has_excuse:
             self.violate("a node ends only for a reason", f"{program.name}: {error!r}")
+
+    def _require_nothing_left(self, node: Node) -> None:
+        process = node.process
+        left = [str(task.get_coro()) for task in process.loop.tasks()]
+        left += [f"a connection with {end.there}" for end in node.host.interface.ends]
+        left += [f"port {port}" for port in node.host.interface.listening]
+        left += [f"thread {thread.name}" for thread in process.threads.all]
+        if process.files.open_files:
+            left.append(f"{process.files.open_files} open files")
+        if left:
+            self.violate("nothing is left behind", f"{node.name} leaves {', '.join(left)}")
+
+    def _inspect_processes(self) -> None:
+        nodes = {host.address for host in self.nodes}
+        for host, node in self.programs.items():
+            ends, threads = host.interface.ends, node.process.threads.all
+            if len(ends) > ENDS_MAX or len(threads) > THREADS_MAX:
+                self.violate("a process stays small", f"{node.name}: {len(ends)} ends, {len(threads)} threads")
+            for end in ends:
+                silent = self.clock.now - end.heard_at - node.process.paused_since(end.heard_at)
+                if silent > SILENT_SECONDS_MAX and {host.address, end.there.host} <= nodes:
+                    self.violate("silent connections end", f"{node.name} to {end.there}: {silent:.1f} s")
+        self.clock.after(1.0, self._inspect_processes)
 
     def start(self, host: Host) -> None:
         if host not in self.kept_down and host in (*self.hosts, self.stranger):
@@ -159,6 +204,10 @@ class World(Computers[Node]):
 
     # ----------------------------------------------------------------------------------------------------- time
 
+    @property
+    def violation(self) -> str | None:
+        return self.history.violation or self.commands.violation
+
     def violate(self, guarantee: str, evidence: str) -> None:
         self.history.violate(guarantee, evidence)
 
@@ -168,9 +217,8 @@ class World(Computers[Node]):
 
     def wait(self, seconds: float, condition: Callable[[], object] = lambda: False) -> bool:
         """Lets time pass, at most until the condition holds. Returns whether it does."""
-        history = self.history
-        is_early = self.clock.run(self.clock.now + seconds, lambda: bool(history.violation or condition()))
-        if history.violation:
+        is_early = self.clock.run(self.clock.now + seconds, lambda: bool(self.violation or condition()))
+        if self.violation:
             raise Broken
         return is_early
 
@@ -194,6 +242,14 @@ class World(Computers[Node]):
         while (failure := self.attempt(host, job)) is not None:
             if self.clock.now > deadline:
                 self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s on {self.name_of(host)}: {failure}")
+            self.wait(0.25)
+
+    def on_leader(self, guarantee: str, job: Callable[[Node], Coroutine[Any, Any, object]]) -> None:
+        """Like `insist`, on the member that leads at each attempt."""
+        deadline = self.clock.now + PATIENCE_SECONDS
+        while (failure := self.attempt(self.leader or self.members[0], job)) is not None:
+            if self.clock.now > deadline:
+                self.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {failure}")
             self.wait(0.25)
 
     def run_offline[T](self, host: Host, job: Callable[[], Awaitable[T]]) -> T:
@@ -237,24 +293,19 @@ class World(Computers[Node]):
 
     def note_applied(self, node: Node, number: int, at: LogPosition, count: int) -> None:
         """A ledger has applied a command, and now has `count` of them."""
-        call = self.history.calls[number]
-        if node.is_stranger:
-            self.violate("a client keeps to its cluster", f"another cluster has applied {call}")
-            return
-        before = self.positions.get(self.last_command)
-        if at.index not in self.positions and before is not None and at.time < before[0].time:
-            self.violate("the time of the log never decreases", f"{at} follows {before[0]}")
-        self.history.apply(call, at.index, node.name)
+        call = self.commands.calls[number]
+        self.commands.apply(call, at.index, node.name)
         if (first := self.positions.setdefault(at.index, (at, count))) != (at, count):
             self.violate("members have equal states", f"{node.name} has {at, count}, and another one {first}")
 
-    def go_back(self, index: int) -> None:
-        """All members have ended. A new cluster begins with the commands up to this index."""
-        self.history.go_back(index)
-        self.books.go_back(index)
+    def go_back(self, index: int, stamp: bytes) -> None:
+        """All members have ended. A new cluster begins with the commands up to this index, and the batches up
+        to this stamp."""
+        self.commands.go_back(index)
+        self.books.go_back(stamp)
         self.positions = {at: position for at, position in self.positions.items() if at <= index}
         self.forgets_until = math.inf
-        self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > index]
+        self.lost_leases += [lease for _, lease in self.holders.values() if lease.token > self.books.last_token]
 
     def note_holder(self, node: Node, lease: Lease) -> None:
         """A node has got a lease."""

@@ -1,0 +1,79 @@
+"""`Crowd`: the replicated actors of floods and full disks. Their work takes virtual time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from casty import Client, DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext, Table
+from casty.testing.sim.process import Process
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.world import World
+
+WORK_SECONDS = 0.002
+"""Of one message, timer or query of a flood."""
+
+
+@dataclass(frozen=True)
+class Count(Query[int]):
+    """Asks for the sum of the additions and the rows."""
+
+
+@dataclass(frozen=True)
+class Report(Query[bytes]):
+    """A query of a flood."""
+
+    number: int
+    size: int = 0
+
+
+type Message = list[Any] | Count | Report
+
+
+class Crowd(ReplicatedActor[Message]):
+    """`add_crowd` derives the class of each member from it. The reply to a message is the count."""
+
+    world: World
+    process: Process
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.rows = Table[int, bytes]()
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Report(_, size):
+                self._work("queries")
+                ctx.reply(bytes(size))
+            case ["add"]:
+                self.count += 1
+            case ["work"]:
+                self._work("messages")
+                self.count += 1
+            case ["after", list(delays), later]:
+                for delay in delays:
+                    ctx.send_after(delay, later)
+            case ["send", str(receiver), int(times), sent]:
+                for _ in range(times):
+                    await ctx.ref(receiver).send(sent)
+            case ["put", int(key), int(size)]:
+                self.rows[key] = bytes(size)
+            case ["clear"]:
+                self.rows.clear()
+            case ["stop"]:
+                ctx.stop()
+            case _:
+                pass
+        ctx.reply(self.count + len(self.rows))
+
+    def _work(self, kind: str) -> None:
+        self.process.loop.work(WORK_SECONDS)
+        self.world.counts[f"flood: {kind}"] += 1
+
+
+def add_crowd(system: DistributedActorSystem | Client, world: World, member: Process | None) -> None:
+    system.register_type(Count)
+    system.register_type(Report)
+    if member is not None and isinstance(system, DistributedActorSystem):
+        system.replicate("crowd", type("Crowd", (Crowd,), {"world": world, "process": member}))

@@ -1,0 +1,164 @@
+"""`Engine`: wraps the parts of one node that run replicated actors. It reports to the books, and causes the
+faults that real ones cause too rarely."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from casty import CastyError, CommitUncertainError, OverloadedError
+from casty.cluster.parts import Parts
+from casty.log.proposals import Done as Applied
+from casty.replicated.layout import SESSIONS
+from casty.replicated.leader import OPEN_BATCHES_MAX, LeaderObserver
+from casty.replicated.pending import PendingState
+from casty.replicated.requests import EXPIRED, MESSAGE, Done, Response
+from casty.replicated.route import Route
+from casty.replicated.sender import Request
+from casty.replicated.sessions import SESSIONS_MAX, Session
+from casty.replicated.store import Batch, Writes
+from casty.testing.recorder import wrap
+from tests.simulation.apps.accounts import Attempt
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.node import Node
+
+FUTILE_MAX = 100
+"""No faults explain more batches in a row without an effect."""
+
+REFUSAL_SECONDS = 0.0004
+"""Until the leader learns that the core has refused a batch. It is less than any commit takes."""
+
+
+class Engine(LeaderObserver):
+    def __init__(self, node: Node, parts: Parts) -> None:
+        self.last_run: Attempt | None = None
+        """The latest run of an account here, until the pending state has it."""
+        self._node = node
+        self._world = node.world
+        self._leader = parts.replicas.leader
+        self._store = parts.replicas.store
+        self._runs: list[Attempt] = []
+        """Those of the next batch."""
+        self._open: deque[bytes] = deque()
+        """The stamps of the batches with runs that are not applied yet."""
+        self._futile = 0
+        self._on_refusal: Callable[[], object] | None = None
+        self._leader.subscribe(self)
+        self._store.subscribe(self._note_batch)
+        wrap(self._leader, "write", self._write)
+        wrap(self._store, "apply", self._apply)
+        wrap(parts.raft_host.proposals, "propose", self._propose)
+
+    def pending_state_begins(self) -> None:
+        self._runs = []
+        self._open.clear()
+        wrap(self._leader.sessions, "record", self._record)
+
+    def _note_batch(self, writes: Writes | None) -> None:
+        self._futile = 0
+        if writes is not None and not self._node.is_stranger:
+            self._world.books.note_batch(self._store.stamp, writes, self._node.name)
+
+    def _apply(self, apply: Callable[..., bool], *batch: object) -> bool:
+        self._futile += 1
+        if self._futile > FUTILE_MAX:
+            self._world.violate("the leader makes progress", f"{self._futile} batches in a row have no effect")
+        return apply(*batch)
+
+    # ----------------------------------------------------------------------------------------- on the leader
+
+    def _write(self, write: Callable[..., None], writes: Writes, *others: object) -> None:
+        self._take_run(b"".join(filter(None, writes.keys.values())))
+        write(writes, *others)
+
+    def _record(
+        self, record: Callable[..., None], session: Session, serial: int, status: str, data: bytes
+    ) -> None:
+        self._take_run(data)
+        record(session, serial, status, data)
+
+    def _take_run(self, written: bytes) -> None:
+        """A run has its id in its state, its messages, its dead letter or its reply."""
+        if self.last_run is not None and self.last_run.id.encode() in written:
+            self._runs.append(self.last_run)
+            self.last_run = None
+
+    def _propose(
+        self, propose: Callable[..., None], data: bytes, done: Applied, batch: Batch | None = None
+    ) -> None:
+        if batch is not None:
+            self._note_proposal(batch)
+        if batch is None or (meanwhile := self._on_refusal) is None:
+            propose(data, done, batch)
+            return
+        self._on_refusal = None
+        self._world.counts["batches refused"] += 1
+        self._node.process.loop.call_later(REFUSAL_SECONDS, done, OverloadedError("too much is not committed"))
+        meanwhile()
+
+    def _note_proposal(self, batch: Batch) -> None:
+        runs, self._runs = self._runs, []
+        if self._node.is_stranger and runs:
+            self._world.violate("a client keeps to its cluster", f"another cluster has run {runs[0]}")
+        if self._node.is_stranger:
+            return
+        self._world.books.proposed[batch.stamp] = runs
+        while self._open and self._open[0] <= self._store.stamp:
+            self._open.popleft()
+        if runs:
+            self._open.append(batch.stamp)
+        if len(self._open) > OPEN_BATCHES_MAX + 1:  # the last transaction may not have fitted its batch
+            self._world.violate("the open batches have a limit", f"{self._node.name} has {len(self._open)}")
+
+    # ------------------------------------------------------------------------------------------------ faults
+
+    def refuse_next_batch(self, meanwhile: Callable[[], object] = lambda: None) -> None:
+        """As the core does while too many bytes are not committed. It takes the next batch again, with the
+        calls that begin `meanwhile`."""
+        self._on_refusal = meanwhile
+
+    async def end_sessions(self, kept: int) -> None:
+        """Ends all sessions but `kept` ones, as an idle hour does."""
+
+        def end(pending: PendingState) -> None:
+            sessions = self._leader.sessions
+            for key, _ in list(pending.data.with_prefix(SESSIONS))[kept:]:
+                if (session := sessions.find(key.removeprefix(SESSIONS), "")) is not None:
+                    sessions.close(session)
+
+        await self._leader.change(end)
+
+    async def evict_sessions(self) -> None:
+        """So many other clients come and go that all sessions end."""
+
+        def evict(pending: PendingState) -> None:
+            sessions = self._leader.sessions
+            for session in [sessions.open("") for _ in range(SESSIONS_MAX)]:
+                sessions.close(session)
+
+        await self._leader.change(evict)
+
+
+def watch_requests(node: Node, route: Route) -> None:
+    """Checks the answers that a client gets. While the world says so, it loses some, as a connection does."""
+    world = node.world
+
+    def check(request: Request, done: Done, outcome: Response | CastyError) -> None:
+        if outcome == Response(EXPIRED) and request.session in world.books.sessions:
+            world.violate(
+                "only a session that has ended is expired", f"{node.name} has {request.session.hex()}"
+            )
+        done(outcome)
+
+    def send(send: Callable[[Request, Done], None], request: Request, done: Done) -> None:
+        if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
+            world.counts["answers lost"] += 1
+            send(request, lambda outcome: None)
+            done(CommitUncertainError("the answer is lost"))
+        else:
+            send(request, partial(check, request, done))
+
+    wrap(route, "send", send)

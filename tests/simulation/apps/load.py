@@ -1,0 +1,314 @@
+"""The events that check progress: without faults, all work is served within a bound, whatever others do.
+
+The bound does not grow with the load, except that timers run in the order of their times. The load comes from
+one more light client, so the users of the other nodes go on with their own checks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import aclosing
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from casty import CastyError, Client, DiskFullError, connect
+from casty.log.disk_watch import SNAPSHOT_SECONDS
+from casty.testing.recorder import wrap
+from casty.testing.sim.files import CAPACITY
+from casty.testing.sim.process import Process
+from casty.types import Lease
+from tests.simulation.apps.application import LEASE_SECONDS
+from tests.simulation.apps.crowd import WORK_SECONDS, Count, Report, add_crowd
+from tests.simulation.apps.node import Node
+from tests.simulation.apps.world import PATIENCE_SECONDS, World
+
+FLOOD = 600
+"""The steps of one flood. They take three times as long as the longest bound."""
+
+STEP_SECONDS = 0.1
+STEP_COMMITS = 6
+"""The bound of one step: so many seconds for turns, and so many commits for the open batches and its own."""
+
+LARGE_BYTES = 100_000
+ROW_BYTES = 20_000
+DISK_BYTES = 4 << 20
+MARGIN_BYTES = DISK_BYTES // 8
+"""As on a real disk, the margin holds eight segments of the log."""
+ROOM_BYTES = 900_000
+"""Another program leaves so much beyond the margin."""
+
+
+@contextlib.asynccontextmanager
+async def _visitor(world: World) -> AsyncGenerator[Client]:
+    async with connect(world.seeds, name="visitor", trusted_modules=[]) as client:
+        add_crowd(client, world, None)
+        yield client
+
+
+def _visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
+    """Runs a job that must succeed on a new light client."""
+
+    async def visit() -> T:
+        async with _visitor(world) as client:
+            return await job(client)
+
+    try:
+        return world.run_offline(world.spare, visit)
+    except (CastyError, TimeoutError) as error:
+        world.fail(guarantee, repr(error))
+
+
+def _start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
+    """The caller ends it with `world.spare.leave()`."""
+
+    async def main(process: Process) -> None:
+        async with _visitor(world) as client:
+            await job(client)
+
+    return world.spare.start(main)
+
+
+def _new_name(world: World) -> str:
+    return f"crowd/{world.rng.getrandbits(32)}"
+
+
+# ------------------------------------------------------------------------------------------------------- floods
+
+
+def require_progress(world: World, load: str, *, timers_are_late: bool = False) -> None:
+    """Some node uses each kind of work once."""
+    bound = STEP_SECONDS + STEP_COMMITS * world.commit_seconds
+    first, second = _new_name(world), _new_name(world)
+
+    async def use_all(node: Node) -> None:
+        async def step(what: str, call: Awaitable[object], expected: int, steps: int = 1) -> None:
+            began = world.clock.now
+            answer = await call
+            if (took := world.clock.now - began) > steps * bound or answer != expected:
+                text = f"{what} of {node.name} got {answer} after {took:.3f} s, beside {load}"
+                world.violate("all work is served", f"{text}; expected {expected} within {steps * bound:.3f} s")
+
+        one, other = node.caller.ref(first), node.caller.ref(second)
+        await step("the first message", one.ask(["add"]), 1, steps=3)  # it may need a session
+        await step("a query", one.ask(Count()), 1)
+        async with aclosing(other.observe(Count())) as counts:
+            await step("an observer", anext(counts), 0)
+            await step("a message", one.ask(["send", second, 1, ["add"]]), 1)
+            await step("a sent message", anext(counts), 1, steps=2)
+            await step("a message", other.ask(["after", [0.001], ["add"]]), 1)
+            if timers_are_late:
+                await asyncio.sleep(0.01)
+                await step("a message after a timer", other.ask(["look"]), 2)
+            else:
+                await step("a timer", anext(each async for each in counts if each > 1), 2, steps=2)
+
+    if (failure := world.attempt(world.rng.choice(world.hosts), use_all)) is not None:
+        world.fail("all work is served", f"beside {load}: {failure}")
+
+
+async def _asks(client: Client, name: str) -> None:
+    await asyncio.gather(*(client.ref(name).ask(["work"], timeout=None) for _ in range(FLOOD)))
+
+
+async def _queries(client: Client, name: str) -> None:
+    await asyncio.gather(*(client.ref(name).ask(Report(each), timeout=None) for each in range(FLOOD)))
+
+
+async def _observers(client: Client, name: str) -> None:
+    """Half of them share their answers."""
+
+    async def observe(number: int) -> None:
+        async with aclosing(client.ref(name).observe(Report(max(number, 0)))) as answers:
+            await anext(answers)
+            if number == FLOOD // 2 - 1:
+                await client.ref(name).ask(["add"])
+            await anext(answers)
+
+    await asyncio.gather(*map(observe, range(-FLOOD // 2, FLOOD // 2)))
+
+
+async def _timers(client: Client, name: str) -> None:
+    await client.ref(name).ask(["after", [0.001] * FLOOD, ["work"]])
+    await _until_done(client, name)
+
+
+async def _sent_messages(client: Client, name: str) -> None:
+    await client.ref(f"{name}-sender").ask(["send", name, FLOOD, ["work"]])
+    await _until_done(client, name)
+
+
+async def _until_done(client: Client, name: str) -> None:
+    while await client.ref(name).ask(Count()) < FLOOD:
+        await asyncio.sleep(0.1)
+
+
+FLOODS: list[Callable[[Client, str], Coroutine[Any, Any, None]]] = [
+    *(_asks, _queries, _observers, _timers, _sent_messages)
+]
+
+
+def flood(world: World) -> None:
+    """Two kinds of work come much faster than they can be done. Then a client may not read its answers."""
+    floods, began = world.rng.sample(FLOODS, 2), world.clock.now
+    names = [_new_name(world) for _ in floods]
+    steps = _steps_done(world)
+
+    async def run_all(client: Client) -> None:
+        await asyncio.gather(*(each(client, name) for each, name in zip(floods, names, strict=True)))
+
+    load = " and ".join(each.__name__.strip("_") for each in floods)
+    world.note(f"floods of {load}")
+    visitor = _start_visitor(world, run_all)
+    try:
+        world.until("all work is served", lambda: _steps_done(world) > steps + 20, load)
+        require_progress(world, f"floods of {load}", timers_are_late=_timers in floods)
+        world.until("all work is served", lambda: visitor.main and visitor.main.done(), load)
+        assert visitor.main is not None
+        limit = 2.0 + 2 * len(floods) * FLOOD * (WORK_SECONDS + world.commit_seconds / 20)
+        if (error := visitor.main.exception()) is not None or world.clock.now - began > limit:
+            world.fail("a flood is served", f"{load}: {error!r} after {world.clock.now - began:.1f} s")
+    finally:
+        world.spare.leave()
+    if world.rng.random() < 0.4:
+        _stop_reading(world)
+
+
+def _steps_done(world: World) -> int:
+    return world.counts["flood: messages"] + world.counts["flood: queries"]
+
+
+def _stop_reading(world: World) -> None:
+    """The client must delay no other, and its answers must not fill the leader's memory."""
+    steps, asked = _steps_done(world), 60
+
+    async def ask(client: Client) -> None:
+        await client.wait_ready()
+        await asyncio.gather(
+            *(client.ref("crowd").ask(Report(0, LARGE_BYTES), timeout=None) for _ in range(asked))
+        )
+
+    visitor = _start_visitor(world, ask)
+    try:
+        world.until("all work is served", lambda: _steps_done(world) > steps, "large answers")
+        visitor.pause(PATIENCE_SECONDS)
+        require_progress(world, "a client that does not read")
+        world.wait(0.5)
+        if (answered := _steps_done(world) - steps) > asked / 2:
+            world.fail("a client that does not read waits", f"{answered} of its {asked} queries have run")
+    finally:
+        world.spare.leave()
+
+
+# --------------------------------------------------------------------------------------------------- full disks
+
+
+def full_disks(world: World) -> None:
+    """An actor fills all disks. Timers, new sessions, leases and deletions go on, and the cluster recovers."""
+    world.slow_until = world.forgets_until = math.inf
+    world.books.timers_may_wait = True
+    hoard, alarms = _new_name(world), _new_name(world)
+    for host in world.members:
+        world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    taken = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES
+
+    def space(measure: Callable[[Path], tuple[int, int]], path: Path) -> tuple[int, int]:
+        free, total = measure(path)
+        return max(0, free - taken), total
+
+    for host in world.members:
+        host.disk.capacity = DISK_BYTES
+        wrap(host.disk.files, "space", space)
+    world.wait(2.0)  # until all have measured it, and told the leader
+    delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
+    _visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
+    rows = _visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
+    if has_no_margin := world.rng.random() < 0.3:
+        world.note("the other program takes the margin, too")
+        taken += MARGIN_BYTES + ROW_BYTES
+        world.wait(2.0)
+
+    async def go_on(client: Client) -> None:
+        before = await client.ref(alarms).ask(Count())
+        async with client.lease("visit", duration=LEASE_SECONDS, timeout=5.0):
+            await asyncio.sleep(4.0)
+        if (fired := await client.ref(alarms).ask(Count()) - before) < 2 and not has_no_margin:
+            world.violate("timers expire on full disks", f"{fired} have fired in 4 s; expected one a second")
+        if (found := await client.ref(hoard).ask(Count())) != rows:
+            world.violate("full disks lose nothing", f"{found} rows are stored; expected {rows}")
+        await client.ref(hoard).ask(["clear"])
+        await client.ref(alarms).ask(["stop"])
+
+    _visit(world, "a new client can delete on full disks", go_on)
+    _wait_for_room(world, hoard)
+    taken = 0
+    for host in world.members:
+        host.disk.capacity = CAPACITY
+    world.wait(2.0)
+
+
+async def _fill(client: Client, name: str) -> int:
+    """Adds ever smaller rows until no compaction makes room for one. Returns their number."""
+    rows = 0
+    for size in (ROW_BYTES, ROW_BYTES // 10):
+        refusals = 0
+        while refusals < 3:
+            try:
+                rows = await client.ref(name).ask(["put", rows, size], timeout=10.0)
+            except DiskFullError:
+                refusals += 1
+                await asyncio.sleep(0.7)
+    return rows
+
+
+def _wait_for_room(world: World, name: str) -> None:
+    async def write(node: Node) -> None:
+        await node.caller.ref(name).ask(["put", 0, 5 * ROW_BYTES])
+        await node.caller.ref(name).ask(["stop"])
+
+    deadline = world.clock.now + SNAPSHOT_SECONDS + 5.0
+    while (failure := world.attempt(world.clients[0], write)) is not None:
+        if world.clock.now > deadline:
+            world.fail("the cluster recovers after a deletion", failure)
+        world.wait(1.0)
+
+
+# ------------------------------------------------------------------------------------------------------- leases
+
+
+def orphan(world: World) -> None:
+    """The holder of a lease freezes, and its clock is slow. Another node gets the lease in time, and not before
+    it has ended. Meanwhile a member may take over that knows the lease only from a snapshot."""
+    name, leases = f"orphan-{world.rng.getrandbits(32)}", list[Lease]()
+
+    async def hold(client: Client) -> None:
+        async with client.lease(name, duration=LEASE_SECONDS) as lease:
+            leases.append(lease)
+            await asyncio.sleep(PATIENCE_SECONDS)
+
+    async def take(node: Node) -> None:
+        async with node.caller.lease(name, duration=LEASE_SECONDS, timeout=1.25 * LEASE_SECONDS + slack):
+            if leases[0].is_held:
+                world.violate("a lease has one holder", f"{node.name} has got {name}, which the visitor holds")
+
+    world.spare.clock_rate = 0.82
+    visitor, slack = _start_visitor(world, hold), STEP_SECONDS + 2 * STEP_COMMITS * world.commit_seconds
+    try:
+        world.until("a lease is granted", lambda: leases, name)
+        world.wait(world.rng.uniform(0, LEASE_SECONDS))
+        visitor.pause(PATIENCE_SECONDS)
+        if world.plan.has_disks and world.rng.random() < 0.5:
+            world.healthy_since, slack = math.inf, 10.0
+            world.wait(2 * STEP_COMMITS * world.commit_seconds)  # until its last renewal is applied
+            for host in world.members:
+                world.attempt(host, lambda node: node.started.create_snapshot())
+            world.take_down(world.members)
+            world.bring_up()
+        if (failure := world.attempt(world.clients[-1], take)) is not None:
+            world.fail("the lease of a silent holder ends", failure)
+    finally:
+        world.spare.leave()
+        world.spare.clock_rate = 1.0
