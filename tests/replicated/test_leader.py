@@ -8,7 +8,6 @@ import pytest
 
 from casty import (
     ActorFailedError,
-    AskTimeoutError,
     Client,
     DistributedActorSystem,
     NotExecutedError,
@@ -130,7 +129,7 @@ async def test_a_transaction_may_almost_fill_an_entry(cluster: Cluster, kind: st
     leader, outcomes = await cluster.leader(), list[bool]()
     async with cluster.connect() as client:
         small = client.ref("it", Scripted)
-        for size in range(frame - 2600, frame - 1900, 50):
+        for size in [*range(frame - 2400, frame - 2000, 40), frame - 1500, frame - 1000, frame]:
             large = client.ref(f"it/{size}", Scripted).ask(fill(size) if kind == "state" else echo(bytes(size)))
             _, outcome, count = await asyncio.gather(
                 small.ask(ADD), large, small.ask(ADD), return_exceptions=True

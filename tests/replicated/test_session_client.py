@@ -279,12 +279,14 @@ async def test_a_message_that_was_given_up_delays_no_other(cluster: Cluster, cli
     ref, leader = client.ref("it", Scripted), await cluster.leader()
     await ref.ask(note("first"))
     cut(cluster, "test", leader)
-    calls = [ref.ask(note(number), timeout=0.1 if number % 2 else 30) for number in range(6)]
+    stamp = do(lambda self, ctx: ctx.time)
+    calls = [ref.ask(note(number), timeout=0.1) if number % 2 else ref.ask(stamp) for number in range(20)]
     outcomes = asyncio.gather(*calls, return_exceptions=True)
     await asyncio.sleep(0.2)
     await cluster.kill(leader)
-    assert [type(each) for each in await outcomes] == [type(None), AskTimeoutError] * 3
-    assert await ref.ask(NOTES) == ["first", 0, 2, 4]
+    assert [type(each) for each in await outcomes] == [float, AskTimeoutError] * 10
+    assert len({each for each in await outcomes if isinstance(each, float)}) <= 2  # they share their batches
+    assert await ref.ask(NOTES) == ["first"]
 
 
 async def test_large_replies_survive_a_failover(cluster: Cluster, system: DistributedActorSystem) -> None:

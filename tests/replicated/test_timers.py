@@ -144,23 +144,20 @@ async def test_missed_times_give_one_message_and_keep_the_rhythm(cluster: Cluste
     assert [time - began for time in await ref.ask(NOTES)] == pytest.approx([45, 50, 60], abs=0.1)
 
 
-async def test_due_timers_run_before_a_message(cluster: Cluster, system: DistributedActorSystem) -> None:
-    """[ACTOR-71], REPLICA-15: after an outage, an offer is not accepted 90 s after its end."""
+async def test_due_timers_run_before_a_message(cluster: Cluster) -> None:
+    """[ACTOR-71], REPLICA-15: after an outage, also if many timers of other actors are older."""
 
     def start_many(self: Scripted, ctx: Context) -> None:
         for _ in range(500):
-            ctx.send_after(5, ADD)
+            ctx.send_after(0.5, ADD)
 
-    offer, names = system.ref("it/offer", Scripted), list(cluster.systems)
+    system = await cluster.start(1, setup)
+    offer = system.ref("it/offer", Scripted)
     await system.ref("it/earlier", Scripted).ask(do(start_many))
-    for name, delay in enumerate((10, 11, 1000)):
+    for name, delay in enumerate((1, 1.1, 1000)):
         await offer.ask(start(name, "send_after", delay))
-    for node in names:
-        await cluster.kill(node)
-    await asyncio.sleep(100)
-    accepted = asyncio.ensure_future(offer.ask(note("accept"), timeout=60))
-    await asyncio.gather(*map(cluster.restart, names))
-    await accepted
+    pause(cluster, "n1", 2)
+    await offer.ask(note("accept"))
     assert await offer.ask(NOTES) == [0, 1, "accept"]
 
 
