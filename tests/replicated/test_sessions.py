@@ -165,6 +165,7 @@ def test_the_owner_with_the_most_sessions_loses_its_least_recently_used(
             table.elect()
 
 
+@pytest.mark.slow
 async def test_a_session_ends_after_an_idle_hour(cluster: Cluster) -> None:
     """SESSION-4: a message counts as use."""
     await cluster.start(1, setup, heartbeat_interval=2, election_timeout=10)

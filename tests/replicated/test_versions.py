@@ -174,6 +174,7 @@ async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
     assert await world.cluster.leader() == leader
 
 
+@pytest.mark.slow
 @in_world
 async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: World) -> None:
     """[ACTOR-62]."""
