@@ -217,7 +217,8 @@ class Caller:
         try:
             self._send(answers)
         except MessageTooLargeError as error:  # such an answer is alone
-            self._send([(answers[0][0], *failure(LOST, f"the reply cannot be sent: {error}"))])
+            status, data = failure(LOST, f"the reply cannot be sent: {error}")
+            self._send([(answers[0][0], status, data)])
 
     async def _wait_for_reader(self) -> None:
         assert self._out is not None, "this node reads its own answers at once"

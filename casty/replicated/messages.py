@@ -115,11 +115,11 @@ class Messages:
         number, serial, after, address, message, context = item
         leader, caller, session = self._leader, frame.caller, self._session_of(frame)
         if session is None or serial <= session.last:
-            response = (
+            status, data = (
                 Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)
             )
             leader.make_room(0)
-            leader.answer(caller, (number, *response))
+            leader.answer(caller, (number, status, data))
             return True
         if frame.requests.first_open > session.first_open:
             leader.sessions.acknowledge(session, frame.requests.first_open)
@@ -156,7 +156,7 @@ class Messages:
         if status != OK:
             return self._fail(Response(status, data))
         size = writes.size()
-        if failed := leader.too_large(size + len(data)) or (sent and self._outbox_failure(sent)):
+        if failed := leader.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
             return self._fail(failed)
         if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
             if not isinstance(refused, DiskFullError):

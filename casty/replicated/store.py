@@ -124,7 +124,7 @@ class Store:
 
     def __init__(self) -> None:
         self.data = SortedMap()
-        self.stamp = b""
+        self.stamp: bytes = b""
         """That of the last batch that has taken effect; empty if there was none."""
         self.time = Millis(0)
         """The highest time of those batches (spec REQUEST-3)."""
