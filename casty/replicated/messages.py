@@ -115,11 +115,11 @@ class Messages:
         number, serial, after, address, message, context = item
         leader, caller, session = self._leader, frame.caller, self._session_of(frame)
         if session is None or serial <= session.last:
-            status, data = (
+            response = (
                 Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)
             )
             leader.make_room(0)
-            leader.answer(caller, (number, status, data))
+            leader.answer(caller, (number, response.status, response.data))
             return True
         if frame.requests.first_open > session.first_open:
             leader.sessions.acknowledge(session, frame.requests.first_open)
