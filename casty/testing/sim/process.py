@@ -12,7 +12,7 @@ from queue import SimpleQueue
 from random import Random
 from threading import Condition, Event, Thread
 from types import AsyncGeneratorType, CoroutineType
-from typing import Any, cast, cast
+from typing import Any, cast
 
 from casty.base import platform
 from casty.base.disk import Sizes
@@ -168,9 +168,8 @@ def _close(coroutine: object) -> None:
 
 def _innermost(awaitable: Any) -> Any:
     """The coroutine, or the step of an async generator, in which it waits; None if it has ended."""
-    if isinstance(awaitable, CoroutineType):
-        coroutine = cast("CoroutineType[Any, Any, Any]", awaitable)
-        return None if coroutine.cr_frame is None else _innermost(coroutine.cr_await) or coroutine
+    if hasattr(awaitable, "cr_frame"):
+        return None if awaitable.cr_frame is None else _innermost(awaitable.cr_await) or awaitable
     # Closing a step does not reach its generator, and no attribute names that.
     for generator in gc.get_referents(awaitable) if type(awaitable).__name__ in _STEPS else ():
         if isinstance(generator, AsyncGeneratorType) and generator.ag_await is not None:
