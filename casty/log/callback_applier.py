@@ -60,7 +60,9 @@ class ApplyTime:
     def age(self, idle_seconds: float) -> None:
         """Forgets the estimate if the callback has been idle for long."""
         if idle_seconds > FORGET_SECONDS:
-            self.seconds, self._last, self.is_slow = 0.0, 0.0, False
+            self.seconds = 0.0
+            self._last = 0.0
+            self.is_slow = False
 
     def note(self, seconds: float) -> None:
         """Adds a measurement. A single high value counts little, because it may be a snapshot or a pause."""

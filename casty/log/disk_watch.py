@@ -147,7 +147,9 @@ class DiskWatch(MeshObserver):
 
     def status(self) -> dict[str, Any]:
         """The keys "space" and "fsync" of a node's status."""
-        space, writer, figures = self.space, self._log_storage.writer, None
+        space = self.space
+        writer = self._log_storage.writer
+        figures = None
         if space is not None:
             states = {"is_low": space.room < space.warning, "is_full": space.room < 0}
             figures = {**space._asdict(), "reserve": space.reserve, **states}

@@ -156,7 +156,9 @@ class Health(MeshObserver):
     def agreed_time(self) -> float | None:
         """The seconds since 1970 by a majority of the voters' clocks; None if no majority is connected."""
         uptime = self._platform.uptime()
-        voters, me, reports = self.voters, self._node.server, self._reports
+        voters = self.voters
+        me = self._node.server
+        reports = self._reports
         clocks, silent = [self._platform.time()] if me in voters else [], 0
         for voter in voters:
             if (report := reports.get(voter)) is not None:

@@ -113,7 +113,9 @@ class Messages:
     def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """Raises the error of a refusal that uses no serial."""
         number, serial, after, address, message, context = item
-        leader, caller, session = self._leader, frame.caller, self._session_of(frame)
+        leader = self._leader
+        caller = frame.caller
+        session = self._session_of(frame)
         if session is None or serial <= session.last:
             response = (
                 Response(EXPIRED) if session is None else leader.sessions.stored_response(session, serial)

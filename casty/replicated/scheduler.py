@@ -133,7 +133,9 @@ class Scheduler:
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Runs the next source of this kind, and returns the number of its steps."""
-        sources, time, paused = self._sources[kind], self._endpoint.loop.time, self._paused
+        sources = self._sources[kind]
+        time = self._endpoint.loop.time
+        paused = self._paused
         step, _ = sources.popitem(last=False)
         steps, has_more = 1, False
         try:
