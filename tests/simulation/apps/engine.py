@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from casty import CastyError, CommitUncertainError, OverloadedError
 from casty.cluster.parts import Parts
 from casty.log.proposals import Done as Applied
+from casty.raft.types import ClusterId
 from casty.replicated.layout import SESSIONS
 from casty.replicated.leader import OPEN_BATCHES_MAX, LeaderObserver
 from casty.replicated.pending import PendingState
@@ -145,6 +146,8 @@ class Engine(LeaderObserver):
 def watch_requests(node: Node, route: Route) -> None:
     """Checks the answers that a client gets. While the world says so, it loses some, as a connection does."""
     world = node.world
+    homes: dict[bytes, ClusterId | None] = {}
+    """The cluster that got the first message of each session."""
 
     def check(request: Request, done: Done, outcome: Response | CastyError) -> None:
         if outcome == Response(EXPIRED) and request.session in world.books.sessions:
@@ -154,6 +157,8 @@ def watch_requests(node: Node, route: Route) -> None:
         done(outcome)
 
     def send(send: Callable[[Request, Done], None], request: Request, done: Done) -> None:
+        if request.kind == MESSAGE and homes.setdefault(request.session, route.home) != route.home:
+            world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
         if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
             world.counts["answers lost"] += 1
             send(request, lambda outcome: None)

@@ -30,18 +30,13 @@ YEAR_SECONDS = 365 * 86_400.0
 FROZEN_SECONDS = 8.0
 SEARCH_SECONDS = 3.5
 """A light client pings a silent leader, waits for the answer, and dials the other members within this time."""
-REDIAL_SECONDS = 1.0
+REDIAL_SECONDS = 0.4
 """A node dials at once when it loses a connection that was stable (spec PEER-5)."""
 ONE_WAY_SECONDS = 2.0
 """After this, a node that cannot dial another one uses the connections of that one (spec PEER-13)."""
 READY_SECONDS = 5.0
 
 CHANGES = "a healed cluster changes its members"
-
-
-def idle(world: World) -> None:
-    """Only the faults happen."""
-    world.wait(8.0)
 
 
 def _start_burst(world: World, hosts: list[Host]) -> None:
@@ -181,11 +176,11 @@ def poison(world: World) -> None:
 def deploy(world: World) -> None:
     """Gives a new version to one node after the other. If its feature stays unused, rolls it back."""
     old = world.features[world.members[0]]
-    new = [each for each in FEATURES if each not in old] or FEATURES
+    new = [each for each in (*FEATURES, "field") if each not in old] or FEATURES
     feature = world.rng.choice(new) if "callback" in old else "callback"
     if feature in old:
         return
-    if is_used := world.rng.random() < 0.5:
+    if is_used := feature == "type" or world.rng.random() < 0.4:
         world.used_features.add(feature)
         # A leader appends anything if it has not heard of an old member since its own start (spec REQUEST-6).
         world.may_lack_types = world.faults is not None
@@ -243,6 +238,23 @@ def failover(world: World) -> None:
             world.kill(leader, power=True)
         world.network.heal(leader.address, client.address)
     world.wait(3.0)
+
+
+def deaf_leader(world: World) -> None:
+    """The leader hears no other member, while they still get its entries. So its successor commits them."""
+    leader = world.leader or world.members[0]
+    ways = [(host.address, leader.address) for host in world.members if host is not leader]
+    for way in ways:
+        world.network.cut(*way)
+    _start_burst(world, [leader])
+    world.attempt(leader, _append_if_possible)
+    for way in ways:
+        world.network.heal(*way)
+
+
+async def _append_if_possible(node: Node) -> None:
+    if node.may_append:
+        await node.append(5.0)
 
 
 def fall_behind(world: World) -> None:
@@ -328,12 +340,10 @@ def power_cuts(world: World) -> None:
     for _ in range(4):
         if world.rng.random() < 0.5:
             _take_snapshots(world)
+        world.wait(0.2)
+        for host in world.members if world.rng.random() < 0.5 else ():
+            host.disk.stalled_until = max(host.disk.stalled_until, world.clock.now + 0.3)
         _start_burst(world, [world.leader or world.members[0]])
-        if world.rng.random() < 0.5:
-            for host in world.members:
-                host.disk.stalled_until = max(
-                    host.disk.stalled_until, world.clock.now + 3 * world.commit_seconds
-                )
         world.wait(world.rng.uniform(1, 3) * world.commit_seconds)
         for host in world.members:
             if host.process is not None:
@@ -349,19 +359,19 @@ def quiet(world: World) -> None:
     world.is_working = False
     world.wait(health.NOTICE_SECONDS)
     world.is_quiet = True
-    host = world.rng.choice(world.nodes)
+    nodes = {host.address for host in world.nodes}
 
-    def connections() -> Counter[tuple[str, bool]]:
-        """How many it has with each node, dialled (True) and accepted."""
-        nodes = {each.address for each in world.nodes}
-        return Counter(
-            (end.there.host, end.there.port == PORT) for end in _ends(host) if end.there.host in nodes
-        )
+    def connections() -> Counter[tuple[str, str]]:
+        """How many each node has dialled to each other one."""
+        ends = [end for host in world.nodes for end in _ends(host) if end.there.port == PORT]
+        return Counter((end.here.host, end.there.host) for end in ends if end.there.host in nodes)
 
     before = connections()
-    _reset_connections(host)
+    for host in world.nodes:
+        _reset_connections(host)
+    world.wait(world.plan.latency[1])
     if not world.wait(REDIAL_SECONDS, lambda: connections() == before):
-        world.fail("lost connections are dialled again", f"{host.address} had {before}; now {connections()}")
+        world.fail("lost connections are dialled again", f"these are missing: {before - connections()}")
     world.wait(ONE_WAY_SECONDS)
     world.is_quiet = False
     _return_after_snapshot(world)
@@ -435,8 +445,8 @@ def silent_leader(world: World) -> None:
 EVENTS: dict[str, Callable[[World], None]] = {
     event.__name__.replace("_", " "): event
     for event in (
-        *(idle, clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
-        *(failover, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
+        *(clock, evict, slow_apply, slow_snapshot, wrong_actor, local_error, poison, deploy),
+        *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
         *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
         *(bank.conflicts, bank.rush, bank.upgrade),

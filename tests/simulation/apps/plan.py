@@ -19,7 +19,16 @@ HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flo
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
 CALM = ("flood", "full disks", "orphan", "quiet")
 """They check what holds only without faults."""
-ANY_CLUSTER = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "fall behind", "idle", "orphan")
+ANY_CLUSTER = (
+    "clock",
+    "evict",
+    "slow apply",
+    "slow snapshot",
+    "wrong actor",
+    "fall behind",
+    "deaf leader",
+    "orphan",
+)
 WITH_DISKS = (
     *("restore", "recover", "stranger", "deploy", "local error", "poison", "failover", "remove", "outage"),
     *("lost disk", "power cuts", "reshuffle", "quiet"),
