@@ -16,9 +16,6 @@ from casty.types import Lease, LogPosition
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-FEATURES = ("callback", "field", "type")
-"""What a new version may add: the apply callback, `NewPut.note`, or `Tag`."""
-
 POISON = -1
 """The number of a command that no member can apply."""
 
@@ -36,14 +33,14 @@ class Put:
 
 @dataclass(frozen=True)
 class NewPut(Put):
-    """The next version of `Put`. It has the same name on the wire."""
+    """`Put` in a version with the feature "field". It has the same name on the wire."""
 
     note: str = ""
 
 
 @dataclass(frozen=True)
 class Tag(Put):
-    """A command that only the next version knows."""
+    """A command that only a version with the feature "type" knows."""
 
 
 class Ledger:

@@ -19,7 +19,7 @@ from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
 from tests.simulation.apps import bank, health, load, new_clusters
 from tests.simulation.apps.accounts import MAIN
-from tests.simulation.apps.application import FEATURES, LEASE_SECONDS, POISON
+from tests.simulation.apps.application import LEASE_SECONDS, POISON
 from tests.simulation.apps.health import require_service
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.tellers import order
@@ -174,13 +174,22 @@ def poison(world: World) -> None:
 
 
 def deploy(world: World) -> None:
+    """Adds the apply callback if it is missing, and then changes its commands."""
+    if "callback" not in world.used_features:
+        _deploy(world, "callback", is_used=world.rng.random() < 0.5)
+    if "callback" in world.used_features:
+        feature, is_used = world.rng.choice(
+            (("field", False), ("field", False), ("field", True), ("type", True))
+        )
+        _deploy(world, feature, is_used=is_used)
+
+
+def _deploy(world: World, feature: str, *, is_used: bool) -> None:
     """Gives a new version to one node after the other. If its feature stays unused, rolls it back."""
     old = world.features[world.members[0]]
-    new = [each for each in (*FEATURES, "field") if each not in old] or FEATURES
-    feature = world.rng.choice(new) if "callback" in old else "callback"
     if feature in old:
         return
-    if is_used := feature == "type" or world.rng.random() < 0.4:
+    if is_used:
         world.used_features.add(feature)
         # A leader appends anything if it has not heard of an old member since its own start (spec REQUEST-6).
         world.may_lack_types = world.faults is not None

@@ -13,6 +13,7 @@ from casty.base.open_requests import OpenRequests
 from casty.cli.admin.status import look
 from casty.client.client import parts_of as client_parts
 from casty.cluster.system import parts_of
+from casty.log.disk_watch import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
 from tests.simulation.apps.accounts import MAIN
@@ -112,6 +113,9 @@ def require_status(world: World, down: list[Host]) -> None:
     names = sorted(map(world.name_of, down))
     expected = 2 if 2 * len(down) >= world.plan.size else int(bool(down))
     report = world.operate(look)
+    if report is not None and "has a slow disk" in report.troubles.values():  # it has stalled not long ago
+        world.wait(SLOW_TICKS)
+        report = world.operate(look)
     if report is None or report.exit_status != expected:
         found = report and (report.exit_status, report.summary())
         world.fail("the status is true", f"expected {expected} while {names} are down; got {found}")

@@ -23,6 +23,7 @@ from casty.testing.sim.process import Process
 from casty.types import Lease
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.crowd import WORK_SECONDS, Count, Report, add_crowd
+from tests.simulation.apps.new_clusters import DIRECTORY
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
@@ -39,7 +40,7 @@ DISK_BYTES = 4 << 20
 MARGIN_BYTES = DISK_BYTES // 8
 """As on a real disk, the margin holds eight segments of the log."""
 ROOM_BYTES = 900_000
-"""Another program leaves so much beyond the margin."""
+"""Another program leaves so much room."""
 
 
 @contextlib.asynccontextmanager
@@ -213,7 +214,8 @@ def full_disks(world: World) -> None:
     hoard, alarms = _new_name(world), _new_name(world)
     for host in world.members:
         world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
-    taken = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES
+    used = max(CAPACITY - host.disk.files.space(DIRECTORY)[0] for host in world.members)
+    taken = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
 
     def space(measure: Callable[[Path], tuple[int, int]], path: Path) -> tuple[int, int]:
         free, total = measure(path)
@@ -266,7 +268,7 @@ async def _fill(client: Client, name: str) -> int:
 
 def _wait_for_room(world: World, name: str) -> None:
     async def write(node: Node) -> None:
-        await node.caller.ref(name).ask(["put", 0, 5 * ROW_BYTES])
+        await node.caller.ref(name).ask(["put", 0, ROW_BYTES])
         await node.caller.ref(name).ask(["stop"])
 
     deadline = world.clock.now + SNAPSHOT_SECONDS + 5.0
