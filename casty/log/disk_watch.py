@@ -163,7 +163,10 @@ class DiskWatch(MeshObserver):
         return self.space is not None and self._room(self._node.server) < self.space.warning
 
     def _compact(self) -> None:
-        """Requests a snapshot if space is low, and if the snapshot probably fits and frees enough."""
+        """Requests a snapshot if space is low, and if the snapshot probably fits and frees enough.
+
+        Now and then it also tries one that seems too large, because the state may have become smaller.
+        """
         space, snapshotter, now = self.space, self._snapshotter, self._node.loop.time()
         if space is None or self._node.options.snapshot_every is None:
             return
@@ -173,7 +176,7 @@ class DiskWatch(MeshObserver):
                 snapshotter.request_if_possible()
             return
         is_long = snapshotter.unsaved_bytes >= max(space.margin // 8, self._room(self._node.server))
-        if space.free > space.snapshot and (is_long or now >= self._compacted_at + SNAPSHOT_SECONDS):
+        if (is_long and space.free > space.snapshot) or now >= self._compacted_at + SNAPSHOT_SECONDS:
             self._compacted_at = now
             snapshotter.request_if_possible()
 
