@@ -394,12 +394,16 @@ def _return_after_snapshot(world: World) -> None:
     """The power of a member fails. It gets ready although no command follows, and it reaches all nodes."""
     host = _any_follower(world)
     world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    lines = len(world.trace)
     world.kill(host, power=True)
     world.until("a member starts", lambda: world.running([host]), world.name_of(host))
     if (failure := world.attempt(host, lambda node: node.become_ready(READY_SECONDS))) is not None:
         world.fail("a member gets ready", failure)
     for other in world.nodes:
         world.insist("nodes reach each other", host, partial(echo, to=other, padding=300_000))
+    world.wait(ONE_WAY_SECONDS)
+    if refusals := [line for line in world.trace[lines:] if "NODE_ID_IN_USE" in line]:
+        world.fail("a node that starts again keeps its id", refusals[0])
 
 
 def outage(world: World) -> None:

@@ -50,9 +50,7 @@ class Listener(TraceHandler):
     def inspect(self, record: logging.LogRecord, host: Host) -> None:
         world = self._world
         text = f"{world.name_of(host)}: {record.getMessage()}"
-        if "another running node has the node id" in text:
-            world.violate("a node that starts again keeps its id", text)
-        elif record.levelno >= logging.ERROR:
+        if record.levelno >= logging.ERROR:
             if not host.disk.has_failed and not any(part in text for part in EXPECTED_ERRORS):
                 world.violate("no errors are logged", f"{text}: {record.exc_info and record.exc_info[1]!r}")
         elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_others(record):

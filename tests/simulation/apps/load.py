@@ -214,6 +214,8 @@ def full_disks(world: World) -> None:
     hoard, alarms = _new_name(world), _new_name(world)
     for host in world.members:
         world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
+    delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
+    _visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
     used = max(CAPACITY - host.disk.files.space(DIRECTORY)[0] for host in world.members)
     taken = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
 
@@ -225,8 +227,6 @@ def full_disks(world: World) -> None:
         host.disk.capacity = DISK_BYTES
         wrap(host.disk.files, "space", space)
     world.wait(2.0)  # until all have measured it, and told the leader
-    delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
-    _visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
     rows = _visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
     if has_no_margin := world.rng.random() < 0.3:
         world.note("the other program takes the margin, too")
