@@ -51,7 +51,7 @@ class Crowd(ReplicatedActor[Message]):
             case ["work"]:
                 self._work("messages")
                 self.count += 1
-            case ["after", list(delays), later]:
+            case ["after", [*delays], later]:
                 for delay in delays:
                     ctx.send_after(delay, later)
             case ["send", str(receiver), int(times), sent]:

@@ -19,7 +19,7 @@ from casty import CastyError, Client, DiskFullError, connect
 from casty.log.disk_watch import SNAPSHOT_SECONDS
 from casty.testing.recorder import wrap
 from casty.testing.sim.files import CAPACITY
-from casty.testing.sim.process import Process
+from casty.testing.sim.process import Host, Process
 from casty.types import Lease
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.crowd import WORK_SECONDS, Count, Report, add_crowd
@@ -217,21 +217,28 @@ def full_disks(world: World) -> None:
     delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
     _visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
     used = max(CAPACITY - host.disk.files.space(DIRECTORY)[0] for host in world.members)
-    taken = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
+    others = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
+    taken = dict.fromkeys(world.members, others)
 
-    def space(measure: Callable[[Path], tuple[int, int]], path: Path) -> tuple[int, int]:
+    def space(host: Host, measure: Callable[[Path], tuple[int, int]], path: Path) -> tuple[int, int]:
         free, total = measure(path)
-        return max(0, free - taken), total
+        return max(0, free - taken.get(host, 0)), total
 
     for host in world.members:
         host.disk.capacity = DISK_BYTES
-        wrap(host.disk.files, "space", space)
+        wrap(host.disk.files, "space", partial(space, host))
     world.wait(2.0)  # until all have measured it, and told the leader
     rows = _visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
     if has_no_margin := world.rng.random() < 0.3:
         world.note("the other program takes the margin, too")
-        taken += MARGIN_BYTES + ROW_BYTES
+        for host in world.members:
+            taken[host] += MARGIN_BYTES + ROW_BYTES
         world.wait(2.0)
+    elif world.plan.size > 1 and (leader := world.leader) is not None and world.rng.random() < 0.5:
+        world.note("the other program takes the margin of the leader")
+        for host in world.members:
+            taken[host] += MARGIN_BYTES + ROW_BYTES if host is leader else 4 * ROW_BYTES
+        world.wait(3.0)
 
     async def go_on(client: Client) -> None:
         before = await client.ref(alarms).ask(Count())
@@ -246,7 +253,7 @@ def full_disks(world: World) -> None:
 
     _visit(world, "a new client can delete on full disks", go_on)
     _wait_for_room(world, hoard)
-    taken = 0
+    taken.clear()
     for host in world.members:
         host.disk.capacity = CAPACITY
     world.wait(2.0)
