@@ -34,6 +34,7 @@ from tests.log.members import commit
 
 NAMES = ("n1", "n2", "n3")
 SIZE = 1 << 20
+FORGET = -1
 
 
 class Numbers:
@@ -43,7 +44,7 @@ class Numbers:
         self.seen: list[int] = []
 
     def apply(self, command: Any) -> None:
-        self.seen.append(command[0])
+        self.seen = [] if command[0] == FORGET else [*self.seen, command[0]]
 
     def snapshot(self) -> bytes:
         return json.dumps(self.seen).encode()
@@ -317,15 +318,48 @@ async def test_a_share_of_the_margin_is_room(cluster: Cluster, shortfall: float,
     await asyncio.sleep(3)
     leader = await cluster.leader()
     for name in cluster.systems.keys() - {leader}:
-        disks = parts_of(cluster.systems[name]).raft_host.disks
-        for _ in range(5):  # the margin depends on the size of the disk
-            assert disks.space is not None
-            margin = min(disks.space.margin, SIZE // 8)
-            leave_free(cluster, name, disks.space.log + int(margin * (1 - shortfall)))
-            await asyncio.sleep(3)
+        await fall_short(cluster, name, shortfall)
 
     async def admitted(system: DistributedActorSystem) -> list[float]:
         disks = parts_of(system).raft_host.disks
         return [share for share in (0.0, 0.5, 1.0) if disks.refusal(10, share) is None]
 
     assert await cluster.run_on(leader, admitted) == shares
+
+
+async def fall_short(cluster: Cluster, name: str, share: float) -> None:
+    """Lets another program take this share of a node's margin."""
+    disks = parts_of(cluster.systems[name]).raft_host.disks
+    for _ in range(5):  # the margin depends on the size of the disk
+        assert disks.space is not None
+        margin = min(disks.space.margin, SIZE // 8)
+        leave_free(cluster, name, disks.space.log + int(margin * (1 - share)))
+        await asyncio.sleep(3)
+
+
+async def test_a_leader_without_margin_hands_over_to_a_full_disk_that_has_some(cluster: Cluster) -> None:
+    """REQUEST-9: a lease needs only the margin, which the majority has."""
+    system = await cluster.start(3, Machines(), snapshot_every=None)
+    await commit(cluster, [0, bytes(100_000)])
+    await asyncio.sleep(3)
+    leader = await cluster.leader()
+    for name in NAMES:
+        await fall_short(cluster, name, 1.05 if name == leader else 0.1)
+    async with system.lease("deleter", timeout=30):
+        assert await cluster.leader() != leader
+
+
+async def test_a_state_that_has_shrunk_is_compacted_although_its_last_snapshot_would_not_fit(
+    cluster: Cluster,
+) -> None:
+    await cluster.start(3, Machines())
+    await commit(cluster, ["state" * 40_000])
+    await asyncio.sleep(1)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+    await commit(cluster, [FORGET])
+    await asyncio.sleep(1)
+    for name in NAMES:
+        leave_free(cluster, name, 60_000)
+    await asyncio.sleep(70)
+    await commit(cluster, [1, bytes(20_000)])
