@@ -9,7 +9,7 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from casty import Client
+from casty import Client, NotSentError
 from stress.nodes import CheckError, polls
 from stress.transfers.accounts import ACCOUNTS, EXPECTED, Statement, Transfer
 from stress.transfers.books import Books
@@ -68,10 +68,14 @@ class Bank:
         """Waits until the statements match the books. Raises CheckError if they do not in time."""
         deadline = time.monotonic() + SETTLE_SECONDS
         while True:
-            statements = await read()
-            self.charges += (line for _, line in self._charge_lines.read())
-            if not (found := self.books.differences(statements, self.charges)):
-                return
+            try:
+                statements = await read()
+            except NotSentError as error:  # a node that has just restarted is dialled after a pause
+                found = [str(error)]
+            else:
+                self.charges += (line for _, line in self._charge_lines.read())
+                if not (found := self.books.differences(statements, self.charges)):
+                    return
             if time.monotonic() > deadline:
                 raise CheckError("\n".join(found[:20]))
             await asyncio.sleep(1)
