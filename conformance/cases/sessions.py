@@ -258,7 +258,7 @@ async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
 
     given: n1 leads a cluster of one, and a client has a session
     when: it sends the invalid requests of the vectors, a frame with a valid message before an invalid one, and
-        one with 4,097 messages. Then it adds 1 with the first serial
+        a large and a small one with 4,097 requests. Then it adds 1 with the first serial
     expect: BAD_PAYLOAD for each frame, and no response; then 1
     why: a client could not tell which of the messages have taken effect
     """
@@ -266,7 +266,7 @@ async def malformed_frame_runs_nothing(env: CaseEnv) -> None:
     session = await open_session(client)
     valid = [7, *item(1, ["add", 5])]
     own = (pack(["message", session.id, 1, items]) for items in ([valid, valid[:-1]], [valid] * 4097))
-    for requests in (*invalid_requests(), *own):
+    for requests in (*invalid_requests(), *own, pack(["open", b"", 0, [[7]] * 4097])):
         sender = await scripted.client()
         sender.connection.send(message("REQUESTS", "", requests=requests), detail="malformed")
         (await sender.connection.receive("ERROR", "RESPONSES")).expect(code="BAD_PAYLOAD")
