@@ -34,7 +34,7 @@ from tests.log.members import commit
 
 NAMES = ("n1", "n2", "n3")
 SIZE = 1 << 20
-FORGET = -1
+FORGET = "forget"
 
 
 class Numbers:
