@@ -31,13 +31,16 @@ if TYPE_CHECKING:
         ActorStartError,
         ActorStoppedError,
         ActorUnavailableError,
+        ApplicationError,
         ApplyError,
         AskTimeoutError,
         CastyError,
         ChangeRefusedError,
         CommitUncertainError,
+        CursorExpiredError,
         DiskFullError,
         HandshakeError,
+        IdempotencyKeyReusedError,
         LeaseLostError,
         MailboxFullError,
         MessageTooLargeError,
@@ -57,7 +60,9 @@ if TYPE_CHECKING:
         UnusableStorageError,
     )
     from casty.network.tls import TLS
-    from casty.replicated.actor import Query, Recipient, ReplicatedActor, ReplicatedContext, ReplicatedRef
+    from casty.replicated.actor import Query, ReplicatedActor, ReplicatedContext, ReplicatedRef
+    from casty.replicated.changes.items import Changed, Deleted, QueryFailed, UpToDate
+    from casty.replicated.jobs.job import Done, Failed, Internal, Job, JobContext, JobHandle
     from casty.replicated.table import Table
     from casty.system import ActorSystem
 
@@ -73,18 +78,29 @@ __all__ = [
     "ActorStoppedError",
     "ActorSystem",
     "ActorUnavailableError",
+    "ApplicationError",
     "ApplyError",
     "AskTimeoutError",
     "CastyError",
     "ChangeRefusedError",
+    "Changed",
     "Client",
     "CommitUncertainError",
     "Context",
+    "CursorExpiredError",
+    "Deleted",
     "DiskFullError",
     "DistributedActorSystem",
+    "Done",
     "Escalate",
+    "Failed",
     "HandshakeError",
+    "IdempotencyKeyReusedError",
     "Interceptor",
+    "Internal",
+    "Job",
+    "JobContext",
+    "JobHandle",
     "LeaseLostError",
     "Mailbox",
     "MailboxFullError",
@@ -97,7 +113,7 @@ __all__ = [
     "OverloadedError",
     "ProtocolError",
     "Query",
-    "Recipient",
+    "QueryFailed",
     "ReentrancyError",
     "ReplicatedActor",
     "ReplicatedContext",
@@ -115,6 +131,7 @@ __all__ = [
     "Timer",
     "UnknownTypeError",
     "UnusableStorageError",
+    "UpToDate",
     "connect",
     "connect_blocking",
 ]
@@ -127,6 +144,8 @@ if not TYPE_CHECKING:  # hidden from type checkers, because `__getattr__` would 
         "system",
         "replicated.actor",
         "replicated.table",
+        "replicated.jobs.job",
+        "replicated.changes.items",
         "network.tls",
         "cluster.system",
         "client.client",

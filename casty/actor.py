@@ -17,10 +17,7 @@ from casty.base.arguments import (
     checked_timeout,
     shown_value,
 )
-from casty.errors import ActorFailedError, ActorUnavailableError, AskTimeoutError, CastyError
-
-if TYPE_CHECKING:  # its import is slow
-    from uuid import UUID
+from casty.errors import ActorFailedError, ActorUnavailableError, ApplicationError, AskTimeoutError, CastyError
 
 type WhenFull = Literal["wait", "refuse", "drop_oldest"]
 
@@ -162,7 +159,8 @@ class Actor[M](Receiver[M], ABC):
     async def receive(self, msg: M, ctx: Context[M]) -> None:
         """Handles one message. The next one waits until this returns.
 
-        If it raises, the asker gets ActorFailedError, and `on_error` decides whether the actor continues.
+        If it raises, the asker gets ActorFailedError, and `on_error` decides whether the actor continues. An
+        ApplicationError reaches the asker as it is, and the actor continues.
         """
 
 
@@ -237,7 +235,8 @@ class ActorRef[M](ABC):
     def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Coroutine[Any, Any, Any]:
         """Sends the message and returns the reply. Waits at most `timeout` seconds; None means no limit.
 
-        The actor's fault: ActorFailedError if it raised, ActorStoppedError if it stopped.
+        The actor's fault: ActorFailedError if it raised, ActorStoppedError if it stopped. An ApplicationError
+        arrives as its own class.
 
         The caller's fault, and nothing was sent: ActorNotFoundError if no actor has that name, ReentrancyError
         if an actor asks itself, SerializationError or MessageTooLargeError if the message cannot be sent,
@@ -444,14 +443,6 @@ class Context[M](Spawner, ABC):
     def system(self) -> System:
         """The system that runs this actor."""
 
-    @property
-    def delivery_id(self) -> UUID | None:
-        """For a message that a replicated actor has sent: a random id that is the same in each repetition.
-
-        Use it as the idempotency key of a payment or a mail (ACTOR-57). None for every other message.
-        """
-        return None
-
     @overload
     def reply(self, value: object) -> None: ...
     @overload
@@ -514,10 +505,12 @@ class Timer(Protocol):
         ...
 
 
-type Operation = Literal["send", "ask", "receive"]
+type Operation = Literal["send", "ask", "receive", "enqueue", "work"]
 
 type Interceptor = Callable[[Operation, ActorRef[Any], Any], AbstractContextManager[object]]
-"""Called with the operation, the receiver and the message. The operation runs inside the result."""
+"""Called with the operation, the receiver and the message. The operation runs inside the result.
+
+For `enqueue` and `work`, it gets the actor that has enqueued a job, and the job."""
 
 type Progress = Literal["still queued", "still being handled", "handled without a reply"]
 """The progress of an asked message, as the text of AskTimeoutError reports it."""
@@ -538,7 +531,7 @@ class Asker(Protocol):
 
     def reply(self, value: object, /) -> None: ...
 
-    def fail(self, error: CastyError, /) -> None: ...
+    def fail(self, error: CastyError | ApplicationError, /) -> None: ...
 
 
 type Envelope = tuple[Any, Asker | None]

@@ -13,6 +13,8 @@ CastyError                    effect
 │   └── NodeUnreachableError  maybe  the connection with the actor's node was lost
 ├── AskTimeoutError           maybe  no reply came in time
 ├── ReentrancyError           no     an actor or a callback would wait for itself
+├── IdempotencyKeyReusedError no     the key came with another message before
+├── CursorExpiredError        no     a reader of changes must begin again
 ├── ActorStartError           no     `on_start` or the constructor raised; the actor never ran
 ├── NameTakenError            no     the name is in use on this node
 ├── SystemStoppedError        no     the system is shut down; "maybe" for a message that was on its way
@@ -21,7 +23,7 @@ CastyError                    effect
 ├── MessageTooLargeError      no     the message is larger than one frame
 ├── ProtocolError             maybe  the peer broke a rule of the specification
 ├── HandshakeError            no     the seeds refused this node, or its data is stale
-├── NotPermittedError         no     the role in the caller's certificate does not allow the call
+├── NotPermittedError         no     the caller's role does not allow the call, or the message is internal
 ├── ChangeRefusedError        no     the members or the leader did not change; the text gives the reason
 ├── CommitUncertainError      maybe  the command may or may not be committed
 ├── LeaseLostError            maybe  a lease could not be renewed; the block that used it was cancelled
@@ -29,6 +31,8 @@ CastyError                    effect
 ├── ResultLostError           yes    the ask has taken effect, but its reply cannot be returned
 └── StorageError              maybe  the disk failed; Raft on this node has stopped
     └── UnusableStorageError  no     the data directory cannot be used as it is; nothing was changed
+
+ApplicationError is the base of your own business errors. It is no CastyError.
 """
 
 from __future__ import annotations
@@ -36,6 +40,22 @@ from __future__ import annotations
 from typing import Any, Literal, Self
 
 type Effect = Literal["no", "maybe", "yes"]
+
+
+class ApplicationError(Exception):
+    """The base class of your business errors, such as `SoldOut`. Such an error travels like a reply (ACTOR-77).
+
+    Each asker gets it as its own class, with its arguments and attributes, which must be values that a message
+    may contain. The constructor does not run there. An asker without the class gets this one, with the text.
+
+    It is no failure: Casty does not log it, an ordinary actor goes on, and a job is not repeated. The changes
+    of a replicated actor are undone. Creating one raises TypeError if its class is a frozen dataclass.
+    """
+
+    def __new__(cls, *args: object, **kwargs: object) -> Self:
+        if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
+            raise TypeError(f"{cls.__qualname__} must not be frozen, because Python sets its traceback")
+        return super().__new__(cls, *args)
 
 
 class CastyError(Exception):
@@ -125,8 +145,23 @@ class AskTimeoutError(CastyError, TimeoutError):
 class ReentrancyError(CastyError):
     """An actor asked itself in `receive`, or the apply callback awaits an operation that waits for it.
 
-    The callback may do so through an actor that it has asked. Such a call would never return. The caller's
-    fault; nothing was sent or appended.
+    They may do so through actors that they have asked. Such a call would never return. A transaction also gets
+    this error if its asks nest too deep. The caller's fault; nothing was sent or appended.
+    """
+
+    effect = "no"
+
+
+class IdempotencyKeyReusedError(CastyError, ValueError):
+    """The actor has got this idempotency key with another message. The caller's fault; nothing has changed."""
+
+    effect = "no"
+
+
+class CursorExpiredError(CastyError):
+    """`changes` cannot continue from this cursor. Empty your copy, and begin again without one.
+
+    The text gives the reason: a later deletion is forgotten, the cluster was restored, or the query differs.
     """
 
     effect = "no"
@@ -194,8 +229,8 @@ class HandshakeError(CastyError, ConnectionError):
 
 
 class NotPermittedError(CastyError):
-    """The role in the caller's certificate does not allow the call; the text names the one that does. Nothing
-    was done."""
+    """The role in the caller's certificate does not allow the call, or the message is `Internal`. Nothing was
+    done."""
 
     effect = "no"
 

@@ -29,7 +29,7 @@ type _Values = dict[str, str | bool]
 
 
 class Spans(Instrumentation):
-    """An interceptor that makes a span for each `send`, `ask` and `receive`.
+    """An interceptor that makes a span for each `send`, `ask` and `receive`, and for each job and attempt.
 
     The trace context travels with each message, in the format of the global propagator: by default that of the
     W3C. Without `tracer_provider`, the spans go to the global one. Several systems may share one object.
@@ -52,7 +52,9 @@ class Spans(Instrumentation):
             head = attributes["messaging.destination.template"] = f"{head}/{{key}}"
         if ref.node_id is not None:
             attributes["casty.destination.node"] = ref.node_id
-        if operation == "receive":
+        if operation in ("enqueue", "work"):
+            head = type(message).__qualname__
+        if operation in ("receive", "work"):
             return self._span("process", head, trace.SpanKind.CONSUMER, attributes, _sender())
         return self._span(operation, head, trace.SpanKind.PRODUCER, attributes, context.get_current())
 

@@ -6,11 +6,13 @@ from casty.cluster.admin import Member
 from casty.cluster.probe import NodeHealth
 from casty.dead_letters import DeadLetter
 from casty.log.callbacks import LogPosition
+from casty.replicated.changes.items import Change
 from casty.replicated.leases import Lease
 
 __all__ = [
     "BlockingClient",
     "BlockingRef",
+    "Change",
     "DeadLetter",
     "Envelope",
     "Group",

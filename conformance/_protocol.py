@@ -191,6 +191,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("code", "str", optional=True),
             Field("error_type", "str", optional=True),
             Field("text", "str", optional=True),
+            Field("error", "bin", optional=True),
         ),
         "VOTE_REQUEST": (
             Field("term", "u63"),

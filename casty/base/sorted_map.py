@@ -7,7 +7,7 @@ another thread can read a copy while the original changes.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 LEAF_SIZE: Final = 256
@@ -43,6 +43,20 @@ class SortedMap:
         other, self._owner = SortedMap(), object()
         other._leaves, other._starts = self._leaves.copy(), self._starts.copy()
         return other
+
+    def draft(self, ranges: Iterable[tuple[bytes, bytes]]) -> SortedMap:
+        """A map to change, with at least the keys of these ranges, which are in order.
+
+        It costs two pointers for each of their leaves. It is valid until this map changes.
+        """
+        draft, end = SortedMap(), 0
+        draft._leaves, draft._starts = [], []
+        for start, stop in ranges:
+            begin, end = max(end, bisect_right(self._starts, start) - 1), bisect_left(self._starts, stop)
+            draft._leaves += self._leaves[begin:end]
+            draft._starts += self._starts[begin:end]
+        draft._starts[0] = b""
+        return draft
 
     def get(self, key: bytes) -> bytes | None:
         keys, values, _ = self._leaves[bisect_right(self._starts, key) - 1]

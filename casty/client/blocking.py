@@ -27,7 +27,8 @@ from weakref import WeakSet
 from casty.actor import ActorRef
 from casty.client.client import Client, ClientOptions, parts_of
 from casty.errors import LeaseLostError, SystemStoppedError
-from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.changes.items import Change
 from casty.replicated.leases import Lease
 
 if TYPE_CHECKING:
@@ -180,19 +181,25 @@ class BlockingRef[M]:
     def _of(self, client: Client) -> ReplicatedRef[Any]:
         return parts_of(client).replicas.ref(self.address)
 
-    def send(self, msg: M) -> None:
-        """See `ActorRef.send`. It returns before the message has arrived."""
-        self._starter.thread().wait(lambda client: self._of(client).send(msg))
+    def send(self, msg: M, *, idempotency_key: str | None = None) -> None:
+        """See `ReplicatedRef.send`. It returns before the message has arrived."""
+        self._starter.thread().wait(lambda client: self._of(client).send(msg, idempotency_key=idempotency_key))
 
     @overload
-    def ask[R](self, msg: Question[M, R], *, timeout: float | None = 5.0) -> R: ...
+    def ask[R](
+        self, msg: Question[M, R], *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> R: ...
     @overload
-    def ask(self, msg: Question[M, Any], *, timeout: float | None = 5.0) -> object: ...
+    def ask(
+        self, msg: Question[M, Any], *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> object: ...
     @overload
-    def ask(self, msg: M, *, timeout: float | None = 5.0) -> Any: ...
-    def ask(self, msg: Any, *, timeout: float | None = 5.0) -> Any:
-        """See `ActorRef.ask`, also for the errors."""
-        return self._starter.thread().wait(lambda client: self._of(client).ask(msg, timeout=timeout))
+    def ask(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any: ...
+    def ask(self, msg: Any, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any:
+        """See `ReplicatedRef.ask`, also for the errors."""
+        return self._starter.thread().wait(
+            lambda client: self._of(client).ask(msg, timeout=timeout, idempotency_key=idempotency_key)
+        )
 
     def observe[R](self, query: QueryOf[M, R]) -> Generator[R]:
         """See `ReplicatedRef.observe`."""
@@ -268,6 +275,11 @@ class BlockingClient:
         """See `Client.keys`."""
         thread = self._starter.thread()
         return _items(thread, thread.client.keys(name, prefix=prefix, timeout=timeout))
+
+    def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> Generator[Change[R]]:
+        """See `Client.changes`."""
+        thread = self._starter.thread()
+        return _items(thread, thread.client.changes(name, query, after=after))
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None

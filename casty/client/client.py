@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, NoReturn, Self, TypedDict, Unpack, overload
+from typing import Any, Final, Self, TypedDict, Unpack, overload
 
 from casty.actor import ActorRef, Interceptor
 from casty.base import platform
@@ -30,15 +30,19 @@ from casty.network.node import to_the_end
 from casty.network.options import EVERY_MEMBER, checked_cluster_name, checked_node_id, default_node_id
 from casty.network.tls import TLS
 from casty.raft.types import StoreId
-from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.changes.items import Change
+from casty.replicated.changes.reader import read_changes
+from casty.replicated.jobs.job import Handler, JobOf
+from casty.replicated.jobs.worker import Workers
 from casty.replicated.leases import Lease, LeaseClient
-from casty.replicated.refs import ReplicaClient
+from casty.replicated.own_types import new_registry
+from casty.replicated.refs import ForeignRef, ReplicaClient
 from casty.replicated.route import Route
 from casty.replicated.trust import TrustedActors
 from casty.runtime.host import running_loop
 from casty.runtime.no_await import refuse_await
 from casty.runtime.tracing import tracing_of
-from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import MessageCodec
 
@@ -74,32 +78,7 @@ def connect(seeds: Iterable[str], **options: Unpack[ClientOptions]) -> Client:
     return Client(seeds, **options)
 
 
-class ForeignRef[M](ActorRef[M]):
-    """A ref to an ordinary actor that came in a reply. A light client can only pass it on in a message."""
-
-    __slots__ = ("_node_id",)
-
-    def __init__(self, node_id: str, address: str) -> None:
-        self._node_id = node_id
-        self.address = address
-
-    @property
-    def node_id(self) -> str:
-        return self._node_id
-
-    async def send(self, msg: M) -> NoReturn:
-        self._refuse()
-
-    def _ask(self, msg: M, timeout: float | None) -> NoReturn:
-        self._refuse()
-
-    async def terminated(self) -> NoReturn:
-        self._refuse()
-
-    def _refuse(self) -> NoReturn:
-        raise TypeError(
-            f"a light client reaches only replicated actors; for {self} use a node with member=False"
-        )
+_ONLY_REPLICATED: Final = "a light client reaches only those; use a node with member=False"
 
 
 class ClientParts(Endpoint):
@@ -125,7 +104,7 @@ class ClientParts(Endpoint):
         trusted = (
             None if trusted_modules is None else checked_texts("trusted_modules", trusted_modules, "names")
         )
-        self.types = types = TypeRegistry(trusted)
+        self.types = types = new_registry(trusted)
         values = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref)
         super().__init__(MessageCodec(values), DeadLetters(on_dead_letter), tracing_of(context, interceptor))
         self._name = None if name is None else checked_node_id(checked_text("name", name))
@@ -134,12 +113,17 @@ class ClientParts(Endpoint):
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref, stored=True)
         self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), messages)
         self.leases = LeaseClient(self, self.replicas)
+        self.workers = Workers(self, self.replicas, types, messages)
         self.actors = TrustedActors(self.types)
         self._closing: asyncio.Task[None] | None = None
 
     def ref(self, node_id: str, address: str) -> ActorRef[Any]:
         """The ref for the parts on the wire."""
-        return self.replicas.ref(address) if node_id == EVERY_MEMBER else ForeignRef(node_id, address)
+        return (
+            self.replicas.ref(address)
+            if node_id == EVERY_MEMBER
+            else ForeignRef(node_id, address, _ONLY_REPLICATED)
+        )
 
     def check_loop(self) -> None:
         loop = running_loop()
@@ -181,6 +165,7 @@ class ClientParts(Endpoint):
 
     async def _close(self) -> None:
         error = SystemStoppedError("this client is closed")
+        await self.workers.stop()
         self.leases.end(error)
         await self.leases.drain()
         await self.replicas.sends.drain()
@@ -213,8 +198,8 @@ class Client:
         await to_the_end(self.close)
 
     async def close(self) -> None:
-        """Gives its leases back and waits for sent messages, for up to a second each. Then it ends all open
-        calls and its session, and disconnects. You may call this again."""
+        """Stops its workers, gives its leases back and waits for sent messages, the last two for up to a second
+        each. Then it ends all open calls and its session, and disconnects. You may call this again."""
         await self._parts.close()
 
     @property
@@ -276,6 +261,22 @@ class Client:
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
         """See `DistributedActorSystem.keys`."""
         return self._parts.replicas.keys(*checked_keys(name, prefix), checked_seconds("timeout", timeout))
+
+    def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
+        """See `DistributedActorSystem.changes`."""
+        return read_changes(self._parts.replicas, checked_keys(name, "")[0], query, after)
+
+    def worker[J, R](
+        self,
+        job: Callable[..., JobOf[J, R]],
+        handler: Handler[J, R],
+        *,
+        concurrency: int = 10,
+        stop_timeout: float = 5.0,
+    ) -> None:
+        """Works on the jobs of this class until `close`. See `DistributedActorSystem.worker`."""
+        self._parts.require_not_over("worker()")
+        self._parts.workers.add(job, handler, concurrency, stop_timeout)
 
     def lease(
         self, name: str, *, duration: float = 10.0, timeout: float | None = None

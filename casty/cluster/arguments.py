@@ -32,9 +32,9 @@ def checked_tls(tls: TLS | None) -> TLS | None:
 
 
 def checked_keys(name: str, prefix: str) -> tuple[str, str]:
-    """The arguments of `keys`."""
+    """The arguments of `keys` and `changes`."""
     if "/" in own_name("class of replicated actors", name):
-        raise ValueError(f"keys() takes a name without a key, not {name!r}; see `prefix`")
+        raise ValueError(f"expected the name of replicated actors without a key, not {name!r}")
     if checked_text("prefix", prefix):
         check_name(f"{name}/{prefix}")
     return name, prefix

@@ -32,7 +32,10 @@ from casty.network.address import Address
 from casty.network.options import checked_node_id
 from casty.raft.events import Role
 from casty.raft.types import NodeId
-from casty.replicated.actor import ReplicatedActor, ReplicatedRef
+from casty.replicated.actor import Query, ReplicatedActor, ReplicatedRef
+from casty.replicated.changes.items import Change
+from casty.replicated.changes.reader import read_changes
+from casty.replicated.jobs.job import Handler, JobOf
 from casty.replicated.leases import Lease
 from casty.runtime.message_types import message_hint
 from casty.runtime.registry import check_name
@@ -321,11 +324,16 @@ class LogReplicationMixin(ClusterSystem):
         self._parts.types.admit_commands(callback, *_parameter_types(callback))
         self._parts.raft_host.peers.note_commands()
 
-    def replicate(self, name: str, actor: type[ReplicatedActor[Any]], /, **kwargs: Any) -> None:
+    def replicate(
+        self, name: str, actor: type[ReplicatedActor[Any]], /, *, changes: bool = False, **kwargs: Any
+    ) -> None:
         """Declares replicated actors of this class. Every member does so, before its start.
 
         `ref("name/key")` then reaches the one with that key, and its first message creates it with these
         arguments. Only the leader runs them, so members may have different versions of the class (ACTOR-62).
+
+        With `changes`, the store keeps these actors in the order of their last change, for the method
+        `changes`. It does so until the name is retired, whatever later versions declare.
 
         Raises ValueError for a name that is invalid or taken, TypeError for anything else than such a class and
         for one that cannot work, and otherwise the errors of `set_apply_callback`.
@@ -336,7 +344,43 @@ class LogReplicationMixin(ClusterSystem):
         if not (isinstance(kind, type) and issubclass(kind, ReplicatedActor)):
             raise TypeError(f"actor must be a class of replicated actors, not {shown_value(actor)}")
         self._parts.types.admit_commands(cast("object", kind), message_hint(actor))
-        self._parts.replicas.add(name, actor, kwargs)
+        self._parts.replicas.add(name, actor, kwargs, changes=checked_flag("changes", changes))
+
+    def worker[J, R](
+        self,
+        job: Callable[..., JobOf[J, R]],
+        handler: Handler[J, R],
+        *,
+        concurrency: int = 10,
+        stop_timeout: float = 5.0,
+    ) -> None:
+        """Works on the jobs of this class, from the start of this node to its shutdown (ACTOR-80).
+
+        `handler(job, ctx)` returns the result. It is an async function, or a plain one that runs in a thread.
+        An ApplicationError ends the job; after any other error it is repeated. At most `concurrency` attempts
+        run here at a time, and other processes may work on the same class. At a shutdown, the attempts have
+        `stop_timeout` seconds to end, and are then cancelled. Under TLS, the certificate needs the role worker
+        or member.
+
+        Raises TypeError or ValueError for a wrong argument and for a second worker of one class, and otherwise
+        the errors of `set_apply_callback`.
+        """
+        self._parts.node.require_not_over("worker()")
+        self._parts.workers.add(job, handler, concurrency, stop_timeout)
+
+    def changes[R](self, name: str, query: Query[R], *, after: str | None = None) -> AsyncGenerator[Change[R]]:
+        """Yields the answer to the query for each replicated actor of this name, and then for each that changes
+        (ACTOR-83). The members must declare them with `changes=True`.
+
+        A reader gets the latest state of each actor, and may skip earlier ones. Each item has a `cursor`; pass
+        it as `after` to continue there, also in another process. `UpToDate` comes when the reader has seen one
+        committed state of all these actors, and then at least every 11 seconds. While there is no leader, it
+        waits. The query cannot ask other actors.
+
+        Raises CursorExpiredError if the reader must begin again, ActorNotFoundError if the name has no changes,
+        ActorFailedError if the class does not take the query, and TypeError or ValueError for a wrong argument.
+        """
+        return read_changes(self._parts.replica_client, checked_keys(name, "")[0], query, after)
 
     def keys(self, name: str, *, prefix: str = "", timeout: float = 5.0) -> AsyncGenerator[str]:
         """Yields the keys of the replicated actors with this name that begin with `prefix`, in order.

@@ -44,14 +44,15 @@ from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import ActorService
 from casty.remote.watches import ACTOR as ACTORS_ACTOR
 from casty.replicated.actor import ReplicatedRef
-from casty.replicated.executor import Executor, StateTypes
+from casty.replicated.executor import Executor
+from casty.replicated.invocation import ONLY_REPLICATED, TransactionRef, current
+from casty.replicated.jobs.worker import Workers
 from casty.replicated.leases import LeaseClient
-from casty.replicated.refs import Proxy, ReplicaClient
+from casty.replicated.refs import ForeignRef, Proxy, ReplicaClient
 from casty.replicated.replicas import Replicas
 from casty.replicated.requests import ACTOR as REPLICAS_ACTOR
 from casty.replicated.service import ReplicaService
 from casty.replicated.store import Store
-from casty.replicated.transaction import OutboxRef, current
 from casty.replicated.trust import TrustedActors
 from casty.runtime.registry import Registry
 from casty.values.types import CommonTypes, TypeRegistry
@@ -86,11 +87,12 @@ class Parts:
         self.raft_host = host = RaftHost(node, self.mesh, store, commands, self._describe)
         self.leader = NodeRoute(node, self.remote, host.peers)
         self.barriers = ReadBarriers(node, host, self.leader)
-        states = ValueCodec(StateTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
+        states = ValueCodec(CommonTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        executor = Executor(node, states, messages, values)
+        executor = Executor(node, types, states, values)
         self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
         self.replica_client = ReplicaClient(node, self.replicas.route, messages)
+        self.workers = Workers(node, self.replica_client, types, messages)
         registry.set_fallback(Proxy(node, self.replica_client, self.replicas.class_at).take)
         self.leases = LeaseClient(node, self.replica_client, lambda: options.member and not host.peers.gets_log)
         self.singletons = Singletons(node, self.remote, self.leases, self.replicas.leases)
@@ -118,7 +120,7 @@ class Parts:
             address = f"@{address[1:]}"  # it leads nowhere, so a client cannot make an actor call `$cluster`
         is_replicated = node_id == EVERY_MEMBER
         if current.get() is not None:
-            return OutboxRef(address, None if is_replicated else node_id, is_replicated=is_replicated)
+            return TransactionRef(address) if is_replicated else ForeignRef(node_id, address, ONLY_REPLICATED)
         return self.replica_client.ref(address) if is_replicated else self.remote.ref(NodeId(node_id), address)
 
     async def start(self, require_open: Callable[[], None]) -> None:
@@ -135,12 +137,13 @@ class Parts:
         self.replicas.executor.adopt_context()
         self.raft_host.start()
         node.tick()
-        await self._spawn(ACTORS_ACTOR, ActorService, node.registry, self.replicas.deliver)
+        await self._spawn(ACTORS_ACTOR, ActorService, node.registry)
         if options.member:
             await self._spawn(ACTOR, Operations, self.raft_host, self.replicas, self.remote, self.leader_calls)
             await self._spawn(LOG_ACTOR, LogService, self.raft_host)
             await self._spawn(REPLICAS_ACTOR, ReplicaService, self.raft_host, self.replicas)
         self.singletons.start()
+        self.workers.start()
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(
                 node.loop, options.heartbeat_interval, str(node.known_as), self.loop_lag
@@ -160,7 +163,8 @@ class Parts:
         self.raft_host.end(error, CommitUncertainError(text))
 
     async def leave(self) -> None:
-        """Tells the other nodes of the shutdown, and lets another voter lead."""
+        """Stops the workers, tells the other nodes of the shutdown, and lets another voter lead."""
+        await self.workers.stop()
         self.cluster_events.leave()
         if any(group.here for group in self.node.registry.groups.found.values()):
             # What others have sent to the members before they knew must arrive before the actors stop.
@@ -198,12 +202,8 @@ def ref_parts(value: object) -> tuple[str, str] | None:
     """The node id and address of a ref; None for any other value."""
     if not isinstance(value, ActorRef):
         return None
-    if isinstance(value, ReplicatedRef) or (isinstance(value, OutboxRef) and value.is_replicated):
+    if isinstance(value, ReplicatedRef):
         return EVERY_MEMBER, value.address
-    if isinstance(value, OutboxRef) and value.node_id is None:
-        raise SerializationError(
-            f"ctx.ref() does not know the node of {value}; use the name instead of the ref"
-        )
     if value.node_id is None:
         raise SerializationError(f"{value!r} belongs to a system without a cluster; no other node can reach it")
     return value.node_id, value.address

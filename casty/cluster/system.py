@@ -37,8 +37,8 @@ from casty.network.options import (
     listen_address,
 )
 from casty.network.tls import TLS
+from casty.replicated.own_types import new_registry
 from casty.runtime.message_types import message_hint
-from casty.values.types import TypeRegistry
 
 logger = logger_of(__name__)
 
@@ -150,7 +150,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         trusted = (
             checked_texts("trusted_modules", trusted_modules, "names") if trusted_modules is not None else None
         )
-        self._parts = Parts(options, self._registry, TypeRegistry(trusted), checked_tls(tls))
+        self._parts = Parts(options, self._registry, new_registry(trusted), checked_tls(tls))
         self._parts.node.failure.listen(self._on_failure)
         self._http: list[HttpPort] = []
 
@@ -277,7 +277,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         await super()._shut_down()
 
     async def _announce_leave(self) -> None:
-        """Phase 2: tells the other nodes, and lets another voter lead, while the actors here still answer."""
+        """Phase 2: stops the workers, tells the other nodes, and lets another voter lead. The actors here still
+        answer."""
         await self._parts.leave()
 
     async def _disconnect(self) -> None:

@@ -14,11 +14,15 @@ from casty.base import _protocol as p
 
 
 class Role(IntEnum):
-    """Each role may do all that the lower ones may. A member holds the log, so no limit could bind it."""
+    """Each role may send all that the lower ones may. A member holds the log, so no limit could bind it.
+
+    Only workers and members take jobs.
+    """
 
     CLIENT = 1
-    ADMINISTRATOR = 2
-    MEMBER = 3
+    WORKER = 2
+    ADMINISTRATOR = 3
+    MEMBER = 4
 
     def __str__(self) -> str:
         return self.name.lower()
@@ -29,7 +33,7 @@ class Role(IntEnum):
         return f"casty-{self}"
 
 
-CLIENT, ADMINISTRATOR, MEMBER = Role
+CLIENT, WORKER, ADMINISTRATOR, MEMBER = Role
 
 FRAMES: Final[Mapping[int, Role]] = {
     p.ACTOR_MSG: CLIENT,
@@ -56,7 +60,7 @@ FRAMES: Final[Mapping[int, Role]] = {
 }
 
 OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
-    "$actors": {"watch": CLIENT, "group": CLIENT, "deliver": MEMBER},
+    "$actors": {"watch": CLIENT, "group": CLIENT},
     "$cluster": dict.fromkeys(("change", "transfer", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},

@@ -9,6 +9,7 @@ from casty.errors import (
     ActorFailedError,
     ActorNotFoundError,
     ActorStoppedError,
+    ApplicationError,
     CastyError,
     DiskFullError,
     MailboxFullError,
@@ -22,6 +23,7 @@ from casty.errors import (
     UnknownTypeError,
 )
 from casty.raft.types import NodeId
+from casty.values.value_codec import ValueCodec
 from casty.wire.messages import AskResponse
 
 _NOT_EXECUTED: Final = {kind.__name__: kind for kind in (DiskFullError, NotSentError, OverloadedError)}
@@ -69,6 +71,15 @@ def error_of(response: AskResponse, node_id: NodeId) -> CastyError:
             return ResultLostError(f"the message was handled, but {text}")
         case code:
             return ActorFailedError(response.error_type or str(code), response.text or "", node_id)
+
+
+def application_error(codec: ValueCodec, text: str, data: bytes) -> ApplicationError:
+    """The encoded error. If this process cannot read it, the base class with its text."""
+    try:
+        error = codec.decode(data)
+    except SerializationError:
+        return ApplicationError(text)
+    return error if isinstance(error, ApplicationError) else ApplicationError(text)
 
 
 def named(error: CastyError, node_id: NodeId, address: str, message_type: str) -> CastyError:

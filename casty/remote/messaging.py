@@ -23,6 +23,7 @@ from casty.base.timer import Timer
 from casty.dead_letters import DeadLetter
 from casty.errors import (
     ActorNotFoundError,
+    ApplicationError,
     AskTimeoutError,
     CastyError,
     MessageTooLargeError,
@@ -37,7 +38,7 @@ from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
 from casty.network.roles import MEMBER, OF_MEMBERS
 from casty.raft.types import NodeId
-from casty.remote.ask_errors import code_of, error_of, named
+from casty.remote.ask_errors import application_error, code_of, error_of, named
 from casty.remote.lookup import Lookups
 from casty.remote.tracing import RemoteContext
 from casty.remote.watches import ACTOR, RemoteWatches
@@ -179,9 +180,18 @@ class RemoteAsker:
                 raise_from_loop(problem)
         self.connection.out.send(frame, flush=self.connection.is_single)
 
-    def fail(self, error: CastyError) -> None:
+    def fail(self, error: CastyError | ApplicationError) -> None:
         self._answered = True
-        self.connection.send(self._node.wire.encode(_failure(self.number, *code_of(error))))
+        wire = self._node.wire
+        if isinstance(error, CastyError):
+            self.connection.send(wire.encode(_failure(self.number, *code_of(error))))
+            return
+        response = _failure(self.number, "ACTOR_FAILED", type(error).__name__, text_of(error))
+        try:
+            frame = wire.encode(response._replace(error=wire.values.encode(error)))
+        except (SerializationError, MessageTooLargeError) as problem:
+            frame = wire.encode(self._unsendable(error, problem))
+        self.connection.send(frame)
 
     def _unsendable(self, value: object, problem: BaseException) -> AskResponse:
         """The error response for a reply that cannot be sent (spec MSG-8). The log names the actor."""
@@ -425,7 +435,7 @@ class RemoteMessaging(MeshObserver):
             resolve(waiter, None)
 
     def _on_ask_response(self, connection: Connection, message: AskResponse) -> None:
-        number, value, code, _, _ = message
+        number, value, code, _, text, error = message
         ask = self.asks.close(connection, number)
         if ask is None or ask.done():
             return
@@ -434,6 +444,8 @@ class RemoteMessaging(MeshObserver):
             fail(ask, ResultLostError(f"the message was handled, but {text}"))
         elif code is None:
             ask.set_result(value)
+        elif error is not None:
+            fail(ask, application_error(self.node.wire.values, text or "", error))
         else:
             fail(ask, error_of(message, connection.node_id))
 

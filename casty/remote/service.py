@@ -1,5 +1,5 @@
 """`Service`, the base class of the actors that a node offers to others, and `$actors`, which every node has
-(spec WATCH-1, GROUP-1, REPLICA-9)."""
+(spec WATCH-1, GROUP-1)."""
 
 from __future__ import annotations
 
@@ -23,11 +23,6 @@ SWEEP_SIZE_MIN: Final = 64
 
 LAST_ANSWERS_SECONDS: Final = 0.5
 """For the last answers of a node that shuts down. Only an actor that cannot be stopped needs so long."""
-
-DELIVERY_ID_BYTES: Final = 16
-
-type Deliver = Callable[[str, bytes, bytes | None, bytes], Coroutine[Any, Any, None]]
-"""Gives an actor a message of the outbox, with its context and its id."""
 
 type Place = tuple[str, object]
 """The node that asks, and what it is about."""
@@ -96,15 +91,13 @@ class OpenAsks:
 
 
 class ActorService(Service):
-    """`$actors`: tells other nodes about the actors of this one, and takes the messages of the outbox."""
+    """`$actors`: tells other nodes about the actors of this one."""
 
-    def __init__(self, registry: Registry, deliver: Deliver) -> None:
+    def __init__(self, registry: Registry) -> None:
         super().__init__()
-        self._deliver = deliver
         self._registry = registry
         self.watches = OpenAsks(self, registry)
         self.groups = OpenAsks(self, registry)
-        self.deliveries = OpenAsks(self, registry)
 
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
@@ -114,19 +107,8 @@ class ActorService(Service):
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
             case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
-            case {
-                "op": "deliver",
-                "actor": str(address),
-                "message": bytes(data),
-                "context": bytes() | None,
-                "id": bytes(name),
-            } if len(name) == DELIVERY_ID_BYTES:
-                self.deliveries.answer(
-                    ("", ctx), ctx, partial(self._deliver, address, data, msg["context"], name)
-                )
             case _:
-                ops = "watch, group and deliver"
-                raise ValueError(f"{ACTOR} takes the ops {ops} with their fields, not {shown(msg)}")
+                raise ValueError(f"{ACTOR} takes the ops watch and group with their fields, not {shown(msg)}")
 
     async def _end_of(self, address: str) -> list[str]:
         cell = self._registry.find(address)

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator
-from typing import TYPE_CHECKING, Any, Never, Protocol, Self, TypeGuard, final, overload
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, ClassVar, Never, Protocol, Self, TypeGuard, final, overload
 
-from casty.actor import ActorRef, Receiver, Request, Timer
+from casty.actor import ActorRef, Question, Receiver, Request, Timer
+from casty.base.arguments import SECONDS_MAX, checked_text, checked_timeout, shown_value
+from casty.replicated.jobs.job import Job, JobHandle
+from casty.replicated.requests import KEY_BYTES_MAX
 
 
 class Query[R](Request[R]):
@@ -52,15 +56,20 @@ class ReplicatedActor[M](Receiver[M], ABC):
     context: ReplicatedContext[M]
     """The `ctx` of the current message. The constructor has none."""
 
+    idempotency_seconds: ClassVar[float] = 86_400.0
+    """How long an actor keeps the reply to a message with an idempotency key."""
+
     @abstractmethod
     async def receive(self, msg: M, ctx: ReplicatedContext[M]) -> None:
-        """Handles one message. The new state, the reply, sent messages and timers take effect together, once.
+        """Handles one message in a transaction. It may ask other replicated actors. The new states, the reply,
+        sent messages, timers and jobs of all these actors take effect together, once (ACTOR-76).
 
-        If it raises, or if something cannot be saved, nothing changes and the asker gets ActorFailedError.
+        If it raises, or if something cannot be saved, nothing changes. The asker gets an ApplicationError as it
+        is, and ActorFailedError for all others.
 
         It may use any Python, also clocks and random numbers. But it may run more than once, and only one run
-        counts. So it must not act on the outside: it sends a message to an ordinary actor instead. It cannot
-        wait: `ask`, `sleep` and tasks raise RuntimeError.
+        counts. So it must not act on the outside: it enqueues a job instead. It cannot wait: `sleep` and tasks
+        raise RuntimeError.
         """
 
     if TYPE_CHECKING:
@@ -75,17 +84,6 @@ class ReplicatedActor[M](Receiver[M], ABC):
         def on_child_stopped(self) -> Never: ...
         @final
         def on_terminated(self) -> Never: ...
-
-
-class Recipient[M](Protocol):
-    """An actor as a replicated actor reaches it: it takes messages of type M, and cannot be asked."""
-
-    async def send(self, msg: M) -> None:
-        """Sends the message when the current one takes effect, and not otherwise (ACTOR-57).
-
-        A replicated actor gets it exactly once, an ordinary one at least once. Raises SerializationError or
-        TypeError for a message that the receiver cannot get, and RuntimeError in a query.
-        """
 
 
 class ReplicatedContext[M](ABC):
@@ -104,18 +102,38 @@ class ReplicatedContext[M](ABC):
 
     @property
     @abstractmethod
-    def self_ref(self) -> ActorRef[M]:
+    def self_ref(self) -> ReplicatedRef[M]:
         """The ref of this actor, which it can give to others."""
 
+    # For `type[...]`, mypy refuses an abstract class such as `ReplicatedActor[M]`.
     @overload
-    def ref(self, name: str, actor: None = None) -> Recipient[Any]: ...
+    def ref(self, name: str, actor: None = None) -> ReplicatedRef[Any]: ...
     @overload
-    def ref[T](self, name: str, actor: type[Receiver[T]]) -> Recipient[T]: ...
+    def ref[T](self, name: str, actor: Callable[..., ReplicatedActor[T]]) -> ReplicatedRef[T]: ...
     @abstractmethod
-    def ref(self, name: str, actor: type[Receiver[Any]] | None = None) -> Recipient[Any]:
-        """The replicated or ordinary actor with that name. Messages wait until it exists on some node.
+    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
+        """The replicated actor with that name. `actor` is its class, for type checkers.
 
-        `actor` is its class, for type checkers. Raises TypeError or ValueError for an invalid name.
+        `ask` runs it at once, in this transaction, and returns a copy of its reply. If it raises, its changes
+        are undone, and the caller may catch the error. An actor that is running already cannot be asked:
+        ReentrancyError. A query asks only queries.
+
+        `send` delivers a message exactly once, after this transaction has taken effect (ACTOR-57). So a later
+        `ask` overtakes it. Both raise SerializationError or TypeError for a message that the receiver cannot
+        get. Refs in messages and in the state work in the same way.
+
+        Raises ActorNotFoundError if no replicated actors have that name, and TypeError or ValueError for a
+        wrong argument.
+        """
+
+    @abstractmethod
+    def enqueue(self, job: Job[Any]) -> JobHandle:
+        """Stores a job when this transaction takes effect. A worker runs it at least once (ACTOR-80).
+
+        This actor then gets `Done` or `Failed`, if its class takes them for this class of jobs. A `Failed` that
+        it does not take becomes a dead letter. Raises SerializationError or MessageTooLargeError for a job that
+        cannot be stored, TypeError or ValueError for a wrong attribute of its class, and RuntimeError in a
+        query.
         """
 
     @overload
@@ -131,25 +149,33 @@ class ReplicatedContext[M](ABC):
 
     @abstractmethod
     def stop(self) -> None:
-        """Deletes this actor with its rows and timers. What it has sent is delivered. The next message creates
-        a new actor."""
+        """Deletes this actor with its rows and timers. What it has sent is delivered, and its jobs run. The
+        next message creates a new actor, which gets none of their results."""
 
     @abstractmethod
-    def send_after(self, delay: float, msg: M) -> Timer:
+    def send_after(self, delay: float | timedelta, msg: M) -> Timer:
         """Sends `msg` to this actor once, after at least `delay` seconds, also if the cluster restarts
         meanwhile.
 
-        The timer may be kept in the state, and cancelled in a later message (ACTOR-58). Raises TypeError or
-        ValueError for a wrong delay, and the errors of `Recipient.send`, as the next two do.
+        The timer may be kept in the state, and cancelled in a later message (ACTOR-58). A negative timedelta
+        means now. Raises TypeError or ValueError for a wrong delay, and the errors of `send`, as the next three
+        do.
         """
 
     @abstractmethod
-    def send_every(self, interval: float, msg: M) -> Timer:
+    def send_at(self, time: datetime, msg: M) -> Timer:
+        """Sends `msg` to this actor once, at that time or later. A time in the past means now (ACTOR-84).
+
+        Raises ValueError for a datetime without a time zone.
+        """
+
+    @abstractmethod
+    def send_every(self, interval: float | timedelta, msg: M) -> Timer:
         """Sends `msg` to this actor every `interval` seconds. Times that passed without a leader give one
         message."""
 
     @abstractmethod
-    def send_when_idle(self, seconds: float, msg: M) -> Timer:
+    def send_when_idle(self, seconds: float | timedelta, msg: M) -> Timer:
         """Sends `msg` to this actor when no message has taken effect for `seconds` seconds, and again after
         each further such time. Queries do not count."""
 
@@ -163,11 +189,62 @@ class ReplicatedRef[M](ActorRef[M]):
     def node_id(self) -> None:
         return None
 
+    async def send(self, msg: M, *, idempotency_key: str | None = None) -> None:
+        """See `ActorRef.send`, and `ask` for the key."""
+        await self._send(msg, idempotency_key if idempotency_key is None else _checked_key(idempotency_key))
+
+    @overload
+    async def ask[R](
+        self, msg: Question[M, R], *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> R: ...
+    @overload
+    async def ask(
+        self, msg: Question[M, Any], *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> object: ...
+    @overload
+    async def ask(self, msg: M, *, timeout: float | None = 5.0, idempotency_key: str | None = None) -> Any: ...
+    def ask(
+        self, msg: Any, *, timeout: float | None = 5.0, idempotency_key: str | None = None
+    ) -> Coroutine[Any, Any, Any]:
+        """See `ActorRef.ask`. The message takes effect at most once.
+
+        With an `idempotency_key` of 1 to 255 bytes, you may repeat the call, also from another process. The
+        actor keeps its first reply or ApplicationError for `idempotency_seconds`, and each repetition gets that
+        (ACTOR-78). Other failures keep nothing. The same key with another message raises
+        IdempotencyKeyReusedError. A query ignores the key.
+
+        Inside `receive`, the timeout has no effect, and a key raises TypeError.
+        """
+        if timeout is not None and not (timeout.__class__ is float and 0.0 <= timeout <= SECONDS_MAX):
+            timeout = checked_timeout(timeout)
+        return self._ask(
+            msg, timeout, idempotency_key if idempotency_key is None else _checked_key(idempotency_key)
+        )
+
+    @abstractmethod
+    async def _send(self, msg: M, key: str | None) -> None: ...
+
+    @abstractmethod
+    def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Coroutine[Any, Any, Any]: ...
+
     @abstractmethod
     def observe[R](self, query: QueryOf[M, R]) -> AsyncGenerator[R]:
-        """Yields the answer to the query now, and again after each change of the actor (ACTOR-60).
+        """Yields the answer to the query now, and again after each change of an actor that it has read
+        (ACTOR-60).
 
         A slow reader skips to the latest answer, and never gets an older one. While there is no leader, it
         waits. Raises TypeError for a message that is no `Query`, and the errors of `ask` that another attempt
         would get, too.
         """
+
+
+def _checked_key(key: str) -> str:
+    try:
+        is_valid = 1 <= len(checked_text("idempotency_key", key).encode()) <= KEY_BYTES_MAX
+    except UnicodeEncodeError:
+        is_valid = False
+    if not is_valid:
+        raise ValueError(
+            f"idempotency_key must be a text of 1 to {KEY_BYTES_MAX} bytes, not {shown_value(key)}"
+        )
+    return key

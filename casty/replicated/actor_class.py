@@ -10,14 +10,17 @@ from functools import partial
 from types import MemberDescriptorType
 from typing import Any, cast, get_origin
 
+from casty.base.arguments import checked_seconds
 from casty.base.exceptions import text_of
 from casty.errors import ActorStartError, SerializationError
 from casty.replicated.actor import ReplicatedActor
+from casty.replicated.jobs.job import Done, Failed
+from casty.replicated.jobs.messages import DONE_TYPE, FAILED_TYPE
 from casty.replicated.layout import KEPT, looks_renamed
 from casty.replicated.store import Writes
 from casty.replicated.table import Table
 from casty.runtime.hooks import HOOKS
-from casty.runtime.message_types import class_name, message_types
+from casty.runtime.message_types import Types, class_name, message_types, type_arguments
 from casty.values.dataclass_codec import listed
 from casty.values.packing import is_map
 from casty.values.value_codec import ValueCodec
@@ -43,6 +46,8 @@ class ActorClass:
         self.kind: type[ReplicatedActor[Any]] = get_origin(kind) or kind
         self.accepted = message_types(kind)
         """The types of its messages; None for any."""
+        self.idempotency_seconds = checked_seconds("idempotency_seconds", self.kind.idempotency_seconds)
+        self._jobs: dict[type, Types | None] = {each: type_arguments(kind, each) for each in (Done, Failed)}
         self._migrate: Callable[[Values], object] | None = getattr(self.kind, "migrate", None)
         self._arguments = arguments
         self._codec = codec
@@ -64,11 +69,21 @@ class ActorClass:
         messages = None
         if (accepted := self.accepted) is not None:
             named = {name for name, cls in types.items() if issubclass(cls, accepted)}
+            named |= {
+                name for name, cls in ((DONE_TYPE, Done), (FAILED_TYPE, Failed)) if issubclass(cls, accepted)
+            }
             messages = frozenset(named | set(map(class_name, accepted)))
         return ClassSchema(class_name(self.kind), messages, self.attributes, self._migrate is not None)
 
-    def refusal(self, message: object) -> str:
+    def takes(self, outcome: type, job: object) -> bool:
+        """Whether the class takes `Done` or `Failed` for this job."""
+        jobs = self._jobs[outcome]
+        return jobs is None or isinstance(job, jobs)
+
+    def refusal(self, message: Any) -> str:
         """Why the class does not take the message; empty if it does."""
+        if (kind := type(message)) in self._jobs and not self.takes(kind, message.job):
+            return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
         if self.accepted is None or isinstance(message, self.accepted):
             return ""
         kinds = " or ".join(kind.__qualname__ for kind in self.accepted)

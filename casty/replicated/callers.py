@@ -18,7 +18,16 @@ from casty.errors import CastyError, MessageTooLargeError, NodeUnreachableError
 from casty.network.endpoint import TICK_SECONDS, Endpoint
 from casty.network.send_queue import SendQueue
 from casty.raft.types import Millis
-from casty.replicated.requests import FRAME_BYTES, ITEM_BYTES, LOST, Answer, RequestFrame, failure, refusal
+from casty.replicated.requests import (
+    FRAME_BYTES,
+    ITEM_BYTES,
+    LOST,
+    Answer,
+    RequestFrame,
+    Response,
+    failure,
+    refusal,
+)
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.transaction import Owner
 
@@ -46,6 +55,15 @@ class OpenFrame:
     """Whether its observers may wait for a change."""
     position: int = 0
     """That of the next request."""
+    progress: object = None
+    """What its earlier steps have done, if it takes several."""
+
+    def respond(self, number: int, outcome: Response | CastyError) -> None:
+        """Answers a read."""
+        if isinstance(outcome, Response):
+            self.caller.respond_soon((number, outcome.status, outcome.data))
+        else:
+            self.caller.respond_soon(refusal(number, outcome))
 
     def refuse(self, error: CastyError) -> None:
         """Refuses the requests that have not run."""
@@ -147,7 +165,7 @@ class Caller:
 
     def drop_reads(self) -> None:
         """Forgets the reads of a connection that has ended. A refusal for each would block the event loop."""
-        for kind in (Kind.QUERIES, Kind.OBSERVERS):
+        for kind in (Kind.QUERIES, Kind.OBSERVERS, Kind.FEEDS):
             if kind in self._queues:
                 self._queues[kind].drop()
 

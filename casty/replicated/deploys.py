@@ -15,22 +15,26 @@ from casty.log.host import RaftHost
 from casty.network.node import Node
 from casty.raft.types import ServerId
 from casty.replicated import layout
+from casty.replicated.changes import index
 from casty.replicated.executor import Executor
 from casty.replicated.layout import (
     ACTORS,
+    CHANGES,
     HAND_OVERS,
+    IDEMPOTENCY,
+    JOBS,
     KEPT,
     REPEATING,
     ROWS,
-    TIMER_TYPE,
     TIMERS,
     Attributes,
-    Channel,
 )
 from casty.replicated.leader import Leader
+from casty.replicated.own_types import OWN_TYPES
 from casty.replicated.pending import PendingState
 from casty.replicated.store import TIME_BYTES
 from casty.replicated.transaction import UnreadableError
+from casty.values.application_errors import ERROR_TYPE
 from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
 
 logger = logger_of(__name__)
@@ -56,11 +60,6 @@ class Deploys:
         self._log = LimitedLogger(logger, node.log_limiter)
         node.on_tick(self._delete_retired)
 
-    def is_replicated(self, channel: Channel) -> bool:
-        """Whether some member has replicated actors with the receiver's name."""
-        name = channel.receiver.partition("/")[0]
-        return not channel.node and (name in self._executor.classes or self._others_have(name))
-
     def _others_have(self, name: str) -> bool:
         return any(told is not None and name in told.classes for told in self._compatibility.members.values())
 
@@ -68,14 +67,23 @@ class Deploys:
         self, data: SortedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
         """A test whether another member can run what this one cannot."""
-        record = data.get(layout.actor_key(address))
-        attributes = None if record is None else layout.attributes_of(record)
-        name, mine = address.partition("/")[0], self._compatibility.here
+        mine = self._compatibility.here
+        needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
+        needs[address] = message, error.row if error.address == address else None
+        records = {each: data.get(layout.actor_key(each)) for each in needs}
+        states = {
+            each: None if record is None else layout.attributes_of(record) for each, record in records.items()
+        }
 
         def is_able(server: ServerId) -> bool:
             schema = self._compatibility.schema_of(server)
             return (
-                schema is not None and schema != mine and can_run(schema, name, message, attributes, error.row)
+                schema is not None
+                and schema != mine
+                and all(
+                    can_run(schema, each.partition("/")[0], sent, states[each], row)
+                    for each, (sent, row) in needs.items()
+                )
             )
 
         return is_able
@@ -122,13 +130,17 @@ class Deploys:
             data = self._leader.pending.data
             for name in sorted(self.retired):
                 key = layout.actor_key(name)
-                if not self._others_have(name) and (data.get(key) is not None or data.first(key + b"/")):
+                is_stored = data.get(key) or data.first(key + b"/") or data.get(index.switch_key(name))
+                if is_stored and not self._others_have(name):
                     self._leader.change(partial(_delete_actors, name))
 
 
 def _delete_actors(name: str, pending: PendingState) -> None:
     pending.set(layout.actor_key(name), None)
-    for space in (ACTORS, ROWS, TIMERS, REPEATING):
+    pending.set(index.switch_key(name), None)
+    pending.set(index.last_change_key(name), None)
+    pending.indexed.discard(name.encode())
+    for space in (ACTORS, ROWS, TIMERS, REPEATING, JOBS, IDEMPOTENCY, CHANGES):
         for end in (b"/", b"\0"):
             prefix = space + name.encode() + end
             pending.delete_range(prefix, end_of(prefix))
@@ -139,7 +151,7 @@ def _key_of(checksum: int) -> bytes:
 
 
 def can_run(
-    schema: Schema, name: str, message: bytes, attributes: Attributes | None, row: bytes | None
+    schema: Schema, name: str, message: bytes | None, attributes: Attributes | None, row: bytes | None
 ) -> bool:
     """Whether a member can run this message for an actor with these attributes, and read this row.
 
@@ -150,14 +162,14 @@ def can_run(
         attributes and not actor.migrates and layout.looks_renamed(attributes, actor.attributes)
     ):
         return False
-    types: dict[str, Shape | AnyFields] = {TIMER_TYPE: AnyFields()}
+    types: dict[str, Shape | AnyFields] = dict.fromkeys((*OWN_TYPES, ERROR_TYPE), AnyFields())
     for kind, shape in (schema.types or {}).items():
         lenient = Fields(frozenset(), shape.needed | shape.others) if isinstance(shape, Fields) else shape
         types[kind] = AnyFields() if kind in schema.migrating else lenient
     known = [value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes]
     values = [value for value in (message, row, *known) if isinstance(value, bytes)]
     try:
-        is_taken = actor.messages is None or type_name_of(message) in (None, *actor.messages)
+        is_taken = actor.messages is None or message is None or type_name_of(message) in (None, *actor.messages)
         return is_taken and (schema.types is None or not any(first_unreadable(each, types) for each in values))
     except Exception:  # a client may send any bytes
         return False

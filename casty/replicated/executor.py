@@ -4,30 +4,45 @@ from __future__ import annotations
 
 import contextvars
 import logging
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Generator, Iterable, Mapping, Sequence
+from contextlib import contextmanager
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from casty.base.exceptions import for_log, line_of, safe_exception, text_of
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
-from casty.errors import SerializationError
+from casty.base.text import packable
+from casty.errors import ApplicationError, NotPermittedError, SerializationError
+from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
 from casty.raft.types import Millis
 from casty.replicated import layout
 from casty.replicated.actor import ReplicatedActor, is_query
 from casty.replicated.actor_class import ActorClass
-from casty.replicated.layout import TIMER_TYPE, Channel
+from casty.replicated.context_variables import restore_context
+from casty.replicated.invocation import Environment, Invocation, current
+from casty.replicated.jobs.job import Internal
+from casty.replicated.layout import Channel
+from casty.replicated.leader import BOOKKEEPING_BYTES
 from casty.replicated.pending import View
-from casty.replicated.requests import NIL, NOT_FOUND, OK, failure
+from casty.replicated.requests import (
+    FAILED,
+    KIND_MAX,
+    NIL,
+    NOT_FOUND,
+    NOT_PERMITTED,
+    OK,
+    REJECTED,
+    TEXT_MAX,
+    Response,
+    failure,
+)
 from casty.replicated.store import Writes
-from casty.replicated.transaction import Environment, Owner, StoredTimer, Transaction, UnreadableError, current
+from casty.replicated.transaction import Owner, Transaction, UnreadableError
 from casty.runtime.no_await import run_without_await
-from casty.runtime.tracing import Tracing
-from casty.values.dataclass_codec import DataclassCodec
-from casty.values.packing import broken_rule, unpack
-from casty.values.types import CommonTypes
+from casty.values.packing import broken_rule, pack, unpack
+from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
@@ -36,43 +51,18 @@ logger = logger_of(__name__)
 LARGE_BYTES: Final = 8192
 """Attributes of more bytes make each message slow, so the log warns."""
 
-_TIMER_CODEC: Final = DataclassCodec(StoredTimer, TIMER_TYPE)
 _give_context: Final = vars(ReplicatedActor)["context"].__set__
 
 
-class StateTypes(CommonTypes):
-    """The types in stored states: those that all members have, and timers."""
-
-    def codec_named(self, name: str) -> Any:
-        return _TIMER_CODEC if name == TIMER_TYPE else super().codec_named(name)
-
-    codec_sent_as = codec_named
-
-    def codec_for(self, cls: type) -> Any:
-        return _TIMER_CODEC if cls is StoredTimer else super().codec_for(cls)
-
-
 class Result(NamedTuple):
-    """What a message has done. It has no writes if it has failed, or if it is a query."""
+    """What a transaction has done. It has no writes if it has failed, or if it is a query."""
 
     status: str
     data: bytes
     writes: Writes
-    sent: tuple[Channel, ...] = ()
-
-
-def encode_context(tracing: Tracing | None, codec: ValueCodec) -> bytes | None:
-    """The caller's variables that travel; None if there are none. Those that cannot be sent are left out."""
-    headers = tracing.headers() if tracing is not None else None
-    if not headers:
-        return None
-    for name, value in list(headers.items()):
-        try:
-            codec.encode(value)
-        except SerializationError as error:
-            logger.debug("the context variable %s is left out: %s", name, error)
-            del headers[name]
-    return codec.encode(headers)
+    sent: Sequence[Channel] = ()
+    read: Iterable[str] = ()
+    """The actors that it has read."""
 
 
 def _plain_value(data: bytes) -> object:
@@ -86,17 +76,20 @@ def _plain_value(data: bytes) -> object:
 class Executor:
     """The classes of replicated actors that this node has."""
 
-    def __init__(self, node: Node, states: ValueCodec, messages: ValueCodec, replies: ValueCodec) -> None:
+    def __init__(self, node: Node, types: TypeRegistry, states: ValueCodec, replies: ValueCodec) -> None:
         """The codecs are those of `Environment`."""
         self.classes: dict[str, ActorClass] = {}
         """Those that the program has declared, by the name of their actors."""
+        bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
         self.environment = Environment(
-            self.classes, states, messages, replies, partial(encode_context, node.tracing, replies)
+            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke
         )
         self._node = node
         self._built_in: dict[str, ActorClass] = {}
         self._tracing = node.tracing
         self._variables = contextvars.Context()
+        self._measured_seconds = 0.0
+        """The time of all invocations so far. An actor is not charged for those that it asks."""
         self._large: set[str] = set()
         self.adopt_context()
 
@@ -123,19 +116,6 @@ class Executor:
             if variable not in travelling:
                 self._variables.run(variable.set, value)
 
-    def in_context[T](self, context: bytes | None, function: Callable[..., T], *arguments: object) -> T:
-        """Calls a function with the variables that came with a message. Its own changes do not stay."""
-        variables = self._variables.copy()
-        if context is not None and self._tracing is not None:
-            try:
-                headers: Any = self.environment.replies.decode(context)
-                for variable in self._tracing.variables:
-                    if variable.name in headers:
-                        variables.run(variable.set, headers[variable.name])
-            except (SerializationError, TypeError) as error:  # a trace must never cost a message
-                logger.debug("the context of a message is left out: %s", error)
-        return variables.run(function, *arguments)
-
     def run(
         self,
         view: View,
@@ -144,72 +124,135 @@ class Executor:
         context: bytes | None,
         sender: Owner | None = None,
         *,
+        cause: bytes | None = None,
         before: Writes | None = None,
+        may_ask: bool = True,
     ) -> Result:
-        """Runs a message, or a query if the view has no stamps. `before` ends or moves the timer that sends it.
+        """Runs a transaction, or a query if the view has no stamps. `before` ends the timer or the job that
+        sends the message.
 
         Raises UnreadableError. Every other failure is a result.
         """
-        transaction = Transaction(self.environment, view, address, sender)
+        transaction = Transaction(view, cause, may_ask=may_ask)
+        invocation = Invocation(self.environment, transaction, address, sender)
         if before is not None:
-            transaction.begin_with(before)
-        meter = self._node.registry.meter
-        if meter is None or (actor_class := self.classes.get(transaction.name)) is None:
-            return self.in_context(context, self._run, transaction, message)
-        totals, began = meter.totals[actor_class.kind], perf_counter()
-        result = self.in_context(context, self._run, transaction, message)
-        totals.seconds += perf_counter() - began
-        totals.messages += 1
-        totals.failures += result.status != OK
-        return result
+            invocation.begin_with(before)
+        variables = self._variables.copy()
+        if context is not None:
+            restore_context(variables, self._tracing, self.environment.replies, context)
+        status, data = variables.run(self._invoke, invocation, message)
+        return Result(status, data, *transaction.result(), transaction.read)
 
-    def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
-        """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does
-        not run. Raises UnreadableError, and the errors of `Transaction.check`."""
-        transaction = Transaction(self.environment, View(data, Millis(0)), address)
-        token = current.set(transaction)
+    @contextmanager
+    def _inspecting(self, view: View, address: str) -> Generator[Invocation]:
+        """An invocation that only decodes."""
+        token = current.set(invocation := Invocation(self.environment, Transaction(view), address))
         try:
-            if message is None:
-                transaction.check(self.classes[transaction.name])
-            else:
-                self._decode(transaction, message)
+            yield invocation
         finally:
             current.reset(token)
 
-    def _run(self, transaction: Transaction, data: bytes) -> Result:
-        current.set(transaction)
-        actor_class, message = self._decode(transaction, data)
-        try:
-            if is_query(message):
-                transaction.forbid_writes()
-            elif transaction.stamps is None and transaction.name in self.classes:
-                raise TypeError(f"{type(message).__qualname__} is no Query in this version")
-            actor = transaction.load(actor_class)
-            _give_context(actor, transaction)
-            if self._tracing is None:
-                run_without_await(actor.receive(message, transaction))
+    def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
+        """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does
+        not run. Raises UnreadableError, and the errors of `Invocation.check`."""
+        with self._inspecting(View(data, Millis(0)), address) as invocation:
+            if message is None:
+                invocation.check(self.classes[invocation.name])
             else:
-                with self._tracing.around("receive", transaction.self_ref, message):
-                    run_without_await(actor.receive(message, transaction))
-            writes = Writes() if transaction.stamps is None else transaction.save(actor_class, actor)
-        except UnreadableError:
-            raise
+                self._decode(invocation, message)
+
+    def check_query(self, view: View, name: str, message: bytes) -> None:
+        """Raises UnreadableError unless clients may ask these actors this query."""
+        with self._inspecting(view, name) as invocation:
+            _, query = self._decode(invocation, message)
+        if not is_query(query) or isinstance(query, Internal):
+            raise UnreadableError("TypeError", f"{type(query).__qualname__} is no Query for clients", name)
+
+    def are_equal(self, view: View, address: str, first: bytes, second: bytes) -> bool:
+        """Whether two messages are equal as decoded values. Raises UnreadableError."""
+        with self._inspecting(view, address) as invocation:
+            (_, one), (_, other) = self._decode(invocation, first), self._decode(invocation, second)
+        try:
+            return bool(one == other)
+        except BaseException:  # it is the user's `__eq__`
+            return False
+
+    def _invoke(self, invocation: Invocation, data: bytes) -> Response:
+        """Runs one message of a transaction. The caller gives it context variables of its own."""
+        meter = self._node.registry.meter
+        if meter is None or (actor_class := self.classes.get(invocation.name)) is None:
+            return self._run(invocation, data)
+        totals, began, before = meter.totals[actor_class.kind], perf_counter(), self._measured_seconds
+        response = self._run(invocation, data)
+        own_seconds = perf_counter() - began - (self._measured_seconds - before)
+        self._measured_seconds += own_seconds
+        totals.seconds += own_seconds
+        totals.messages += 1
+        totals.failures += response.status == FAILED
+        totals.application_errors += response.status == REJECTED
+        return response
+
+    def _run(self, invocation: Invocation, data: bytes) -> Response:
+        current.set(invocation)
+        transaction, message = invocation.transaction, None
+        savepoint = transaction.begin(invocation.address)
+        try:
+            actor_class, message = self._decode(invocation, data)
+            if invocation.sender is not None and isinstance(message, Internal):
+                transaction.roll_back(savepoint)
+                return failure(NOT_PERMITTED, f"only replicated actors send {type(message).__qualname__}")
+            writes = self._receive(invocation, actor_class, message)
         except BaseException as raised:  # also SystemExit and KeyboardInterrupt: a timer would end each leader
-            if transaction.unreadable is not None:
-                raise transaction.unreadable from None
-            error = safe_exception(raised)
-            self._log_error(transaction.address, message, error)
-            kind = type(error).__name__.lstrip("$")  # the types with $ tell the client what Casty has done
-            return Result(*failure(kind, text_of(error)), Writes())
+            transaction.roll_back(savepoint)
+            if transaction.unreadable is None and isinstance(raised, UnreadableError):
+                transaction.unreadable = raised
+            if transaction.unreadable is None:
+                return self._response_for(invocation, message, safe_exception(raised))
+        else:
+            sent = [channel for channel, _ in invocation.sent] if invocation.sent else []
+            transaction.end(invocation.data, writes, sent, invocation.counts)
+        finally:
+            invocation.has_ended = True
         if transaction.unreadable is not None:
             raise transaction.unreadable
-        if (record := writes.keys.get(transaction.actor_key)) is not None and len(record) > LARGE_BYTES:
+        return Response(OK, invocation.answer or NIL)
+
+    def _receive(self, invocation: Invocation, actor_class: ActorClass, message: object) -> Writes:
+        if is_query(message):
+            invocation.forbid_writes()
+        elif invocation.stamps is None and invocation.name in self.classes:
+            raise TypeError(f"{type(message).__qualname__} is no Query in this version")
+        actor = invocation.load(actor_class)
+        _give_context(actor, invocation)
+        if self._tracing is None:
+            run_without_await(actor.receive(message, invocation))
+        else:
+            with self._tracing.around("receive", invocation.self_ref, message):
+                run_without_await(actor.receive(message, invocation))
+        if invocation.stamps is None:
+            return Writes()
+        writes = invocation.save(actor_class, actor)
+        if (record := writes.keys.get(invocation.actor_key)) is not None and len(record) > LARGE_BYTES:
             self._warn_of_size(actor_class, record)
-        sent = tuple([channel for channel, _ in transaction.sent]) if transaction.sent else ()
-        return Result(OK, transaction.answer or NIL, writes, sent)
+        return writes
+
+    def _response_for(self, invocation: Invocation, message: object, error: BaseException) -> Response:
+        if isinstance(error, ApplicationError):
+            try:
+                data = self.environment.replies.encode(error)
+            except SerializationError as problem:
+                error = SerializationError(f"{line_of(error)} cannot be sent: {problem}")
+            else:
+                text = packable(text_of(error)[:TEXT_MAX])
+                return Response(REJECTED, pack((type(error).__name__[:KIND_MAX], text, data)))
+        if isinstance(error, NotPermittedError) and invocation.name in self._built_in:
+            return failure(NOT_PERMITTED, str(error))
+        self._log_error(invocation.address, message, error)
+        kind = type(error).__name__.lstrip("$")  # the types with $ tell the client what Casty has done
+        return failure(kind, text_of(error))
 
     def _log_error(self, address: str, message: object, error: BaseException) -> None:
-        """Logs once for each class and type of error, because an actor may refuse messages by raising."""
+        """Logs once for each class and type of error, because a client may repeat its message."""
         key = ("receive", address.partition("/")[0], type(error))
         suffix = self._node.log_limiter.allow(key, "", self._node.loop.time())
         level = logging.DEBUG if suffix is None else logging.ERROR
@@ -221,19 +264,20 @@ class Executor:
                 level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
             )
 
-    def _decode(self, transaction: Transaction, data: bytes) -> tuple[ActorClass, object]:
+    def _decode(self, invocation: Invocation, data: bytes) -> tuple[ActorClass, object]:
         """The class and the message. Raises UnreadableError."""
-        actor_class = self.classes.get(transaction.name) or self._built_in.get(transaction.name)
+        name, address = invocation.name, invocation.address
+        actor_class = self.classes.get(name) or self._built_in.get(name)
         if actor_class is None:
-            raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {transaction.name!r}")
-        decode = self.environment.states.decode if transaction.name in self.classes else _plain_value
+            raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
+        decode = self.environment.states.decode if name in self.classes else _plain_value
         try:
             message = decode(data)
         except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
-            text = f"the message for {transaction.address} cannot be read: {error}"
-            raise UnreadableError("UnreadableMessage", text) from error
+            text = f"the message for {address} cannot be read: {error}"
+            raise UnreadableError("UnreadableMessage", text, address) from error
         if refusal := actor_class.refusal(message):
-            raise UnreadableError("UnhandledMessage", refusal)
+            raise UnreadableError("UnhandledMessage", refusal, address)
         return actor_class, message
 
     def _warn_of_size(self, actor_class: ActorClass, record: bytes) -> None:

@@ -10,14 +10,14 @@ from casty.errors import CastyError, OverloadedError, SerializationError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
-from casty.network.roles import MEMBER
+from casty.network.roles import MEMBER, WORKER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.callers import REQUEST_BYTES, Caller, OpenFrame
 from casty.replicated.clock import LogClock
 from casty.replicated.leader import Leader, LeaderObserver
 from casty.replicated.messages import Messages
 from casty.replicated.reads import Reads
-from casty.replicated.requests import FORWARD, OBSERVE, QUERY, RENEW, Answer, RequestFrame
+from casty.replicated.requests import FORWARD, READS, RENEW, Answer, RequestFrame
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.transaction import Owner
 from casty.values.packing import pack
@@ -77,7 +77,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
         caller.hold(frame.size)
         if error is not None:
             frame.refuse(error)
-        elif requests.kind in (QUERY, FORWARD, OBSERVE):
+        elif requests.kind in READS:
             self._node.create_task(self._reads.take(frame), eager=True)
         elif requests.kind == RENEW:
             self._writers.add(caller)
@@ -94,7 +94,7 @@ class RequestHandler(MeshObserver, LeaderObserver):
         if caller.is_overloaded:
             self._node.refused["overloaded"] += 1
             return OverloadedError("too many requests of this client wait")
-        return None if kind in (QUERY, FORWARD, OBSERVE) else self._leader.refusal()
+        return None if kind in READS else self._leader.refusal()
 
     def writes_refused(self, error: CastyError) -> None:
         writers, self._writers = self._writers, OrderedSet()
@@ -114,5 +114,6 @@ class RequestHandler(MeshObserver, LeaderObserver):
 def _owner_of(certified: Certified | None) -> Owner:
     """A renewed certificate has the same name and role, so it keeps its sessions and leases."""
     if certified is None:
-        return Owner("", is_member=True)
-    return Owner(f"{certified.role}:{certified.name}", is_member=certified.role is MEMBER)
+        return Owner("", is_member=True, may_work=True)
+    role = certified.role
+    return Owner(f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role in (WORKER, MEMBER))

@@ -5,8 +5,14 @@ r actor 0 table key                        a row
 t actor 0 time stamp                       a timer
 i actor 0 kind stamp                       the time of a timer that repeats
 d time stamp actor                         nothing: all timers in the order of their times
-o receiver 0 node 0 sender 0 stamp         a message in the outbox
-x receiver 0 node 0 sender 0 stamp         a dead letter
+o receiver 0 sender 0 stamp                a message in the outbox
+x receiver 0 sender 0 stamp                a dead letter
+j actor 0 stamp                            the class of a job whose result the actor still gets
+y actor 0 key                              the first message with an idempotency key, and its response
+f name                                     the switch of a feed of changes
+c name 0 stamp                             the key of the actor that has changed with this stamp
+l name                                     the highest of these stamps
+e time key                                 nothing: the keys that expire, in the order of their times
 s session                                  its owner, its last serial, and when it was used
 p session serial                           the replies of one batch, up to that serial
 k                                          the last token of any lease
@@ -18,7 +24,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any, Final, Literal, NamedTuple, cast
 
+from casty.base.sorted_map import end_of
 from casty.raft.types import Millis
+from casty.replicated.causes import derive
 from casty.replicated.store import STAMP_BYTES, TIME_BYTES, Writes
 from casty.values.packing import pack, unpack, unpack_small
 
@@ -29,6 +37,12 @@ REPEATING: Final = b"i"
 DUE: Final = b"d"
 OUTBOX: Final = b"o"
 DEAD: Final = b"x"
+JOBS: Final = b"j"
+IDEMPOTENCY: Final = b"y"
+SWITCHES: Final = b"f"
+CHANGES: Final = b"c"
+LAST_CHANGES: Final = b"l"
+EXPIRY: Final = b"e"
 SESSIONS: Final = b"s"
 REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
@@ -88,6 +102,24 @@ def prefix_of(space: bytes, address: str) -> bytes:
     return b"%b%b\0" % (space, address.encode())
 
 
+def ranges_of(address: str) -> list[tuple[bytes, bytes]]:
+    """The ranges of all keys that an actor reads, in order."""
+    prefixes = [prefix_of(space, address) for space in sorted((REPEATING, JOBS, ROWS, TIMERS))]
+    return [(key := actor_key(address), key + b"\0"), *[(prefix, end_of(prefix)) for prefix in prefixes]]
+
+
+def job_key(address: str, stamp: bytes) -> bytes:
+    return prefix_of(JOBS, address) + stamp
+
+
+def idempotency_key(address: str, key: str) -> bytes:
+    return prefix_of(IDEMPOTENCY, address) + key.encode()
+
+
+def expiry_key(time: int, key: bytes) -> bytes:
+    return EXPIRY + time.to_bytes(TIME_BYTES) + key
+
+
 def table_prefix(address: str, table: int) -> bytes:
     return prefix_of(ROWS, address) + table.to_bytes(2)
 
@@ -139,6 +171,7 @@ class Timer(NamedTuple):
     kind: TimerKind
     interval: int
     """In milliseconds; 0 for the kind ONCE."""
+    id: bytes
 
     @classmethod
     def decode(cls, key: bytes, value: bytes) -> Timer:
@@ -164,9 +197,14 @@ class Timer(NamedTuple):
             return self.key
         return prefix_of(REPEATING, self.address) + self.kind.encode() + self.stamp
 
+    @property
+    def cause(self) -> bytes:
+        """The id of its next message."""
+        return self.id if self.kind == ONCE else derive(self.id, self.time)
+
     def write_to(self, writes: Writes) -> None:
         key = self.key
-        writes.keys[key] = pack((self.message, self.context, self.kind, self.interval))
+        writes.keys[key] = pack((self.message, self.context, self.kind, self.interval, self.id))
         writes.keys[due_key(key)] = b""
         if self.kind != ONCE:
             writes.keys[self.handle] = self.time.to_bytes(TIME_BYTES)
@@ -215,8 +253,6 @@ class Channel(NamedTuple):
     """The messages from one sender to one receiver. They keep their order."""
 
     receiver: str
-    node: str
-    """The node of an ordinary receiver; empty if the receiver is found by its name."""
     sender: str
 
     def prefix(self, space: bytes = OUTBOX) -> bytes:
@@ -225,8 +261,17 @@ class Channel(NamedTuple):
     @classmethod
     def of(cls, key: bytes) -> Channel:
         """The channel of a message or a dead letter."""
-        receiver, node, sender, _ = key[1:].split(b"\0", 3)
-        return cls(receiver.decode(), node.decode(), sender.decode())
+        receiver, sender, _ = key[1:].split(b"\0", 2)
+        return cls(receiver.decode(), sender.decode())
+
+
+class JobEnd(NamedTuple):
+    """What the `Done` or `Failed` of a job needs if its actor does not take it."""
+
+    stamp: bytes
+    enqueue: bytes | None
+    """After a failure: the message that gives the job to its queue again. It becomes a dead letter."""
+    error: str
 
 
 class OutboxMessage(NamedTuple):
@@ -236,14 +281,17 @@ class OutboxMessage(NamedTuple):
     message: bytes
     context: bytes | None
     """The context variables of its sender."""
-    delivery_id: bytes
+    cause: bytes
+    job: JobEnd | None = None
+    """The message is then empty if the class of the actor has not taken it."""
 
     def encode(self) -> bytes:
         return self.time.to_bytes(TIME_BYTES) + pack(self[1:])
 
     @classmethod
     def decode(cls, value: bytes) -> OutboxMessage:
-        return cls(time_of(value), *cast("list[Any]", unpack(value[TIME_BYTES:])))
+        message, context, cause, job = cast("list[Any]", unpack(value[TIME_BYTES:]))
+        return cls(time_of(value), message, context, cause, job and JobEnd(*job))
 
 
 class DeadLetter(NamedTuple):
@@ -252,6 +300,7 @@ class DeadLetter(NamedTuple):
     time: Millis
     message: bytes
     context: bytes | None
+    cause: bytes
     error: str
 
     def encode(self) -> bytes:

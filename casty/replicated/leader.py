@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -244,16 +244,16 @@ class Leader(SliceObserver):
         text = f"its changes and its reply have {size:,} bytes; the limit is {self.bytes_max:,}"
         return failure("MessageTooLargeError", text)
 
-    def admission(self, writes: Writes, size: int, reply: bytes = b"") -> NotExecutedError | None:
+    def admission(self, address: str, writes: Writes, size: int, reply: bytes = b"") -> NotExecutedError | None:
         """Why the disks do not take this transaction now; None if they do (spec REQUEST-9).
 
         `size` is that of the writes and the reply. With full disks, only a transaction that adds nothing is
-        admitted. So deleting, expiring and draining go on.
+        admitted, and those of job queues. So deleting, expiring and draining go on.
         """
         if self._host.disks.has_room(self.pending.size + size):
             return None
         stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
-        if not self.pending.adds_more_than(writes, -stored_reply - size):
+        if address.startswith("$") or not self.pending.adds_more_than(writes, -stored_reply - size):
             return self.way_out_refusal(size, NO_GROWTH_SHARE)
         grows = self.pending.adds_more_than(writes, -stored_reply)
         return self.disk_refusal(size, 0.0 if grows else NO_GROWTH_SHARE)
@@ -280,7 +280,7 @@ class Leader(SliceObserver):
             self._append_batch()
         self._next.is_limited |= is_limited
 
-    def write(self, writes: Writes, size: int, sent: tuple[Channel, ...] = ()) -> None:
+    def write(self, writes: Writes, size: int, sent: Sequence[Channel] = ()) -> None:
         """Makes a transaction a part of the next batch. `size` is `writes.size()`, for which there is room."""
         self.pending.add(writes, size)
         for channel in sent:

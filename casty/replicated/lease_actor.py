@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base.node_ids import is_node_id
 from casty.base.text import shown
 from casty.replicated.actor import ReplicatedActor, ReplicatedContext
-from casty.replicated.transaction import Transaction
+from casty.replicated.invocation import Invocation
 from casty.values.packing import pack
 
 NAME: Final = "$lease"
@@ -73,8 +73,8 @@ class LeaseActor(ReplicatedActor[list[Any]]):
         self.renewals = 0
 
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
-        transaction = cast("Transaction", ctx)
-        sender = transaction.sender
+        invocation = cast("Invocation", ctx)
+        sender = invocation.sender
         is_owner = not ctx.is_new and sender is not None and sender.name == self.owner
         match msg:
             case ["look"]:
@@ -84,7 +84,7 @@ class LeaseActor(ReplicatedActor[list[Any]]):
                 # No two processes use one data directory, so the earlier boot has ended.
                 is_earlier_boot = is_owner and seen == self.token and store == self.store and boot != self.boot
                 if ctx.is_new or is_earlier_boot:
-                    self._grant(transaction.new_token(), sender.name, holder, store, boot, millis)
+                    self._grant(invocation.new_token(), sender.name, holder, store, boot, millis)
                 ctx.reply(self.token if ctx.is_new or is_earlier_boot else 0)
             case ["renew", int(token)]:
                 ctx.reply(is_held := is_owner and token == self.token)

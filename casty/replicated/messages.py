@@ -13,6 +13,7 @@ from casty.replicated import layout
 from casty.replicated.callers import Caller, OpenFrame
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
+from casty.replicated.idempotency import run_once
 from casty.replicated.layout import OUTBOX, Channel
 from casty.replicated.leader import NO_GROWTH_SHARE, Leader
 from casty.replicated.lease_actor import PREFIX, is_take, renewal
@@ -20,6 +21,8 @@ from casty.replicated.requests import (
     DISK_FULL,
     EARLY,
     EXPIRED,
+    FAILED,
+    KEY_BYTES_MAX,
     MESSAGE,
     NIL,
     OK,
@@ -80,7 +83,7 @@ class Messages:
         if not address.startswith(PREFIX) or not layout.is_address(address):
             self._refuse(caller, number, SerializationError(f"{shown(address)} is not the address of a lease"))
             return True
-        status, data, writes, _ = self._executor.run(
+        status, data, writes, _, _ = self._executor.run(
             leader.pending, address, renewal(token), None, caller.owner
         )
         size = writes.size()
@@ -112,7 +115,7 @@ class Messages:
 
     def _run_message(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """Raises the error of a refusal that uses no serial."""
-        number, serial, after, address, message, context = item
+        number, serial, after, address, message, context, key = item
         leader = self._leader
         caller = frame.caller
         session = self._session_of(frame)
@@ -127,6 +130,10 @@ class Messages:
             leader.sessions.acknowledge(session, frame.requests.first_open)
         if address and not layout.is_address(address):
             raise SerializationError(f"the message is for {shown(address)}; expected the name of an actor")
+        if key is not None and not 1 <= len(key.encode()) <= KEY_BYTES_MAX:
+            raise SerializationError(
+                f"the idempotency key is {shown(key)}; expected 1 to {KEY_BYTES_MAX} bytes"
+            )
         if serial < session.first_open:
             caller.respond_soon((number, OUTDATED, b""))
             return True
@@ -136,28 +143,32 @@ class Messages:
         arrived = min(frame.arrived, leader.pending.now)  # the clocks may have gone back since then
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
-        status, data = self._transact(caller, address, message, context)
+        status, data = self._transact(caller, address, message, context, key)
         leader.sessions.record(session, serial, status, data)
         leader.answer(caller, (number, status, data))
         return True
 
-    def _transact(self, caller: Caller, address: str, message: bytes, context: bytes | None) -> Response:
+    def _transact(
+        self, caller: Caller, address: str, message: bytes, context: bytes | None, key: str | None
+    ) -> Response:
         """Runs a message, and makes room for its response. Raises NotExecutedError if it is refused."""
         leader = self._leader
         if not address:  # the empty request only uses its serial
             leader.make_room(len(NIL))
             return Response(OK, NIL)
         try:
-            status, data, writes, sent = self._executor.run(
-                leader.pending, address, message, context, caller.owner
-            )
+            if key is None or address.startswith("$"):
+                result = self._executor.run(leader.pending, address, message, context, caller.owner)
+            else:
+                result = run_once(self._executor, leader.pending, address, message, context, caller.owner, key)
         except UnreadableError as error:
             if self._deploys.hand_over_for(address, message, error):
                 raise NotExecutedError(f"the leader hands over to another version: {error}") from None
             return self._fail(failure(error.kind, str(error)))
-        if status != OK:
+        status, data, writes, sent, _ = result
+        if status == FAILED:
             return self._fail(Response(status, data))
-        size = writes.size()
+        size = leader.pending.complete(writes)
         if failed := leader.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
             return self._fail(failed)
         if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
@@ -168,13 +179,13 @@ class Messages:
             return failed
         leader.make_room(size + len(data))
         leader.write(writes, size, sent)
-        return Response(OK, data)
+        return Response(status, data)
 
     def _admission(
         self, address: str, message: bytes, writes: Writes, size: int, reply: bytes
     ) -> NotExecutedError | None:
         if not address.startswith(PREFIX):
-            return self._leader.admission(writes, size, reply)
+            return self._leader.admission(address, writes, size, reply)
         return self._leader.way_out_refusal(size, WHOLE_MARGIN) if is_take(message) else None
 
     def _fail(self, response: Response) -> Response:
@@ -185,8 +196,9 @@ class Messages:
         return response
 
     def _outbox_failure(self, sent: Sequence[Channel]) -> Response | None:
-        for receiver, node in {channel[:2]: None for channel in sent}:
-            size = self._leader.pending.data.count(layout.prefix_of(OUTBOX, f"{receiver}\0{node}"))
+        """The result of a job is never refused."""
+        for receiver in {channel.receiver: None for channel in sent if not channel.sender.startswith("$")}:
+            size = self._leader.pending.data.count(layout.prefix_of(OUTBOX, receiver))
             if size >= OUTBOX_MAX:
                 return failure(OVERLOADED, f"{size:,} messages wait for {receiver}; see `casty actors outbox`")
         return None

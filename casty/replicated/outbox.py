@@ -7,12 +7,10 @@ The channels take turns. A message that cannot run holds up only its own channel
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
-from functools import partial
 
 from casty.base.sorted_map import end_of
-from casty.errors import CastyError
 from casty.network.node import Node
+from casty.replicated import layout
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
 from casty.replicated.layout import DEAD, OUTBOX, Channel, OutboxMessage
@@ -30,14 +28,9 @@ class Outbox(StoredMessages):
     ) -> None:
         super().__init__(node, leader, scheduler, executor, deploys)
         self._ready: OrderedDict[Channel, None] = OrderedDict()
-        """The channels that may have a message for a replicated actor."""
+        """The channels that may have a message."""
         self._unseen = OUTBOX
         """The channels from this key on may be those of earlier leaders."""
-        self._subscribers: list[Callable[[Channel], None]] = []
-
-    def on_ordinary(self, deliver: Callable[[Channel], None]) -> None:
-        """Calls the function when a channel to an ordinary actor has a committed message."""
-        self._subscribers.append(deliver)
 
     def pending_state_begins(self) -> None:
         self.problems.clear()
@@ -53,15 +46,9 @@ class Outbox(StoredMessages):
         return True
 
     def message_sent(self, channel: Channel) -> None:
-        if not self._deploys.is_replicated(channel):
-            self._leader.when_applied(partial(self._pass_on, channel))
-        elif not self.problems or channel.prefix() not in self.problems:
+        if not self.problems or channel.prefix() not in self.problems:
             self._ready[channel] = None
             self._scheduler.add(Kind.OUTBOX, self._run_next)
-
-    def _pass_on(self, channel: Channel, error: CastyError | None) -> None:
-        for deliver in self._subscribers if error is None else ():
-            deliver(channel)
 
     def _run_next(self) -> bool:
         if self._ready:
@@ -75,11 +62,25 @@ class Outbox(StoredMessages):
         data, prefix = self._leader.pending.data, channel.prefix()
         if (key := data.first(prefix)) is None:
             return
-        consume = Writes()
-        consume.keys[key] = None
-        message = OutboxMessage.decode(data.get(key) or b"")
-        if (problem := self._run(channel.receiver, message, consume, DEAD + key[len(OUTBOX) :])) is not None:
+        if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
             self.problems[prefix] = problem
         elif data.first(prefix) is not None:
             self._ready[channel] = None
             self._scheduler.add(Kind.OUTBOX, self._run_next)
+
+    def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> str | None:
+        """Returns why the message must wait, or None."""
+        consume, dead_key = Writes(), DEAD + key[len(OUTBOX) :]
+        consume.keys[key] = None
+        if sent.job is None:
+            return self._run(channel.receiver, sent, consume, dead_key, None)
+        job_key = layout.job_key(channel.receiver, sent.job.stamp)
+        is_taken = bool(sent.message) and self._leader.pending.data.get(job_key) is not None
+        if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
+            dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.stamp
+            return self._set_aside(sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error)
+        consume.keys[job_key] = None
+        if is_taken:
+            return self._run(channel.receiver, sent, consume, dead_key, consume)
+        size = consume.size()
+        return self._write(consume, size, self._leader.admission(channel.receiver, consume, size))

@@ -9,17 +9,18 @@ from typing import Final
 
 from casty.base.sorted_map import SortedMap
 from casty.raft.types import Index, Millis
-from casty.replicated.layout import ACTORS, OUTBOX, ROWS, TIMERS
+from casty.replicated.changes import index
+from casty.replicated.layout import ACTORS, IDEMPOTENCY, JOBS, OUTBOX, ROWS, TIMERS
 from casty.replicated.store import WRITE_BYTES, Batch, Store, Writes
 
-_OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX)
+_OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + IDEMPOTENCY)
 """The first bytes of the keys that hold users' data. The others are Casty's own bookkeeping."""
 
 
 class View:
     """What a transaction reads. This base class serves for queries."""
 
-    __slots__ = ("commit_index", "data", "now", "stamps")
+    __slots__ = ("began", "commit_index", "data", "now", "stamps")
 
     def __init__(self, data: SortedMap, now: Millis) -> None:
         self.data = data
@@ -27,29 +28,40 @@ class View:
         self.stamps: Iterator[bytes] | None = None
         """None if nothing may be written."""
         self.commit_index = Index(0)
+        self.began = Millis(0)
+        """When the leader has begun to run transactions."""
 
 
 class PendingState(View):
     """A copy of the store, and the writes that are in no batch yet."""
 
-    __slots__ = ("_previous", "_writes", "size")
+    __slots__ = ("_previous", "_writes", "indexed", "size")
 
     def __init__(self, store: Store, stamps: Iterator[bytes]) -> None:
         super().__init__(store.data.copy(), store.time)
         self.stamps = stamps
         self.size = 0
         """The most bytes that the next batch takes."""
+        self.indexed = index.names_in(store.data)
+        """The names that have a feed of changes."""
         self._previous = store.stamp
         self._writes = Writes()
 
     def advance(self, now: Millis, commit_index: Index) -> None:
         """Sets the present for the next transactions. It never goes back."""
         self.now = max(self.now, now)
+        self.began = self.began or self.now
         self.commit_index = commit_index
 
     def new_stamp(self) -> bytes:
         assert self.stamps is not None, "only a query has none"
         return next(self.stamps)
+
+    def complete(self, writes: Writes) -> int:
+        """Adds what the feeds of changes need to the writes of a transaction. Returns their size."""
+        if self.indexed and self.stamps is not None:
+            index.add_changes(self.data, self.indexed, writes, self.now, self.stamps)
+        return writes.size()
 
     def reserve(self, size: int) -> None:
         """Counts bytes that will be written before the batch ends."""

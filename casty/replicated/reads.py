@@ -1,11 +1,12 @@
-"""`Reads`: a member answers queries and observers from its store, after a read barrier (spec REPLICA-11).
+"""`Reads`: a member answers queries, observers and readers of changes from its store, after a read barrier
+(spec REPLICA-11).
 
 They need no entry in the log, and never see the pending state.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -16,14 +17,15 @@ from casty.log.read_barriers import ReadBarriers
 from casty.network.node import Node
 from casty.raft.types import Millis, NodeId
 from casty.remote.messaging import RemoteMessaging
-from casty.replicated import layout
+from casty.replicated import causes, layout
 from casty.replicated.callers import REQUEST_BYTES, OpenFrame
+from casty.replicated.changes.feed import Feeds
 from casty.replicated.clock import LogClock
 from casty.replicated.deploys import Deploys
-from casty.replicated.executor import Executor
-from casty.replicated.observers import Observers
+from casty.replicated.executor import Executor, Result
+from casty.replicated.observers import Keys, Observers
 from casty.replicated.pending import View
-from casty.replicated.requests import FORWARD, OBSERVE, UNCHANGED, Done, Response, failure, refusal
+from casty.replicated.requests import FEED, FORWARD, OBSERVE, UNCHANGED, Done, Response, failure
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.sender import Request, RequestSender
 from casty.replicated.store import Store
@@ -36,13 +38,16 @@ BARRIER_SECONDS: Final = 5.0
 SHARED_BYTES_MAX: Final = 16 << 20
 """So many bytes of answers are kept for other observers, for at most a second. The largest reply fits."""
 
+_DIGEST: Final = b"#"
+
 type Query = tuple[str, bytes, bytes | None]
 """An address, a message, and its context variables."""
 
 
 class _Shared(NamedTuple):
-    """The response of one version of an actor to an observer, at one time."""
+    """The response of an observer at one time, and the version of the actors that it has read."""
 
+    keys: Keys
     version: bytes
     time: Millis
     response: Response
@@ -63,7 +68,9 @@ class Reads:
         deploys: Deploys,
         remote: RemoteMessaging,
         sender: RequestSender,
+        feeds: Collection[str],
     ) -> None:
+        """`feeds` are the names for which this program has declared changes."""
         self._node = node
         self._host = host
         self._barriers = barriers
@@ -74,6 +81,7 @@ class Reads:
         self._remote = remote
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
+        self._feeds = Feeds(store, clock, executor, self._observers, feeds, lambda: host.peers.home)
         self._shared: dict[Query, _Shared] = {}
         self._shared_bytes = 0
         node.on_tick(self._forget_shared)
@@ -99,64 +107,98 @@ class Reads:
     def _queue(self, frame: OpenFrame) -> None:
         if frame.requests.kind == OBSERVE:
             frame.caller.queue(Kind.OBSERVERS, self._observe).add(frame)
+        elif frame.requests.kind == FEED:
+            frame.caller.queue(Kind.FEEDS, self._feeds.read).add(frame)
         else:
             frame.caller.queue(Kind.QUERIES, self._query).add(frame)
 
     def _query(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         number, address, message, context = item
-        if layout.is_address(address):
-            self._answer(frame, (address, message, context), partial(_respond, frame, number))
-        else:
-            _respond(frame, number, _address_error(address))
+        query = address, message, context
+        if not layout.is_address(address):
+            frame.respond(number, _address_error(address))
+        elif (result := self._run(frame, query, partial(frame.respond, number))) is not None:
+            frame.caller.respond_soon((number, result.status, result.data))
         return True
 
     def _observe(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """Observers share an answer if their queries and their context variables are equal."""
         number, address, message, context, known = item
-        key, query = layout.actor_key(address), (address, message, context)
-        version, shared = layout.version_of(self._store.data.get(key)), self._shared.get(query)
+        keys: Keys = (layout.actor_key(address),)
+        query = (address, message, context)
+        version, shared = self._version_of(keys), self._shared.get(query)
         if not layout.is_address(address):  # before it waits, because such a text may be large
-            _respond(frame, number, _address_error(address))
-        elif version == known and frame.may_wait:
-            self._observers.add(key, frame, item)
+            frame.respond(number, _address_error(address))
         elif version == known:
-            _respond(frame, number, Response(UNCHANGED))
-        elif shared is not None and shared.version == version and shared.time >= frame.arrived:
-            _respond(frame, number, shared.response)
-        else:
-            respond = partial(_respond, frame, number)
-            self._answer(frame, query, partial(self._share, query, version, self._clock.now(), respond))
-        return True
-
-    def _share(
-        self, query: Query, version: bytes, time: Millis, respond: Done, outcome: Response | CastyError
-    ) -> None:
-        if isinstance(outcome, Response):
-            outcome = Response(outcome.status, pack((version, outcome.data)))
+            self._wait(frame, item, keys)
+        elif (
+            shared is not None
+            and shared.time >= frame.arrived
+            and shared.version == self._version_of(shared.keys)
+        ):
+            self._offer(frame, item, shared)
+        elif (result := self._run(frame, query, partial(self._pass_on, frame, item, version))) is not None:
+            keys = tuple(map(layout.actor_key, result.read))
+            shared = self._share(keys, self._version_of(keys), Response(result.status, result.data))
             if self._shared_bytes > SHARED_BYTES_MAX:
                 self._forget_shared()
-            self._shared[query] = _Shared(version, time, outcome)
-            self._shared_bytes += REQUEST_BYTES + len(query[1]) + len(outcome.data)
-        respond(outcome)
+            self._shared[query] = shared
+            self._shared_bytes += REQUEST_BYTES * len(keys) + len(message) + len(result.data)
+            self._offer(frame, item, shared)
+        return True
+
+    def _version_of(self, keys: Keys) -> bytes:
+        """The stamp of one actor. For several it is a digest, which equals no stamp."""
+        stamps = [layout.version_of(self._store.data.get(key)) for key in keys]
+        return stamps[0] if len(keys) == 1 else _DIGEST + causes.derive(keys, stamps)
+
+    def _share(self, keys: Keys, version: bytes, response: Response) -> _Shared:
+        return _Shared(
+            keys, version, self._clock.now(), Response(response.status, pack((version, response.data)))
+        )
+
+    def _pass_on(
+        self, frame: OpenFrame, item: Sequence[Any], stamp: bytes, outcome: Response | CastyError
+    ) -> None:
+        """Takes an answer for which it is not known what it has read. So the answer is a part of its
+        version."""
+        if isinstance(outcome, Response):
+            version = _DIGEST + causes.derive(stamp, outcome)
+            self._offer(frame, item, self._share((layout.actor_key(item[1]),), version, outcome))
+        else:
+            frame.respond(item[0], outcome)
+
+    def _offer(self, frame: OpenFrame, item: Sequence[Any], shared: _Shared) -> None:
+        if shared.version == item[-1]:
+            self._wait(frame, item, shared.keys)
+        else:
+            frame.respond(item[0], shared.response)
+
+    def _wait(self, frame: OpenFrame, item: Sequence[Any], keys: Keys) -> None:
+        if frame.may_wait:
+            self._observers.add(keys, frame, item)
+        else:
+            frame.respond(item[0], Response(UNCHANGED))
 
     def _forget_shared(self) -> None:
         self._shared.clear()
         self._shared_bytes = 0
 
-    def _answer(self, frame: OpenFrame, query: Query, done: Done) -> None:
-        """Runs a query, or passes it to a member whose version can run it."""
+    def _run(self, frame: OpenFrame, query: Query, otherwise: Done) -> Result | None:
+        """Runs a query. If this version cannot, `otherwise` gets the answer of another member, or the
+        failure."""
         address, message, context = query
+        view = View(self._store.data, self._clock.now())
         try:
-            result = self._executor.run(View(self._store.data, self._clock.now()), address, message, context)
+            return self._executor.run(view, address, message, context, frame.caller.owner)
         except UnreadableError as error:
             is_able = self._deploys.able(self._store.data, address, message, error)
             others = self._host.health.serving if frame.requests.kind != FORWARD else ()
             if (other := next(filter(is_able, others), None)) is None:
-                done(failure(error.kind, str(error)))
+                otherwise(failure(error.kind, str(error)))
             else:
-                self._forward(other.node_id, frame, query, done)
-        else:
-            done(Response(result.status, result.data))
+                self._forward(other.node_id, frame, query, otherwise)
+            return None
 
     def _forward(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
@@ -178,10 +220,3 @@ class Reads:
 
 def _address_error(address: str) -> SerializationError:
     return SerializationError(f"the query is for {shown(address)}; expected the name of an actor")
-
-
-def _respond(frame: OpenFrame, number: int, outcome: Response | CastyError) -> None:
-    if isinstance(outcome, Response):
-        frame.caller.respond_soon((number, outcome.status, outcome.data))
-    else:
-        frame.caller.respond_soon(refusal(number, outcome))

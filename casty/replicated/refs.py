@@ -9,23 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from functools import partial
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
-from casty.actor import Asker, Envelope, Terminated
+from casty.actor import ActorRef, Asker, Envelope, Terminated
 from casty.base.arguments import SECONDS_MAX
 from casty.errors import (
-    ActorFailedError,
-    ActorNotFoundError,
     ActorStoppedError,
+    ApplicationError,
     AskTimeoutError,
     CastyError,
     CommitUncertainError,
     DiskFullError,
     NotExecutedError,
     NotSentError,
-    OverloadedError,
-    ResultLostError,
-    SerializationError,
     StorageError,
 )
 from casty.log.log_service import checked
@@ -33,16 +29,14 @@ from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.network.node import Node
 from casty.replicated.actor import ReplicatedRef, is_query
-from casty.replicated.executor import encode_context
+from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
+from casty.replicated.replies import error_text, reply_in, with_actor
 from casty.replicated.requests import (
     ACTOR,
-    DISK_FULL,
     LOST,
-    NOT_FOUND,
     OBSERVE,
     OK,
-    OVERLOADED,
     QUERY,
     UNCHANGED,
     Response,
@@ -65,11 +59,11 @@ class ClusterRef[M](ReplicatedRef[M]):
         self._client = client
         self.address = address
 
-    async def send(self, msg: M) -> None:
-        await self._client.send(self.address, msg)
+    async def _send(self, msg: M, key: str | None) -> None:
+        await self._client.send(self.address, msg, key)
 
-    def _ask(self, msg: M, timeout: float | None) -> Coroutine[Any, Any, Any]:
-        return self._client.ask(self.address, msg, timeout)
+    def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Coroutine[Any, Any, Any]:
+        return self._client.ask(self.address, msg, timeout, key)
 
     def observe(self, query: Any) -> AsyncGenerator[Any]:
         if not is_query(query):
@@ -91,13 +85,40 @@ class TracedClusterRef[M](ClusterRef[M]):
         super().__init__(client, address)
         self._tracing = tracing
 
-    async def send(self, msg: M) -> None:
+    async def _send(self, msg: M, key: str | None) -> None:
         with self._tracing.around("send", self, msg):
-            await super().send(msg)
+            await super()._send(msg, key)
 
-    async def _ask(self, msg: M, timeout: float | None) -> Any:
+    async def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Any:
         with self._tracing.around("ask", self, msg):
-            return await super()._ask(msg, timeout)
+            return await super()._ask(msg, timeout, key)
+
+
+class ForeignRef[M](ActorRef[M]):
+    """A ref to an ordinary actor, in a light client or in `receive`. They can only pass it on."""
+
+    __slots__ = ("_node_id", "_why")
+
+    def __init__(self, node_id: str, address: str, why: str) -> None:
+        self.address = address
+        self._node_id = node_id
+        self._why = why
+
+    @property
+    def node_id(self) -> str:
+        return self._node_id
+
+    async def send(self, msg: M) -> NoReturn:
+        self._refuse()
+
+    def _ask(self, msg: M, timeout: float | None) -> NoReturn:
+        self._refuse()
+
+    async def terminated(self) -> NoReturn:
+        self._refuse()
+
+    def _refuse(self) -> NoReturn:
+        raise TypeError(f"{self} is not among the replicated actors: {self._why}")
 
 
 class ReplicaClient:
@@ -128,23 +149,12 @@ class ReplicaClient:
         return data, context
 
     def reply_in(self, response: Response, address: str, message: object) -> Any:
-        """The reply in a response. Raises the error of a failure."""
-        if response.status == OK:
-            try:
-                return self._endpoint.wire.values.decode(response.data)
-            except SerializationError as error:
-                text = f"the message has taken effect, but its reply cannot be decoded: {error}"
-                raise ResultLostError(_with_actor(text, address, message)) from error
-        kind, _, text = response.data.decode(errors="replace").partition(": ")
-        if kind == LOST:
-            raise ResultLostError(_with_actor(text, address, message))
-        if kind in _ERRORS:
-            raise _ERRORS[kind](_with_actor(f"the message has no effect: {text}", address, message))
-        raise ActorFailedError(kind, text, None, address, type(message).__qualname__).with_effect("no")
+        """The reply in a response. Raises the error of every other one."""
+        return reply_in(self._endpoint.wire.values, response, address, message)
 
     # --------------------------------------------------------------------------------------------- messages
 
-    async def ask(self, address: str, message: object, timeout: float | None) -> Any:
+    async def ask(self, address: str, message: object, timeout: float | None, key: str | None = None) -> Any:
         """Raises the errors of `ActorRef.ask`."""
         data, context = self._encode(message)
         seconds = SECONDS_MAX if timeout is None else timeout
@@ -155,16 +165,16 @@ class ReplicaClient:
             if is_query(message):
                 response = await self._query(address, data, context, seconds)
             else:
-                response = await self.session.call(address, data, context, seconds)
+                response = await self.session.call(address, data, context, seconds, key)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
         return self.reply_in(response, address, message)
 
-    async def send(self, address: str, message: object) -> None:
+    async def send(self, address: str, message: object, key: str | None = None) -> None:
         """Sends a message in the order of the calls. Waits only while many others are on their way."""
         data, context = self._encode(message)
         if (end := await self.sends.begin(address, message)) is not None:
-            self.session.begin(address, data, context, SEND_SECONDS, partial(_end_send, end))
+            self.session.begin(address, data, context, SEND_SECONDS, partial(_end_send, end), key)
 
     # ------------------------------------------------------------------------------------------------ reads
 
@@ -175,11 +185,16 @@ class ReplicaClient:
         request = Request(QUERY, (address, message, context), _size_of(address, message, context))
         return await self.route.repeat(request, seconds, deadline)
 
+    async def begin_reading(self, call: str, query: object) -> tuple[bytes, bytes | None]:
+        """The encoded query and context, as soon as the earlier messages of this client have ended."""
+        encoded = self._encode(query)
+        await self._endpoint.require_running(call)
+        await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
+        return encoded
+
     async def observe(self, address: str, query: object) -> AsyncGenerator[Any]:
         """See `ReplicatedRef.observe`."""
-        data, context = self._encode(query)
-        await self._endpoint.require_running("observe()")
-        await self.route.leader.retry(partial(self.session.settle, SEND_SECONDS), None)
+        data, context = await self.begin_reading("observe()", query)
         version: bytes | None = None
         while True:
             version, response = await self.next_response(address, data, context, version)
@@ -224,7 +239,7 @@ def _size_of(address: str, message: bytes, context: bytes | None) -> int:
 
 def _end_send(end: End, outcome: Response | CastyError) -> None:
     if isinstance(outcome, Response):
-        end(None if outcome.status == OK else outcome.data.decode(errors="replace").removeprefix("$"), False)
+        end(None if outcome.status == OK else error_text(outcome), False)
     else:
         end(str(outcome), isinstance(outcome, CommitUncertainError))
 
@@ -250,27 +265,16 @@ class Proxy:
                 await self._client.send(address, message)
                 return
             value = await self._client.ask(address, message, SEND_SECONDS)
-        except CastyError as error:
+        except (CastyError, ApplicationError) as error:
             self._node.registry.refuse(address, (message, asker), error)
         else:
             if not asker.done():
                 asker.reply(value)
 
 
-_ERRORS: dict[str, type[CastyError]] = {
-    NOT_FOUND: ActorNotFoundError,
-    OVERLOADED: OverloadedError,
-    DISK_FULL: DiskFullError,
-}
-
-
-def _with_actor(text: object, address: str, message: object) -> str:
-    return f"{text} (replicated actor {address}, message {type(message).__qualname__})"
-
-
 def _ask_error(error: CastyError, address: str, message: object) -> CastyError:
     """The error of `ActorRef.ask` for an error of the log."""
-    text = _with_actor(error, address, message)
+    text = with_actor(error, address, message)
     match error:
         case DiskFullError():
             return DiskFullError(text)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
-from uuid import UUID
 
 from casty.base import _protocol as p
 from casty.errors import CastyError
@@ -15,11 +14,14 @@ from casty.network.node import Node
 from casty.remote.messaging import RemoteMessaging
 from casty.replicated import lease_actor
 from casty.replicated.actor import ReplicatedActor
+from casty.replicated.changes.builder import IndexBuilder
 from casty.replicated.clock import LogClock
-from casty.replicated.deliveries import Deliveries
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
+from casty.replicated.expiry import Expiry
 from casty.replicated.handler import RequestHandler
+from casty.replicated.jobs import messages as job_messages
+from casty.replicated.jobs.queue import JobQueue
 from casty.replicated.leader import Leader
 from casty.replicated.lease_expiry import HeldLeases
 from casty.replicated.messages import Messages
@@ -30,7 +32,6 @@ from casty.replicated.scheduler import Scheduler
 from casty.replicated.sender import RequestSender
 from casty.replicated.store import Store
 from casty.replicated.timers import Timers
-from casty.runtime.delivery import Delivery
 from casty.runtime.message_types import class_name
 
 
@@ -52,16 +53,30 @@ class Replicas:
         self.store = store
         self.executor = executor
         executor.add_built_in(lease_actor.NAME, lease_actor.LeaseActor)
+        executor.add_built_in(job_messages.NAME, JobQueue)
         self.clock = clock = LogClock(store, host.health.agreed_time)
         self.scheduler = scheduler = Scheduler(node)
         self.leader = leader = Leader(node, host, store, clock, scheduler)
         self.deploys = deploys = Deploys(node, host, leader, executor)
         self.timers = Timers(node, leader, scheduler, executor, deploys)
         self.outbox = Outbox(node, leader, scheduler, executor, deploys)
-        self.deliveries = Deliveries(node, host, remote, store, leader, self.outbox, deploys)
+        self._expiry = Expiry(node, leader, scheduler)
+        self._indexes = IndexBuilder(node, leader, scheduler)
         self.leases = HeldLeases(node, store, leader, executor)
         sender = RequestSender(node.wire)
-        self.reads = Reads(node, host, barriers, store, clock, scheduler, executor, deploys, remote, sender)
+        self.reads = Reads(
+            node,
+            host,
+            barriers,
+            store,
+            clock,
+            scheduler,
+            executor,
+            deploys,
+            remote,
+            sender,
+            self._indexes.declared,
+        )
         messages = Messages(node, leader, executor, self.timers, deploys)
         self.handler = RequestHandler(node, host.mesh, clock, scheduler, leader, messages, self.reads)
         self.route = NodeRoute(node, to_leader, sender, host, self.handler, lambda: self.reads.is_able)
@@ -71,12 +86,16 @@ class Replicas:
         host.mesh.subscribe(self.handler)
         remote.lookups.find_replicated_with(self.class_at)
 
-    def add(self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object]) -> None:
+    def add(
+        self, name: str, kind: type[ReplicatedActor[Any]], arguments: Mapping[str, object], *, changes: bool
+    ) -> None:
         """Declares the actors with that name on this node. Raises what `ActorClass` raises, and ValueError."""
         self._require_free(name)
         if name in self.deploys.retired:
             raise ValueError(f"{name!r} is retired; call either replicate() or retire() with a name")
         self.executor.add(name, kind, arguments)
+        if changes:
+            self._indexes.declared.add(name)
         self._host.applier.activate()
         self._host.peers.note_commands()
 
@@ -99,17 +118,9 @@ class Replicas:
         actor_class = self.executor.classes.get(address.partition("/")[0])
         return None if actor_class is None else class_name(actor_class.kind)
 
-    async def deliver(self, address: str, message: bytes, context: bytes | None, delivery_id: bytes) -> None:
-        """Gives a message of the outbox to an actor of this node, and waits until `receive` has returned."""
-        delivery = Delivery(UUID(bytes=delivery_id), self._node.loop.create_future())
-        envelope = self.executor.environment.messages.decode(message), delivery
-        self.executor.in_context(context, self._node.registry.deliver, address, envelope)
-        await delivery.outcome
-
     def end(self, error: CastyError) -> None:
         """Ends the leader's work, and the requests that this node has given itself."""
         self.leader.end(error)
         self.route.end()
         self.timers.end()
         self.leases.end()
-        self.deliveries.cancel()

@@ -25,10 +25,16 @@ RENEW: Final = "renew"
 QUERY: Final = "query"
 FORWARD: Final = "forward"
 OBSERVE: Final = "observe"
+FEED: Final = "changes"
 """The kinds of requests."""
+
+READS: Final = (QUERY, FORWARD, OBSERVE, FEED)
 
 OK: Final = "ok"
 """The data is the encoded reply."""
+REJECTED: Final = "rejected"
+"""The actor has raised an ApplicationError. The data is an array of its type, its text and its encoded
+value."""
 FAILED: Final = "failed"
 """The message has used its serial, and has changed nothing. The data is the type and the text of the error."""
 EXPIRED: Final = "expired"
@@ -39,16 +45,23 @@ EARLY: Final = "early"
 """The request before it is missing. This one has had no effect; the client repeats both."""
 UNCHANGED: Final = "unchanged"
 """The observed actor has not changed for a while."""
+GONE: Final = "deleted"
+"""Only in a page of changes: the actor has stopped."""
 
 NOT_FOUND: Final = "$ActorNotFoundError"
 OVERLOADED: Final = "$OverloadedError"
 DISK_FULL: Final = "$DiskFullError"
+NOT_PERMITTED: Final = "$NotPermittedError"
+KEY_REUSED: Final = "$IdempotencyKeyReusedError"
+CURSOR_EXPIRED: Final = "$CursorExpiredError"
 LOST: Final = "$ResultLostError"
 """The types of the failures that are not the actor's own (spec REPLICA-1)."""
 
 NIL: Final = pack(None)
 
 SESSION_BYTES: Final = 16
+KEY_BYTES_MAX: Final = 255
+"""Of an idempotency key."""
 
 FRAME_BYTES: Final = 32 << 10
 """A frame ends at about this size, which every node accepts. A larger request or response has its own."""
@@ -152,21 +165,22 @@ def _bad(field: str, value: object, expected: str) -> ProtocolError:
     return ProtocolError("BAD_PAYLOAD", "SESSION-8", f"{field} holds {shown(value)}; expected {expected}")
 
 
-_STATUSES: Final = frozenset({OK, FAILED, EXPIRED, OUTDATED, EARLY, UNCHANGED})
+_STATUSES: Final = frozenset({OK, REJECTED, FAILED, EXPIRED, OUTDATED, EARLY, UNCHANGED})
 
-_ELEMENTS_MAX: Final = 4 + 7 * ITEMS_MAX
+_ELEMENTS_MAX: Final = 4 + 8 * ITEMS_MAX
 """Those of a frame with the longest kind of request."""
 
 _FRAME: Final = [(str, bytes, int, list)]
 _ANSWER: Final = [(int, str, bytes)]
 _OPTIONAL: Final[tuple[type, ...]] = (NoneType, bytes)
+_OPTIONAL_TEXT: Final[tuple[type, ...]] = (NoneType, str)
 _QUERY: Final = list(product([int], [str], [bytes], _OPTIONAL)), "id, address, message and context"
 _ITEMS: Final[Mapping[str, tuple[Sequence[tuple[type, ...]], str]]] = {
     OPEN: ([(int,)], "an id"),
     CLOSE: ([(int,)], "an id"),
     MESSAGE: (
-        list(product([int], [int], [int], [str], [bytes], _OPTIONAL)),
-        "id, serial, after, address, message and context",
+        list(product([int], [int], [int], [str], [bytes], _OPTIONAL, _OPTIONAL_TEXT)),
+        "id, serial, after, address, message, context and key",
     ),
     RENEW: ([(int, str, int)], "id, address and token"),
     QUERY: _QUERY,
@@ -174,6 +188,10 @@ _ITEMS: Final[Mapping[str, tuple[Sequence[tuple[type, ...]], str]]] = {
     OBSERVE: (
         list(product([int], [str], [bytes], _OPTIONAL, _OPTIONAL)),
         "id, address, message, context and known",
+    ),
+    FEED: (
+        list(product([int], [str], [bytes], _OPTIONAL, _OPTIONAL, [bool])),
+        "id, name, message, context, cursor and up_to_date",
     ),
 }
 """The types of the fields of each kind of request, and their names."""

@@ -15,7 +15,7 @@ from casty.log.log_service import UnsupportedError
 from casty.network.endpoint import Endpoint
 from casty.raft.types import ClusterId, NodeId
 from casty.replicated.handler import RequestHandler
-from casty.replicated.requests import OBSERVE, QUERY, Done, RequestFrame, Response
+from casty.replicated.requests import READS, Done, RequestFrame, Response
 from casty.replicated.sender import OpenCalls, Request, RequestSender
 from casty.wire.member_schema import STORE
 
@@ -87,7 +87,7 @@ class NodeRoute(Route):
         self._own = OpenCalls(self._deliver)
 
     def send(self, request: Request, done: Done) -> None:
-        if self._host.proposals.leads or (request.kind in (QUERY, OBSERVE) and self._can_read()):
+        if self._host.proposals.leads or (request.kind in READS and self._can_read()):
             self._own.add(request, done)
             return
         connection = self.leader.connection()

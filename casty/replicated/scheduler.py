@@ -45,6 +45,7 @@ class Kind(Enum):
     BACKGROUND = auto()
     QUERIES = auto()
     OBSERVERS = auto()
+    FEEDS = auto()
 
     __hash__ = object.__hash__  # that of Enum is written in Python, and is slow
 

@@ -9,7 +9,6 @@ from itertools import islice
 from typing import Any, Final
 
 from casty.actor import Context
-from casty.base import platform
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
@@ -50,7 +49,7 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     return {
         "waiting": data.count(OUTBOX),
         "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
-        "timers": data.count(TIMERS),
+        "timers": data.count(TIMERS) - data.count(TIMERS + b"$"),
         "dead": data.count(DEAD),
     }
 
@@ -145,9 +144,7 @@ class ReplicaService(Service):
 
     def _channels(self) -> list[Message]:
         """The first message of each channel. Those with a problem come first, then the oldest."""
-        data, replicas = self._data, self._replicas
-        problems = {channel.prefix(): text for channel, text in replicas.deliveries.problems.items()}
-        problems |= replicas.outbox.problems
+        data, problems = self._data, self._replicas.outbox.problems
         prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
         while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
             prefixes[key[:-STAMP_BYTES]] = None
@@ -192,6 +189,8 @@ class ReplicaService(Service):
             layout.note_change(writes, timer.address, record, pending.new_stamp())
         else:
             writes.keys[key] = None
+            if (job_key := _job_key_of(key, value)) is not None:
+                writes.keys[job_key] = None
         self._write(writes)
         return True
 
@@ -200,9 +199,7 @@ class ReplicaService(Service):
         if (value := pending.data.get(key)) is None:
             return False
         letter, channel = DeadLetter.decode(value), Channel.of(key)
-        sent = OutboxMessage(
-            pending.now, letter.message, letter.context, platform.current().random.randbytes(16)
-        )
+        sent = OutboxMessage(pending.now, letter.message, letter.context, letter.cause)
         writes = Writes()
         writes.keys[key] = None
         writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
@@ -210,9 +207,23 @@ class ReplicaService(Service):
         return True
 
     def _write(self, writes: Writes, *sent: Channel) -> None:
-        leader, size = self._replicas.leader, writes.size()
+        leader = self._replicas.leader
+        size = leader.pending.complete(writes)
         leader.make_room(size)
         leader.write(writes, size, sent)
+
+
+def _job_key_of(key: bytes, value: bytes) -> bytes | None:
+    """The key by which an actor waits for this message or dead letter; None if it is not about a job."""
+    receiver, sender = Channel.of(key)
+    if key.startswith(DEAD):
+        return (
+            layout.job_key(sender, key[-STAMP_BYTES:])
+            if receiver != sender and receiver.startswith("$")
+            else None
+        )
+    end = OutboxMessage.decode(value).job
+    return None if end is None else layout.job_key(receiver, end.stamp)
 
 
 def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:
@@ -226,7 +237,7 @@ def _item(key: bytes, stored: OutboxMessage | DeadLetter) -> Message:
 
 def _timer_item(timer: Timer) -> Message:
     fields = {"id": layout.id_of(timer.stamp), "time": timer.time, "message": _short(timer.message)}
-    return fields | Channel(timer.address, "", timer.address)._asdict()
+    return fields | Channel(timer.address, timer.address)._asdict()
 
 
 def _short(value: bytes, limit: int = VALUE_BYTES_MAX) -> bytes | int:

@@ -106,7 +106,14 @@ class _Session:
         first_open, after = next(iter(self.open)), call.after
         while after in self._given_up:
             after = self._given_up[after]
-        fields = call.serial, after if after >= first_open else 0, call.address, call.message, call.context
+        fields = (
+            call.serial,
+            after if after >= first_open else 0,
+            call.address,
+            call.message,
+            call.context,
+            call.key,
+        )
         return Request(MESSAGE, fields, call.size, self.id, first_open)
 
     def end(self, call: Call, response: Response | None) -> None:
@@ -136,6 +143,7 @@ class Call:
         "done",
         "is_sent",
         "is_uncertain",
+        "key",
         "message",
         "reason",
         "seconds",
@@ -145,11 +153,14 @@ class Call:
         "ticket",
     )
 
-    def __init__(self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> None:
+    def __init__(
+        self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done, key: str | None
+    ) -> None:
         self.address = address
         self.message = message
         self.context = context
-        self.size = 4 * len(address) + len(message) + len(context or b"")
+        self.key = key
+        self.size = 4 * len(address) + 4 * len(key or "") + len(message) + len(context or b"")
         self.seconds = seconds
         self.done: Done | None = done
         """None after the end of the call."""
@@ -195,14 +206,22 @@ class SessionClient:
         route.leader.on_leader(lambda leader: endpoint.loop.call_soon(self._resume))
         endpoint.on_tick(self._acknowledge)
 
-    def begin(self, address: str, message: bytes, context: bytes | None, seconds: float, done: Done) -> Call:
+    def begin(
+        self,
+        address: str,
+        message: bytes,
+        context: bytes | None,
+        seconds: float,
+        done: Done,
+        key: str | None = None,
+    ) -> Call:
         """Sends a message after those that began before. `done` may be called before this returns.
 
-        It gets a response with the status OK or FAILED, or one of these errors: CommitUncertainError if the
-        message may take effect, or may have done so, and otherwise an error without effect.
+        It gets a response with the status OK, REJECTED or FAILED, or one of these errors: CommitUncertainError
+        if the message may take effect, or may have done so, and otherwise an error without effect.
         """
         loop, session = self._endpoint.loop, self._session
-        call, deadline = Call(address, message, context, seconds, done), loop.time() + seconds
+        call, deadline = Call(address, message, context, seconds, done, key), loop.time() + seconds
         call.ticket = self._last_ticket = self._open.open(None, call, deadline)
         if self._ended is not None:
             self._finish(call, self._ended)
@@ -216,10 +235,12 @@ class SessionClient:
             self._number_waiting()
         return call
 
-    async def call(self, address: str, message: bytes, context: bytes | None, seconds: float) -> Response:
+    async def call(
+        self, address: str, message: bytes, context: bytes | None, seconds: float, key: str | None = None
+    ) -> Response:
         """Like `begin`, but returns the response and raises the error."""
         outcome: asyncio.Future[Response] = self._endpoint.loop.create_future()
-        call = self.begin(address, message, context, seconds, partial(settle, outcome))
+        call = self.begin(address, message, context, seconds, partial(settle, outcome), key)
         try:
             return await outcome
         except asyncio.CancelledError:

@@ -57,6 +57,14 @@ class Writes:
         """Deletes the stored keys with this prefix. Those in `keys` stay."""
         self.ranges.append((prefix, end_of(prefix)))
 
+    def extend(self, later: Writes) -> None:
+        """Adds writes that come after these."""
+        for start, stop in later.ranges:
+            self.keys = {key: value for key, value in self.keys.items() if not start <= key < stop}
+            if (start, stop) not in self.ranges:
+                self.ranges.append((start, stop))
+        self.keys |= later.keys
+
     def size(self) -> int:
         """The most bytes that they take in a batch."""
         size = 0

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Final
 
 from casty.base.text import shown
+from casty.errors import CastyError
 from casty.network.node import Node
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
-from casty.replicated.layout import DeadLetter, OutboxMessage, Timer
+from casty.replicated.layout import Channel, DeadLetter, OutboxMessage, Timer
 from casty.replicated.leader import NO_GROWTH_SHARE, Leader, LeaderObserver
-from casty.replicated.requests import OK
+from casty.replicated.replies import error_text
+from casty.replicated.requests import OK, Response
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.store import Writes
 from casty.replicated.transaction import UnreadableError
@@ -59,46 +62,57 @@ class StoredMessages(LeaderObserver, ABC):
         self._retries_left -= waiting in self.problems
         return True
 
-    def _run(self, address: str, stored: Timer | OutboxMessage, consume: Writes, dead_key: bytes) -> str | None:
+    def _run(
+        self,
+        address: str,
+        stored: Timer | OutboxMessage,
+        consume: Writes,
+        dead_key: bytes,
+        before: Writes | None,
+    ) -> str | None:
         """Runs a message. Returns why it must wait, or None. After a hand-over there is no pending state.
 
-        `consume` has the writes that remove the message.
+        `consume` has the writes that remove the message, and `before` those of them that `receive` may look at.
         """
         leader = self._leader
-        of_timer = consume if isinstance(stored, Timer) else None  # `receive` may look at its timer
         try:
-            result = self._executor.run(
-                leader.pending, address, stored.message, stored.context, before=of_timer
+            status, data, writes, sent, _ = self._executor.run(
+                leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as error:
             self._deploys.report(address, stored.message, error)
             return str(error)
-        status, error_text, writes, sent = result
-        if not writes:  # it has failed, or it was a query
-            writes = consume
-        elif of_timer is None:
-            writes.keys |= consume.keys
-        size = writes.size()
+        if status != OK:
+            return self._set_aside(stored, consume, dead_key, error_text(Response(status, data)))
+        writes.keys = consume.keys | writes.keys
+        size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
-            status, error_text = too_large
-        if status == OK:
-            refusal = leader.admission(writes, size)
-        else:
-            writes, sent = consume, ()
-            writes.keys[dead_key] = self._dead_letter(stored, writes.size() + len(dead_key), error_text)
-            size = writes.size()
-            if not leader.fits(size):  # the writes of a timer also hold its actor, and its next message
-                text = shown(error_text.decode(errors="replace"))
-                return f"it has failed, and its dead letter does not fit an entry: {text}"
-            refusal = leader.disk_refusal(size, NO_GROWTH_SHARE)
+            return self._set_aside(stored, consume, dead_key, error_text(too_large))
+        return self._write(writes, size, leader.admission(address, writes, size), sent)
+
+    def _set_aside(
+        self, stored: Timer | OutboxMessage, consume: Writes, dead_key: bytes, error: str
+    ) -> str | None:
+        """Replaces a message by its dead letter. Returns why it must wait, or None."""
+        size = self._leader.pending.complete(consume) + len(dead_key)
+        consume.keys[dead_key] = self._dead_letter(stored, size, error.encode(errors="replace"))
+        if not self._leader.fits(
+            size := consume.size()
+        ):  # they also hold the actor of a timer, and its next message
+            return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
+        return self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))
+
+    def _write(
+        self, writes: Writes, size: int, refusal: CastyError | None, sent: Sequence[Channel] = ()
+    ) -> str | None:
         if refusal is not None:
             return str(refusal)
-        leader.make_room(size)
-        leader.write(writes, size, sent)
+        self._leader.make_room(size)
+        self._leader.write(writes, size, sent)
         return None
 
     def _dead_letter(self, stored: Timer | OutboxMessage, other_bytes: int, error: bytes) -> bytes:
         """Its text is cut if the message almost fills an entry."""
-        letter = DeadLetter(self._leader.pending.now, stored.message, stored.context, "")
+        letter = DeadLetter(self._leader.pending.now, stored.message, stored.context, stored.cause, "")
         room = max(0, self._leader.bytes_max - other_bytes - len(letter.encode()))
         return letter._replace(error=error[:room].decode(errors="ignore")).encode()

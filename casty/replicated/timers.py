@@ -100,7 +100,7 @@ class Timers(StoredMessages, SliceObserver):
         address, consume = timer.address, Writes()
         timer.fire_in(consume, pending.now)
         layout.note_change(consume, address, pending.data.get(layout.actor_key(address)), pending.new_stamp())
-        dead_key = Channel(address, "", address).prefix(DEAD) + timer.stamp  # one that repeats keeps its latest
-        if (problem := self._run(address, timer, consume, dead_key)) is not None:
+        dead_key = Channel(address, address).prefix(DEAD) + timer.stamp  # one that repeats keeps its latest
+        if (problem := self._run(address, timer, consume, dead_key, consume)) is not None:
             self.problems[key] = problem
             self._starts[address] = max(self._starts.get(address, b""), key + b"\0")

@@ -44,10 +44,9 @@ from casty.base.exceptions import (
     text_of,
 )
 from casty.base.logs import logger_of
-from casty.errors import ActorStartError, ActorStoppedError, ReentrancyError
+from casty.errors import ActorStartError, ActorStoppedError, ApplicationError, ReentrancyError
 from casty.runtime.context import MessageContext
 from casty.runtime.deadlocks import waiting_for
-from casty.runtime.delivery import Delivery
 from casty.runtime.hooks import ENDED, call_on_error, call_on_stop, explained
 from casty.runtime.host import Host
 from casty.runtime.mailbox import BATCH_SIZE, Queue
@@ -271,8 +270,6 @@ class Cell(TreeNode["Cell"]):
                     try:
                         if asker is None:
                             await receive(message, unasked)
-                        elif isinstance(asker, Delivery):
-                            await asker.deliver(self, receive, message)
                         elif not asker.done():
                             asker.progress = "still being handled"
                             context = MessageContext(self, asker)
@@ -375,6 +372,11 @@ class Cell(TreeNode["Cell"]):
             if waiting is not None and not (torn_down and self.host.loop.is_closed()):
                 waiting.fail(ActorStoppedError(f"actor {self.ref} was stopped while it handled {kind}"))
             raise exc
+        if asker is not None and isinstance(exc, ApplicationError):
+            self.host.note_application_error(self.kind)
+            if waiting is not None:
+                waiting.fail(exc)
+            return
         self.host.note_failure(self.kind)
         exc = explained(exc, hook)
         if waiting is not None:

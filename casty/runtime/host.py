@@ -16,7 +16,7 @@ from typing import Any
 from casty.actor import Actor, ActorRef, Envelope, Mailbox, Operation, Supervision, System
 from casty.base.logs import logger_of
 from casty.dead_letters import DeadLetter, DeadLetters
-from casty.errors import CastyError
+from casty.errors import ApplicationError, CastyError
 from casty.runtime.mailbox import ASKS_MAX, Queue, maker_of
 from casty.runtime.meter import Meter
 from casty.runtime.no_await import refuse_await
@@ -127,7 +127,7 @@ class Host[C]:
             exc, self._exit = self._exit, None
             raise exc
 
-    def refuse(self, address: str, envelope: Envelope, error: CastyError) -> None:
+    def refuse(self, address: str, envelope: Envelope, error: CastyError | ApplicationError) -> None:
         """Fails the ask with `error`. A message without an asker becomes a dead letter."""
         message, asker = envelope
         if asker is None:
@@ -142,6 +142,10 @@ class Host[C]:
     def note_failure(self, kind: type) -> None:
         if self.meter is not None:
             self.meter.totals[kind].failures += 1
+
+    def note_application_error(self, kind: type) -> None:
+        if self.meter is not None:
+            self.meter.totals[kind].application_errors += 1
 
     def on_node(self) -> str:
         return "" if self.system.node_id is None else f" on node {self.system.node_id}"

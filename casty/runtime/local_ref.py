@@ -11,6 +11,7 @@ from casty.base.futures import fail
 from casty.base.logs import Fields, Subject, logger_of
 from casty.errors import (
     ActorStoppedError,
+    ApplicationError,
     AskTimeoutError,
     CastyError,
     MailboxFullError,
@@ -209,7 +210,7 @@ class LocalAsk(Wait):
     def is_blocked(self) -> bool:
         return not self.done() and self.progress != "handled without a reply"
 
-    def fail(self, error: CastyError, /) -> None:
+    def fail(self, error: CastyError | ApplicationError, /) -> None:
         fail(self, error)
 
 

@@ -21,7 +21,7 @@ def message_types(actor_class: Any) -> Types | None:
     A type that is unknown at run time, such as a name that only type checkers import, counts as any.
     """
     try:
-        found = _flatten(_message_argument(actor_class), actor_class, ())
+        found = _flatten(_message_argument(actor_class), actor_class)
     except _AnythingError:
         return None
     return tuple(dict.fromkeys(found))
@@ -34,6 +34,17 @@ def message_hint(actor_class: Any) -> object:
         return _evaluate(hint, actor_class) if isinstance(hint, (str, ForwardRef)) else hint
     except _AnythingError:
         return Any
+
+
+def type_arguments(actor_class: Any, generic: type) -> Types | None:
+    """The classes T of each `generic[T]` in M; None if any class fits."""
+    try:
+        members = _members(_message_argument(actor_class), actor_class, ())
+        fitting = [member for member in members if issubclass(generic, _of_class(member))]
+        arguments = [(typing.get_args(member) or (Any,))[0] for member in fitting]
+        return tuple(kind for argument in arguments for kind in _flatten(argument, actor_class))
+    except _AnythingError:
+        return None
 
 
 def class_name(actor_class: type) -> str:
@@ -72,30 +83,37 @@ def _fill(annotation: Any, filled: dict[Any, Any]) -> Any:
     return annotation[tuple(filled.get(variable, variable) for variable in free)]
 
 
-def _flatten(annotation: Any, owner: Any, seen: tuple[Any, ...]) -> Types:
-    """The classes of one annotation. `seen` stops the recursion for aliases that contain themselves."""
+def _flatten(annotation: Any, owner: Any) -> Types:
+    """The classes of one annotation."""
+    return tuple(kind for member in _members(annotation, owner, ()) for kind in _of_class(member))
+
+
+def _members(annotation: Any, owner: Any, seen: tuple[Any, ...]) -> tuple[Any, ...]:
+    """The members of a union, with their arguments. `seen` stops the recursion for aliases that contain
+    themselves."""
     origin = typing.get_origin(annotation)
     if annotation is None:
         return (types.NoneType,)
     if isinstance(annotation, TypeAliasType) or isinstance(origin, TypeAliasType):
-        return () if annotation in seen else _flatten(_alias_value(annotation), owner, (*seen, annotation))
+        return () if annotation in seen else _members(_alias_value(annotation), owner, (*seen, annotation))
     if isinstance(annotation, (str, ForwardRef)):
-        return _flatten(_evaluate(annotation, owner), owner, seen)
+        return _members(_evaluate(annotation, owner), owner, seen)
     if isinstance(annotation, TypeVar):
-        return _flatten(_bound(annotation), owner, seen)
+        return _members(_bound(annotation), owner, seen)
     if isinstance(annotation, NewType):
-        return _flatten(annotation.__supertype__, owner, seen)
+        return _members(annotation.__supertype__, owner, seen)
     if origin is typing.Union or origin is types.UnionType:
-        return tuple(t for member in typing.get_args(annotation) for t in _flatten(member, owner, seen))
+        return tuple(t for member in typing.get_args(annotation) for t in _members(member, owner, seen))
     if origin is typing.Annotated:
-        return _flatten(annotation.__origin__, owner, seen)
+        return _members(annotation.__origin__, owner, seen)
     if origin is Literal:
         values: tuple[object, ...] = typing.get_args(annotation)
         return tuple(type(value) for value in values)
-    return _of_class(origin or annotation)
+    return (annotation,)
 
 
-def _of_class(kind: Any) -> Types:
+def _of_class(member: Any) -> Types:
+    kind = typing.get_origin(member) or member
     if typing.is_typeddict(kind):
         return (dict,)
     if kind is object or not _can_be_checked(kind):

@@ -21,6 +21,7 @@ class Totals:
 
     messages: int = 0
     failures: int = 0
+    application_errors: int = 0
     restarts: int = 0
     seconds: float = 0.0
 

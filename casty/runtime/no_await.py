@@ -9,8 +9,8 @@ from collections.abc import Awaitable
 from typing import Any, Final, NoReturn, cast
 
 WAITS: Final = (
-    "a replicated actor must not wait: its `receive` can use neither ask nor sleep, tasks and the rest of "
-    "asyncio. It sends through ctx.ref(name), or through a ref in its message or its state"
+    "a replicated actor must not wait: its `receive` can use neither sleep, tasks nor the rest of asyncio. It "
+    "asks other replicated actors through ctx.ref(name), and leaves all else to a job"
 )
 
 

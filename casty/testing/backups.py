@@ -16,7 +16,7 @@ from casty.errors import ActorStartError, SerializationError
 from casty.log.snapshot_data import read_chunks, read_contents
 from casty.replicated import layout
 from casty.replicated.executor import Executor
-from casty.replicated.layout import ACTORS, DEAD, OUTBOX, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
+from casty.replicated.layout import ACTORS, DEAD, OUTBOX, TIMERS, DeadLetter, OutboxMessage, Timer
 from casty.replicated.store import Store
 from casty.replicated.transaction import UnreadableError
 from casty.storage import snapshots
@@ -99,8 +99,7 @@ class _Check:
                 address = key[1:].decode() if space == ACTORS else layout.address_in(key)
                 name = address.partition("/")[0]
                 is_declared = name in self._executor.classes
-                is_ordinary = space == OUTBOX and (bool(Channel.of(key).node) or not is_declared)
-                if is_ordinary or name in self._retired or name.startswith("$"):
+                if _message_in(key, value) == b"" or name in self._retired or name.startswith("$"):
                     continue
                 self._stored[name, kind] += 1
                 if not is_declared:

@@ -120,12 +120,13 @@ class _NodeRecorder:
         context: bytes | None,
         seconds: float,
         done: Done,
+        key: str | None = None,
     ) -> session_client.Call:
         if not address or address.startswith("$"):
-            return begin(address, message, context, seconds, done)
+            return begin(address, message, context, seconds, done, key)
         call = self._recorder.messages.begin(self, f"{message!r:.100} from {self._name} to {address}")
         self._calls[asyncio.current_task()] = call
-        sent = begin(address, message, context, seconds, partial(self._end_message, call, done))
+        sent = begin(address, message, context, seconds, partial(self._end_message, call, done), key)
         self._recorder.sent[sent] = call
         return sent
 

@@ -21,7 +21,7 @@ from msgpack.exceptions import (
     StackError,
 )
 
-from casty.base._protocol import DEPTH_MAX, EXT_NAMES, EXT_RAW
+from casty.base._protocol import DEPTH_MAX, EXT_DATACLASS, EXT_NAMES, EXT_RAW
 from casty.base.text import clipped, text_of
 from casty.values.keys import check_keys
 
@@ -61,6 +61,12 @@ def array_of_packed(items: list[bytes]) -> bytes:
     """The msgpack bytes of an array with these packed elements."""
     head: bytes = Packer().pack_array_header(len(items))
     return head + b"".join(items)
+
+
+def record_of_packed(name: str, fields: dict[str, bytes]) -> bytes:
+    """The value of a dataclass with this name on the wire. Its fields are packed already; at most 15."""
+    body = bytes((0x80 + len(fields),)) + b"".join([pack(key) + value for key, value in fields.items()])
+    return pack(extension(EXT_DATACLASS, array_of_packed([pack(name), body])))
 
 
 def pack_values(values: list[Any]) -> bytes:

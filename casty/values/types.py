@@ -15,7 +15,8 @@ from types import ModuleType, get_original_bases
 from typing import Any, get_args
 
 from casty.base.text import shown
-from casty.errors import SerializationError, UnknownTypeError
+from casty.errors import ApplicationError, SerializationError, UnknownTypeError
+from casty.values.application_errors import error_codec
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
@@ -69,6 +70,14 @@ class TypeRegistry:
         self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
         self._converted: dict[type, ConvertedCodec] = {}
         """The classes that are registered with `encode` and `decode`."""
+        self._own: set[object] = set()
+        self.add_own(error_codec(wire_name))
+
+    def add_own(self, codec: DataclassCodec) -> None:
+        """Accepts a type of Casty itself. Every member has it, and it makes no package trusted."""
+        cls: Any = codec.cls
+        self._own.add(cls)
+        self._codecs[cls] = self._codecs_by_name[codec.name] = codec
 
     def register[T](
         self,
@@ -124,6 +133,8 @@ class TypeRegistry:
 
     def sent_as(self, cls: type) -> type | None:
         """The class whose codec sends instances of `cls`: itself, a base that has `encode`, or None."""
+        if issubclass(cls, ApplicationError):
+            return ApplicationError
         if is_sendable_class(cls):
             return cls
         return next((base for base in cls.__mro__ if base in self._converted), None)
@@ -134,7 +145,7 @@ class TypeRegistry:
         A hint is anything that `Actor[...]` allows: a class, a union, an alias, a generic.
         """
         for cls in classes_in(hints):
-            if not is_local(cls):
+            if not is_local(cls) and cls not in self._own:
                 self._admit(cls, wire_name(cls))
 
     def trust(self, cls: type) -> None:
@@ -169,7 +180,7 @@ class TypeRegistry:
 
     def is_common(self, cls: type) -> bool:
         """Whether all members with the same setup accept the class, independent of their actors."""
-        if cls in self._common:
+        if cls in self._common or cls in self._own:
             return True
         was_loaded = self._loaded_at_setup is None or cls.__module__ in self._loaded_at_setup
         return was_loaded and self._is_trusted(wire_name(cls), self._common_packages)

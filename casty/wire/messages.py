@@ -188,6 +188,8 @@ class AskResponse(NamedTuple):
     code: str | None = None
     error_type: str | None = None
     text: str | None = None
+    error: bytes | None = None
+    """An encoded ApplicationError."""
 
 
 class Ping(NamedTuple):
@@ -241,8 +243,9 @@ class MessageCodec:
                 return self.encode_ask(actor, id, timeout_ms, value)
             case AskResponse(id, value, None):
                 return self.encode_reply(id, value)
-            case AskResponse(id, _, code, error_type, text):
-                fields = _present(id=id, code=code, error_type=error_type, text=text and packable(text))
+            case AskResponse(id, _, code, error_type, text, error):
+                text = text and packable(text)
+                fields = _present(id=id, code=code, error_type=error_type, text=text, error=error)
                 return self._frame(p.ASK_RES, "", pack(fields))
             case ActorMessage(actor, value):
                 return self._frame(p.ACTOR_MSG, actor, self.values.encode(value))
@@ -419,12 +422,12 @@ class MessageCodec:
         if fields.__class__ is dict and len(fields) == 2 and "value" in fields:
             number = fields.get("id")
             if type(number) is int and 0 <= number <= U64_MAX:
-                response: AskResponse = _new(AskResponse, (number, fields["value"], None, None, None))
+                response: AskResponse = _new(AskResponse, (number, fields["value"], None, None, None, None))
                 return response
-        id, value, code, error_type, text = _ASK_RES.values_of(fields, data)
-        if (is_map(fields) and "value" in fields) == (code is not None):
+        response = AskResponse(*_ASK_RES.values_of(fields, data))
+        if (is_map(fields) and "value" in fields) == (response.code is not None):
             raise bad_payload("PAYLOAD-2", "ASK_RES must have value or code, and not both")
-        return AskResponse(id, value, code, error_type, text)
+        return response
 
     def _fields_one_by_one(self, name: str, users: str, data: bytes) -> object:
         """The fields of a payload. The field `users` has a user value, which may be `Undecodable`."""

@@ -95,7 +95,7 @@ class RawClient:
     async def message(
         self, session: bytes, serial: int, address: str, value: object, after: int = 0, first_open: int = 0
     ) -> Response:
-        fields = serial, after, address, self._parts.wire.values.encode(value), None
+        fields = serial, after, address, self._parts.wire.values.encode(value), None, None
         return await self.request(MESSAGE, *fields, session=session, first_open=first_open)
 
     async def lease(self, name: str, *message: object) -> Any:

@@ -158,7 +158,7 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
 
 
 def _route(item: Message) -> str:
-    return f"from {item['sender']} to {item['receiver']}" + (f" on {item['node']}" if item["node"] else "")
+    return f"from {item['sender']} to {item['receiver']}"
 
 
 def _more(indent: str, count: int) -> list[str]:

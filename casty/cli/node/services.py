@@ -332,7 +332,7 @@ async def offer(system: DistributedActorSystem) -> Replica:
     """Spawns all actors of this module. Returns the store."""
     replica = Replica(system)
     system.register_type(Get, "counter:Get")
-    parts_of(system).replicas.add("$counter", Counter, {})
+    parts_of(system).replicas.add("$counter", Counter, {}, changes=False)
     await system.spawn(Echo, name="$echo")
     await system.spawn(Sleep, name="$sleep")
     await system.spawn(KV, name="$kv", system=system, replica=replica)

@@ -1,0 +1,181 @@
+"""`Feeds`: a member answers the readers of changes from its store, a page at a time (spec CHANGES-2).
+
+A cursor holds all that is known of a reader. So one that is slow or absent costs nothing.
+
+The store may change between two items. That is harmless: an actor that changes moves behind the cursor. When
+nothing is behind it, the reader's last answer of each actor is the present one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+from casty.base.text import shown
+from casty.errors import CastyError, SerializationError
+from casty.replicated import causes, layout
+from casty.replicated.callers import OpenFrame
+from casty.replicated.changes.index import DELETED, Switch, last_change_key, switch_key
+from casty.replicated.clock import LogClock
+from casty.replicated.executor import Executor
+from casty.replicated.layout import CHANGES
+from casty.replicated.observers import Observers
+from casty.replicated.pending import View
+from casty.replicated.requests import (
+    CURSOR_EXPIRED,
+    FRAME_BYTES,
+    GONE,
+    ITEM_BYTES,
+    LOST,
+    NOT_FOUND,
+    OK,
+    UNCHANGED,
+    Response,
+    failure,
+)
+from casty.replicated.store import STAMP_BYTES, Store
+from casty.replicated.transaction import UnreadableError
+from casty.values.packing import pack
+
+PAGE_STEPS: Final = 256
+"""So many keys of the index make a page, so the other reads of a client wait only for these."""
+
+_NO_STAMP: Final = bytes(STAMP_BYTES)
+_FEED_BYTES: Final = 8
+
+
+class Cursor(NamedTuple):
+    """The place of a reader in an index."""
+
+    feed: bytes
+    """It differs for each cluster, index and query."""
+    start: bytes
+    """The reader has begun after this change, so it needs no earlier deletion."""
+    position: bytes
+
+    @classmethod
+    def decode(cls, data: bytes) -> Cursor:
+        return cls(data[:_FEED_BYTES], data[_FEED_BYTES:-STAMP_BYTES], data[-STAMP_BYTES:])
+
+    def encode(self) -> bytes:
+        return b"".join(self)
+
+
+@dataclass(slots=True)
+class _Page:
+    """The answer to one request, while it grows."""
+
+    cursor: Cursor
+    items: list[tuple[bytes, str, str, bytes]] = field(default_factory=list[tuple[bytes, str, str, bytes]])
+    size: int = 0
+    steps: int = 0
+
+    def response(self, *, is_last: bool) -> Response:
+        return Response(OK, pack((self.items, self.cursor.encode(), is_last)))
+
+
+class Feeds:
+    """`declared` are the names for which this program wants an index. `home` returns the id of the cluster."""
+
+    def __init__(
+        self,
+        store: Store,
+        clock: LogClock,
+        executor: Executor,
+        observers: Observers,
+        declared: Collection[str],
+        home: Callable[[], bytes | None],
+    ) -> None:
+        self._store = store
+        self._clock = clock
+        self._executor = executor
+        self._observers = observers
+        self._declared = declared
+        self._home = home
+
+    def read(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
+        """Adds one item to the page of a request. See `callers.Run`."""
+        name, query, context = item[1:4]
+        page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, item)
+        outcome = self._step(frame, page, name, query, context) if isinstance(page, _Page) else page
+        frame.progress = page if outcome is None and page is not None else None
+        if outcome is not None:
+            frame.respond(item[0], outcome)
+        return frame.progress is None
+
+    def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
+        """The page to fill, or the outcome. None if the request waits."""
+        _, name, query, _, known, is_up_to_date = item
+        if not layout.is_address(name) or "/" in name or name.startswith("$"):
+            return SerializationError(f"the changes are those of {shown(name)}; expected the name of actors")
+        data, keys = self._store.data, (switch_key(name), last_change_key(name))
+        switch = Switch.find(data, name)
+        if switch is None and name not in self._declared:
+            return failure(NOT_FOUND, f"{name!r} has no changes: call replicate({name!r}, …, changes=True)")
+        if switch is None or switch.unindexed is not None:
+            return self._wait(keys, frame, item)
+        try:
+            self._executor.check_query(self._view(), name, query)
+        except UnreadableError as error:
+            return failure(error.kind, str(error))
+        feed = causes.derive(self._home(), name, switch.stamp, causes.fingerprint(query))[:_FEED_BYTES]
+        last = data.get(last_change_key(name)) or _NO_STAMP
+        cursor = Cursor(feed, last, _NO_STAMP) if known is None else Cursor.decode(known)
+        if cursor.feed != feed or len(cursor.start) != STAMP_BYTES:
+            return failure(CURSOR_EXPIRED, "the cursor is one of another query, or from before a restore")
+        if is_up_to_date and frame.may_wait and self._next_key(name, cursor) is None:
+            return self._wait(keys, frame, item)
+        return _Page(cursor)
+
+    def _wait(self, keys: tuple[bytes, ...], frame: OpenFrame, item: Sequence[Any]) -> Response | None:
+        if not frame.may_wait:
+            return Response(UNCHANGED)
+        self._observers.add(keys, frame, item)
+        return None
+
+    def _next_key(self, name: str, cursor: Cursor) -> bytes | None:
+        prefix = layout.prefix_of(CHANGES, name)
+        return self._store.data.first(prefix, prefix + cursor.position + b"\0")
+
+    def _step(
+        self, frame: OpenFrame, page: _Page, name: str, query: bytes, context: bytes | None
+    ) -> Response | None:
+        """Returns the response when the page is complete."""
+        data, switch = self._store.data, Switch.find(self._store.data, name)
+        if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
+            return failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
+        if (place := self._next_key(name, page.cursor)) is None:
+            return page.response(is_last=True)
+        if page.steps == PAGE_STEPS:
+            return page.response(is_last=False)
+        value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-STAMP_BYTES:])
+        address = layout.address_of(name, key := value[1:].decode())
+        response: Response | None
+        if not value.startswith(DELETED):
+            response = self._answer(frame, address, query, context)
+        else:
+            is_news = cursor.position > cursor.start and data.get(layout.actor_key(address)) is None
+            response = Response(GONE) if is_news else None
+        if response is not None:
+            page.size += 2 * ITEM_BYTES + 4 * len(key) + len(response.data)
+            if page.items and page.size > FRAME_BYTES:
+                return page.response(is_last=False)
+            page.items.append((cursor.encode(), key, *response))
+        page.cursor = cursor
+        page.steps += 1
+        return None
+
+    def _answer(self, frame: OpenFrame, address: str, query: bytes, context: bytes | None) -> Response:
+        try:
+            result = self._executor.run(
+                self._view(), address, query, context, frame.caller.owner, may_ask=False
+            )
+        except UnreadableError as error:
+            return failure(error.kind, str(error))
+        if len(result.data) > self._executor.environment.bytes_max:
+            return failure(LOST, f"the answer has {len(result.data):,} bytes, which fit no frame")
+        return Response(result.status, result.data)
+
+    def _view(self) -> View:
+        return View(self._store.data, self._clock.now())

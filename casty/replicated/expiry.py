@@ -1,0 +1,40 @@
+"""`Expiry`: on the leader, it deletes idempotency keys and the deletions in feeds when their time is over."""
+
+from __future__ import annotations
+
+from casty.network.node import Node
+from casty.replicated import layout
+from casty.replicated.changes import index
+from casty.replicated.layout import CHANGES, EXPIRY
+from casty.replicated.leader import NO_GROWTH_SHARE, Leader
+from casty.replicated.scheduler import Kind, Scheduler
+from casty.replicated.store import TIME_BYTES, Writes
+
+
+class Expiry:
+    """Keys that are not due cost nothing, because it looks only at the first."""
+
+    def __init__(self, node: Node, leader: Leader, scheduler: Scheduler) -> None:
+        self._leader = leader
+        self._scheduler = scheduler
+        node.on_tick(self._tick)
+
+    def _tick(self) -> None:
+        if self._leader.is_ready and self._leader.pending.data.first(EXPIRY) is not None:
+            self._scheduler.add(Kind.BACKGROUND, self._delete_next)
+
+    def _delete_next(self) -> bool:
+        leader, pending = self._leader, self._leader.pending
+        due = pending.data.first(EXPIRY)
+        if due is None or layout.time_of(due[len(EXPIRY) :]) > pending.now:
+            return False
+        key, writes = due[len(EXPIRY) + TIME_BYTES :], Writes()
+        writes.keys[due] = writes.keys[key] = None
+        if key.startswith(CHANGES):
+            index.note_forgotten(pending.data, key, writes)
+        size = writes.size()
+        if leader.way_out_refusal(size, NO_GROWTH_SHARE) is not None:
+            return False
+        leader.make_room(size)
+        leader.write(writes, size)
+        return True

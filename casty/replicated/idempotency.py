@@ -1,0 +1,45 @@
+"""A message with an idempotency key runs once. Each repetition gets the first response (spec SESSION-10)."""
+
+from __future__ import annotations
+
+import math
+from typing import Any, NamedTuple, cast
+
+from casty.replicated import causes, layout
+from casty.replicated.executor import Executor, Result
+from casty.replicated.pending import View
+from casty.replicated.requests import KEY_REUSED, OK, REJECTED, failure
+from casty.replicated.store import Writes
+from casty.replicated.transaction import Owner
+from casty.values.packing import pack, unpack
+
+
+class _First(NamedTuple):
+    """The first message with a key, and its response."""
+
+    expires: int
+    message: bytes
+    status: str
+    data: bytes
+
+
+def run_once(
+    executor: Executor, view: View, address: str, message: bytes, context: bytes | None, sender: Owner, key: str
+) -> Result:
+    """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
+    place = layout.idempotency_key(address, key)
+    stored = view.data.get(place)
+    first = None if stored is None else _First(*cast("list[Any]", unpack(stored)))
+    if first is not None and first.expires > view.now:
+        if first.message == message or executor.are_equal(view, address, first.message, message):
+            return Result(first.status, first.data, Writes())
+        return Result(*failure(KEY_REUSED, f"the key {key!r} came with another message before"), Writes())
+    cause = causes.derive("key", address, key, causes.fingerprint(message))
+    result = executor.run(view, address, message, context, sender, cause=cause)
+    if result.status in (OK, REJECTED):
+        expires = view.now + math.ceil(1000 * executor.classes[address.partition("/")[0]].idempotency_seconds)
+        if first is not None:
+            result.writes.keys[layout.expiry_key(first.expires, place)] = None
+        result.writes.keys[place] = pack(_First(expires, message, result.status, result.data))
+        result.writes.keys[layout.expiry_key(expires, place)] = b""
+    return result

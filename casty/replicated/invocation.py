@@ -1,0 +1,529 @@
+"""`Invocation`: one message for one replicated actor, from its stored bytes to the writes that save it.
+
+How it works. The invocation builds a new object from the bytes, and is the `ctx` of its `receive`. It collects
+the reply, sent messages, timers and jobs. `save` turns them and the changed attributes into writes.
+
+What must never happen: `receive` changes the stored data itself. So a failure only throws its invocation away.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count, islice
+from typing import Any, Final, NoReturn, cast, get_origin
+
+from casty.actor import ActorRef, Operation, Timer
+from casty.base.arguments import checked_seconds, shown_value
+from casty.errors import ActorNotFoundError, MessageTooLargeError, SerializationError
+from casty.raft.types import Millis
+from casty.replicated import causes, layout
+from casty.replicated.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef, is_query
+from casty.replicated.actor_class import ActorClass, ShapeError
+from casty.replicated.context_variables import encode_context
+from casty.replicated.jobs import messages as job_messages
+from casty.replicated.jobs.job import Done, Failed, Job, JobHandle
+from casty.replicated.jobs.messages import Entry, Limits
+from casty.replicated.layout import (
+    EVERY,
+    IDLE,
+    JOBS,
+    KEPT,
+    LAST_TOKEN,
+    ONCE,
+    REPEATING,
+    ROWS,
+    TIMERS,
+    Attributes,
+    Channel,
+    OutboxMessage,
+    TimerKind,
+)
+from casty.replicated.replies import reply_in
+from casty.replicated.requests import Response
+from casty.replicated.store import STAMP_BYTES, Writes
+from casty.replicated.table import Rows, Table, split_row
+from casty.replicated.transaction import Owner, Transaction, UnreadableError
+from casty.runtime.no_await import WAITS
+from casty.runtime.registry import check_name
+from casty.runtime.tracing import Tracing
+from casty.values.packing import pack
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
+
+DUE_KEYS_MAX: Final = 100
+"""`stop` deletes so many due keys, so that it fits an entry. The leader deletes the others at their times."""
+
+_IDLE: Final = IDLE.encode()
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+ONLY_REPLICATED: Final = (
+    "`receive` reaches only those; for an ordinary actor, enqueue a job whose worker asks it"
+)
+
+JOB_SHARE: Final = 8
+"""A job, its result and its error may each take this fraction of an entry, so that all fit into `Failed`."""
+
+current: Final[ContextVar[Invocation | None]] = ContextVar("casty_invocation", default=None)
+"""The invocation whose code runs now."""
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """What all invocations of one node share."""
+
+    classes: Mapping[str, ActorClass]
+    types: TypeRegistry
+    states: ValueCodec
+    """For what all members must be able to read later."""
+    replies: ValueCodec
+    tracing: Tracing | None
+    bytes_max: int
+    """The limit for the writes of a transaction, and for a reply."""
+    invoke: Callable[[Invocation, bytes], Response]
+    """Runs a message. Raises UnreadableError."""
+
+
+class TransactionRef[M](ReplicatedRef[M]):
+    """A ref inside `receive`. It asks in the transaction, and sends through the outbox."""
+
+    __slots__ = ()
+
+    def __init__(self, address: str) -> None:
+        self.address = address
+
+    async def _send(self, msg: M, key: str | None) -> None:
+        _sender_without(key).send(self, msg)
+
+    async def _ask(self, msg: M, timeout: float | None, key: str | None = None) -> Any:
+        return _sender_without(key).ask(self, msg)
+
+    def observe(self, query: Any) -> NoReturn:
+        raise RuntimeError(WAITS)
+
+    async def terminated(self) -> NoReturn:
+        raise RuntimeError(WAITS)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredTimer:
+    """A `Timer` that can be a part of the state."""
+
+    key: bytes
+    """`layout.Timer.handle`."""
+
+    def cancel(self) -> None:
+        """Sends no further message."""
+        _running("a timer").cancel_timer(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether no further message will come."""
+        return _running("a timer").timer(self.key) is None
+
+
+@dataclass(frozen=True, slots=True)
+class StoredJob:
+    """A `JobHandle` that can be a part of the state."""
+
+    id: str
+    key: bytes
+    """`layout.job_key`."""
+
+    def cancel(self) -> None:
+        _running("the handle of a job").cancel_job(self.key)
+
+    @property
+    def is_over(self) -> bool:
+        return _running("the handle of a job").queue_of(self.key) is None
+
+
+def _running(what: str) -> Invocation:
+    if (invocation := current.get()) is None or invocation.has_ended:
+        raise RuntimeError(f"{what} works only until `receive` returns")
+    return invocation
+
+
+def _sender_without(key: str | None) -> Invocation:
+    if key is not None:
+        raise TypeError("a message from `receive` takes effect exactly once, so it needs no idempotency_key")
+    return _running("a ref of a replicated actor")
+
+
+class Invocation(ReplicatedContext[Any]):
+    """`sender` is None unless a client has sent the message."""
+
+    def __init__(
+        self, environment: Environment, transaction: Transaction, address: str, sender: Owner | None = None
+    ) -> None:
+        self.environment = environment
+        self.transaction = transaction
+        self.address = address
+        self.sender = sender
+        self.name, _, self.key = address.partition("/")
+        self._view = view = transaction.view
+        self.data, self.counts = transaction.state_of(address)
+        self.time = view.now / 1000
+        self.actor_key = layout.actor_key(address)
+        self.record = self.data.get(self.actor_key)
+        self.is_new = self.record is None
+        self.stamps = view.stamps
+        """None in a query."""
+        self.writes = Writes()
+        """Those of the timers and jobs so far. `save` adds all others."""
+        self.answer: bytes | None = None
+        self.sent: list[tuple[Channel, OutboxMessage]] = []
+        self.has_ended = False
+        self._is_stopped = False
+        self._tables: dict[int, Table[Any, Any]] = {}
+        """The stored ones that were loaded, by number."""
+        self._stored: Attributes = {}
+        self._kept: Attributes = {}
+        self._others: Mapping[str, object] = {}
+
+    def forbid_writes(self) -> None:
+        """Makes this the invocation of a query."""
+        self.stamps = None
+
+    def begin_with(self, writes: Writes) -> None:
+        """Lets the invocation see and include these changes of its timers and jobs."""
+        self.writes.keys |= writes.keys
+
+    # ---------------------------------------------------------------------------------------------- loading
+
+    def load(self, actor_class: ActorClass) -> ReplicatedActor[Any]:
+        """A new object with the stored state. Raises UnreadableError, and the errors of the constructor."""
+        if self.record is None:
+            return actor_class.create(actor_class.initial())
+        stored = self._stored = layout.attributes_of(self.record)
+        try:
+            if stored.keys() == actor_class.attributes:
+                return actor_class.create({name: self._attribute(name) for name in stored})
+            values, self._others, unread = actor_class.fit(stored, self._attribute)
+            self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
+            return actor_class.create(values)
+        except (SerializationError, ShapeError) as error:
+            text = f"the state of {self.address} cannot be read: {error}"
+            raise UnreadableError("UnreadableState", text, self.address) from error
+
+    def check(self, actor_class: ActorClass) -> None:
+        """Loads the actor, and reads each row of its tables without keeping it.
+
+        Raises like `load`, and like `save` if the attributes cannot be saved.
+        """
+        actor = self.load(actor_class)
+        used = set(map(id, actor_class.values_of(actor).values()))
+        for number, table in self._tables.items():
+            if id(table) in used:
+                for _, row in self.data.with_prefix(layout.table_prefix(self.address, number)):
+                    for part in split_row(row):
+                        self._decode_row(part)
+        if self.transaction.unreadable is not None:
+            raise self.transaction.unreadable
+        self._encode(actor_class, actor)
+
+    def _attribute(self, name: str) -> object:
+        stored = self._stored[name]
+        if isinstance(stored, int):
+            rows = Rows(self.data, layout.table_prefix(self.address, stored), self._decode_row)
+            return self._tables.setdefault(stored, Table.stored_at(rows))
+        try:
+            return self.environment.states.decode(stored)
+        except SerializationError as error:
+            raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
+
+    def _decode_row(self, data: bytes) -> object:
+        try:
+            return self.environment.states.decode(data)
+        except SerializationError as error:
+            text = f"a row of {self.address} cannot be read: {error}"
+            self.transaction.unreadable = UnreadableError("UnreadableState", text, self.address, data)
+            raise self.transaction.unreadable from error
+
+    # ------------------------------------------------------------------------------------------ the context
+
+    @property
+    def self_ref(self) -> ReplicatedRef[Any]:
+        return TransactionRef(self.address)
+
+    def ref(self, name: str, actor: Callable[..., ReplicatedActor[Any]] | None = None) -> ReplicatedRef[Any]:
+        check_name(name)
+        head, _, key = name.partition("/")
+        if head.startswith("$"):
+            raise ValueError(f"names with $ belong to Casty; no actor of yours is {name!r}")
+        if (actor_class := self.environment.classes.get(head)) is None:
+            raise ActorNotFoundError(f"no replicated actors have the name {head!r}: {ONLY_REPLICATED}")
+        kind: Any = get_origin(actor) or actor
+        if kind is not None and not issubclass(actor_class.kind, kind):
+            raise TypeError(f"actor {name!r} is a {actor_class.kind.__qualname__}, not a {kind.__qualname__}")
+        return TransactionRef(layout.address_of(head, key))
+
+    def reply(self, value: object, to: object = None) -> None:
+        self._require_running()
+        if self.answer is None:
+            try:
+                self.answer = self.environment.replies.encode(value)
+            except SerializationError as error:
+                hint = "; use dict(table)" if Table.__module__ in str(error) else ""
+                raise SerializationError(f"the reply cannot be sent: {error}{hint}") from None
+
+    def stop(self) -> None:
+        self._require_running()
+        self._is_stopped = True
+
+    def ask(self, ref: ReplicatedRef[Any], message: object) -> Any:
+        """See `ReplicatedContext.ref`."""
+        if not self.transaction.may_ask:
+            raise RuntimeError(
+                "the query of changes() cannot ask other actors, because it follows only its own"
+            )
+        if self.stamps is None and not is_query(message):
+            raise RuntimeError(
+                f"a query asks only queries, because it changes nothing; {type(message).__qualname__} is none"
+            )
+        self.transaction.check_ask(_checked_address(ref))
+        with self._around("ask", ref, message):
+            response = self._call(ref.address, self._encoded(ref.address, message))
+            return reply_in(self.environment.replies, response, ref.address, message)
+
+    def _call(self, address: str, message: bytes) -> Response:
+        """Runs another actor in this transaction. Its changes of context variables do not stay."""
+        if self.transaction.unreadable is not None:
+            raise self.transaction.unreadable
+        callee = Invocation(self.environment, self.transaction, address)
+        callee.stamps = self.stamps
+        return copy_context().run(self.environment.invoke, callee, message)
+
+    def send(self, ref: ReplicatedRef[Any], message: object) -> None:
+        """See `ReplicatedContext.ref`."""
+        self._require_stamps("send")
+        data = self._encoded(_checked_address(ref), message)
+        sent = OutboxMessage(self._view.now, data, self._context(), self._new_id("send", message, ref.address))
+        self.sent.append((Channel(ref.address, self.address), sent))
+
+    def new_stamp(self, call: str) -> bytes:
+        return next(self._require_stamps(call))
+
+    def _new_id(self, purpose: str, value: object, *details: str) -> bytes:
+        """The id of a timer, a sent message or a job (spec JOB-2). A new one of another type changes none."""
+        kind = (purpose, type(value).__qualname__, *details)
+        number = self.counts.get(kind, 0)
+        self.counts = {**self.counts, kind: number + 1}
+        return causes.derive(self.transaction.cause, self.address, kind, number)
+
+    def _context(self) -> bytes | None:
+        return encode_context(self.environment.tracing, self.environment.replies)
+
+    def _around(
+        self, operation: Operation, ref: ActorRef[Any], value: object
+    ) -> AbstractContextManager[object]:
+        tracing = self.environment.tracing
+        return nullcontext() if tracing is None else tracing.around(operation, ref, value)
+
+    def new_token(self) -> int:
+        """A fencing token for a lease: above all earlier ones, also those of a cluster before a restore."""
+        self._require_stamps("take a lease")
+        token = max(int.from_bytes(self._get(LAST_TOKEN) or b"") + 1, self._view.commit_index)
+        self.writes.keys[LAST_TOKEN] = token.to_bytes(8)
+        return token
+
+    def _get(self, key: bytes) -> bytes | None:
+        keys = self.writes.keys
+        return keys[key] if key in keys else self.data.get(key)
+
+    def _encoded(self, address: str, message: object) -> bytes:
+        """A stored message that its receiver cannot take would hold up all later ones, so it fails here."""
+        receiver = self.environment.classes.get(address.partition("/")[0])
+        if receiver is not None and (refusal := receiver.refusal(message)):
+            raise TypeError(f"the message for {address} is not sent: {refusal}")
+        return self.environment.states.encode(message)
+
+    def _require_running(self) -> None:
+        if current.get() is not self or self.has_ended:
+            raise RuntimeError("the context of a replicated actor works only until `receive` returns")
+
+    def _require_stamps(self, call: str) -> Iterator[bytes]:
+        self._require_running()
+        if self.stamps is None:
+            raise RuntimeError(f"a query cannot {call}, because it changes nothing; derive it from Request")
+        return self.stamps
+
+    # ------------------------------------------------------------------------------------------------- jobs
+
+    def enqueue(self, job: Job[Any]) -> JobHandle:
+        stamp, own = self.new_stamp("enqueue a job"), self.environment.classes[self.name]
+        if not isinstance(cast("object", job), Job):
+            raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
+        limits, data = Limits.of(type(job)), self.environment.states.encode(job)
+        self.check_job_size(f"the job {type(job).__qualname__}", data)
+        queue = job_messages.PREFIX + self.environment.types.codec_for(type(job)).name
+        if not layout.is_address(queue):
+            raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
+        job_id, key = self._new_id("job", job), layout.job_key(self.address, stamp)
+        with self._around("enqueue", self.self_ref, job):
+            takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
+            entry = Entry(job_id, self.address, data, self._context(), takes_done, takes_failed, *limits)
+            self._tell_queue(queue, job_messages.enqueue(stamp, entry))
+        self.writes.keys[key] = queue.encode()
+        return StoredJob(causes.text_of(job_id), key)
+
+    def check_job_size(self, what: str, data: bytes) -> None:
+        """Raises MessageTooLargeError."""
+        if len(data) > (limit := self.environment.bytes_max // JOB_SHARE):
+            raise MessageTooLargeError(f"{what} has {len(data):,} bytes; the limit is {limit:,}")
+
+    def queue_of(self, key: bytes) -> str | None:
+        """The address of the queue that has the job with this key; None if it is over."""
+        if not key.startswith(layout.prefix_of(JOBS, self.address)):
+            raise RuntimeError(f"the job belongs to another actor than {self.address}")
+        queue = self._get(key)
+        return None if queue is None else queue.decode()
+
+    def cancel_job(self, key: bytes) -> None:
+        self._require_stamps("cancel a job")
+        if (queue := self.queue_of(key)) is not None:
+            self._tell_queue(queue, job_messages.cancel(key[-STAMP_BYTES:]))
+
+    def _tell_queue(self, queue: str, message: bytes) -> None:
+        reply_in(self.environment.replies, self._call(queue, message), queue, message)
+
+    # ----------------------------------------------------------------------------------------------- timers
+
+    def send_after(self, delay: float | timedelta, msg: Any) -> Timer:
+        seconds = max(0.0, delay.total_seconds()) if isinstance(delay, timedelta) else delay
+        return self._start_timer(ONCE, _millis("delay", seconds, 0.0), msg)
+
+    def send_at(self, time: datetime, msg: Any) -> Timer:
+        if not isinstance(cast("object", time), datetime):
+            raise TypeError(f"time must be a datetime, not {shown_value(time)}")
+        if time.utcoffset() is None:
+            raise ValueError(
+                f"time must have a time zone, because the next leader may be in another one: {time}"
+            )
+        due = -((_EPOCH - time) // timedelta(milliseconds=1))  # rounded up
+        return self._start_timer(ONCE, max(0, due - self._view.now), msg, str(due))
+
+    def send_every(self, interval: float | timedelta, msg: Any) -> Timer:
+        return self._start_timer(EVERY, _millis("interval", interval, 0.001), msg)
+
+    def send_when_idle(self, seconds: float | timedelta, msg: Any) -> Timer:
+        return self._start_timer(IDLE, _millis("seconds", seconds, 0.001), msg)
+
+    def _start_timer(self, kind: TimerKind, delay: int, message: object, *details: str) -> Timer:
+        timer = layout.Timer(
+            self.address,
+            Millis(self._view.now + delay),
+            self.new_stamp("start a timer"),
+            self._encoded(self.address, message),
+            self._context(),
+            kind,
+            0 if kind == ONCE else delay,
+            self._new_id("timer", message, *details),
+        )
+        timer.write_to(self.writes)
+        return StoredTimer(timer.handle)
+
+    def timer(self, handle: bytes) -> layout.Timer | None:
+        """The timer of this actor with that handle; None if it is over."""
+        if not handle.startswith((layout.prefix_of(TIMERS, self.address), self._repeating)):
+            raise RuntimeError(f"the timer belongs to another actor than {self.address}")
+        return layout.Timer.find(handle, self._get)
+
+    def cancel_timer(self, handle: bytes) -> None:
+        if (timer := self.timer(handle)) is not None:
+            timer.delete_in(self.writes)
+
+    @property
+    def _repeating(self) -> bytes:
+        return layout.prefix_of(REPEATING, self.address)
+
+    # ----------------------------------------------------------------------------------------------- saving
+
+    def save(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> Writes:
+        """All writes of the message. Raises SerializationError and TypeError."""
+        stamps = self._require_stamps("save")
+        if self._is_stopped:
+            self._delete_actor()
+        else:
+            attributes = self._encode(actor_class, actor)
+            self._restart_idle_timers()
+            if self.writes or self.record is None or attributes != self.record[STAMP_BYTES:]:
+                self.writes.keys[self.actor_key] = next(stamps) + attributes
+        for channel, sent in self.sent:
+            self.writes.keys[channel.prefix() + next(stamps)] = sent.encode()
+        return self.writes
+
+    def _delete_actor(self) -> None:
+        writes = self.writes
+        writes.keys = {key: None for key, value in writes.keys.items() if value is None}
+        timers = layout.prefix_of(TIMERS, self.address)
+        writes.keys[self.actor_key] = None
+        for prefix in (
+            layout.prefix_of(ROWS, self.address),
+            layout.prefix_of(JOBS, self.address),
+            timers,
+            self._repeating,
+        ):
+            writes.delete_prefix(prefix)
+        for key, _ in islice(self.data.with_prefix(timers), DUE_KEYS_MAX):
+            writes.keys[layout.due_key(key)] = None
+
+    def _restart_idle_timers(self) -> None:
+        if self.data.first(idle := self._repeating + _IDLE) is not None:
+            for handle, _ in self.data.with_prefix(idle):
+                if (timer := self.timer(handle)) is not None:
+                    timer.move_in(self.writes, self._view.now + timer.interval)
+
+    def _encode(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> bytes:
+        """The attributes as the record holds them. It also adds the writes of the tables."""
+        values = actor_class.values_of(actor)
+        actor_class.check_names(values)
+        if self._others:
+            values = values | {name + KEPT: value for name, value in self._others.items()}
+        attributes: Attributes = {}
+        tables: dict[str, Table[Any, Any]] = {}
+        for name, value in values.items():
+            if type(value) is Table:
+                tables[name] = value
+                attributes[name] = 0  # so that the attributes keep their order
+            else:
+                attributes[name] = actor_class.encode(name, value)
+        if tables or self._tables:
+            self._save_tables(actor_class, tables, attributes)
+        return pack(attributes | self._kept if self._kept else attributes)
+
+    def _save_tables(
+        self, actor_class: ActorClass, tables: Mapping[str, Table[Any, Any]], attributes: Attributes
+    ) -> None:
+        """Also puts the number of each table into `attributes`."""
+        used = set(map(id, tables.values()))
+        if len(used) < len(tables):
+            raise TypeError(f"two attributes of {actor_class.kind.__qualname__} hold the same Table")
+        numbers = {id(table): number for number, table in self._tables.items()}
+        for identity, number in numbers.items():
+            if identity not in used:
+                self.writes.delete_prefix(layout.table_prefix(self.address, number))
+        free = (number for number in count() if number not in self._stored.values())
+        for name, table in tables.items():
+            is_loaded = id(table) in numbers
+            number = attributes[name] = numbers[id(table)] if is_loaded else next(free)
+            prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
+            Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)
+
+
+def _millis(name: str, duration: float | timedelta, least: float) -> int:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    return math.ceil(1000 * checked_seconds(name, seconds, least=least))
+
+
+def _checked_address(ref: ReplicatedRef[Any]) -> str:
+    """A ref in a message may hold any text."""
+    check_name(ref.address)
+    if ref.address.startswith("$") or not layout.is_address(ref.address):
+        raise ValueError(f"no replicated actor of yours can have the name {ref.address!r}")
+    return ref.address

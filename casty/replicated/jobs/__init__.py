@@ -1,0 +1,1 @@
+"""Jobs: how replicated actors act on the outside."""

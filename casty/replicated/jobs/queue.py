@@ -1,0 +1,307 @@
+"""`JobQueue`, the built-in replicated actor that has all open jobs of one class (spec JOB-1 to JOB-5).
+
+    enqueue ──▶ waiting ── take ──▶ running ── report, or its deadline ──▶ Done or Failed
+                   ▲                   │
+                   └───── paused ◀─────┘
+
+A running job has a timer for its deadline, and a paused one for its next attempt. A waiting job is only two
+rows.
+
+What must never happen: the actor gets `Done` or `Failed` while an attempt may still act. It would undo the job
+too early. So an outcome waits until the running attempt has ended.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final, Literal, cast, get_args
+
+from casty.base import platform
+from casty.base.text import shown
+from casty.errors import ApplicationError, NotPermittedError
+from casty.replicated import causes, layout
+from casty.replicated.actor import ReplicatedActor, ReplicatedContext
+from casty.replicated.invocation import Invocation, StoredTimer
+from casty.replicated.jobs import messages
+from casty.replicated.jobs.messages import (
+    DONE_TYPE,
+    FAILED_TYPE,
+    MARGIN_SECONDS,
+    Attempt,
+    Entry,
+    Outcome,
+    Status,
+)
+from casty.replicated.layout import DEAD, Channel, DeadLetter, JobEnd, OutboxMessage
+from casty.replicated.store import TIME_BYTES
+from casty.replicated.table import Table
+from casty.values.application_errors import text_in
+from casty.values.packing import check_msgpack, pack, record_of_packed
+
+TAKE_MAX: Final = 64
+TAKE_BYTES: Final = 16 << 10
+"""One `take` ends at so many jobs or bytes, so it is a short transaction, and its reply fits a frame."""
+
+LIST_MAX: Final = 100
+PROBLEM_MAX: Final = 1000
+"""Operators see so many jobs, and so many characters of an error."""
+
+GRACE_SECONDS: Final = 10.0
+"""A new leader lets no deadline pass for so long, because the workers could not report without a leader."""
+
+UNREADABLE_SECONDS: Final = 5.0
+"""The pause of a job that a worker cannot read. Another version may take it then."""
+
+LATE_SECONDS: Final = 7 * 86_400.0
+"""A job that has failed stays so long if one of its attempts may still report a success."""
+
+type Phase = Literal["waiting", "running", "paused", "failed"]
+
+_OUTCOMES: Final = get_args(Outcome.__value__)
+
+
+@dataclass(slots=True)
+class Progress:
+    """What changes about a job."""
+
+    since: int
+    """When it has entered its phase, in milliseconds."""
+    enqueued: int
+    phase: Phase = "waiting"
+    timer: bytes = b""
+    serial: int = 0
+    attempts: int = 0
+    may_have_acted: bool = False
+    is_overdue: bool = False
+    """An attempt has passed its deadline without a report."""
+    problem: str = ""
+    """Why the last attempt has failed."""
+    result: bytes | None = None
+    error: bytes | None = None
+    """With a result or an error, there is no further attempt. A result wins."""
+
+
+class JobQueue(ReplicatedActor[list[Any]]):
+    """Its key is the name of the class. Its rows are plain arrays, by the stamps of the jobs."""
+
+    def __init__(self) -> None:
+        self.entries = Table[bytes, list[Any]]()
+        self.progress = Table[bytes, list[Any]]()
+        self.line = Table[bytes, None]()
+        """The jobs that wait, by the time and the stamp."""
+        self.counts: dict[Phase, int] = {"waiting": 0, "running": 0, "paused": 0, "failed": 0}
+        self.attempts = 0
+
+    @property
+    def _invocation(self) -> Invocation:
+        return cast("Invocation", self.context)
+
+    @property
+    def _now(self) -> int:
+        return self._invocation.transaction.view.now
+
+    async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
+        sender = self._invocation.sender
+        match msg:
+            case ["status"]:
+                ctx.reply(list(self._status()))
+            case ["list"] if sender is None:
+                ctx.reply(
+                    [[each, self.entries[each], self.progress[each]] for each in islice(self.entries, LIST_MAX)]
+                )
+            case ["enqueue", bytes(stamp), list(entry)] if sender is None:
+                self._enqueue(stamp, entry)
+            case ["cancel", bytes(stamp)] if sender is None:
+                self._cancel(stamp)
+            case ["due", bytes(stamp)] if sender is None:
+                self._on_timer(stamp)
+            case ["take" | "report", *_] if sender is not None and not sender.may_work:
+                raise NotPermittedError("a worker needs a certificate with the role worker or member")
+            case ["take", int(count)] if count >= 0:
+                ctx.reply(self._take(min(count, TAKE_MAX)))
+            case ["report", bytes(stamp), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
+                self._report(stamp, serial, cast("Outcome", outcome), data)
+            case _:
+                raise ValueError(f"a job queue takes take, report and status, not {shown(msg)}")
+        if ctx.is_new and not self.entries:
+            ctx.stop()
+
+    def _status(self) -> Status:
+        first = next(iter(self.line), None)
+        since = None if first is None else layout.time_of(first)
+        return Status(
+            self.counts["waiting"], self.counts["running"], self.counts["paused"], since, self.attempts
+        )
+
+    # ------------------------------------------------------------------------------------------ the phases
+
+    def _leave(self, stamp: bytes) -> Progress:
+        """Takes a job out of its phase. `_enter` or `_delete` follows."""
+        progress = Progress(*self.progress[stamp])
+        self.counts[progress.phase] -= 1
+        if progress.phase == "waiting":
+            del self.line[progress.since.to_bytes(TIME_BYTES) + stamp]
+        else:
+            StoredTimer(progress.timer).cancel()
+        return progress
+
+    def _enter(self, stamp: bytes, progress: Progress, phase: Phase, seconds: float = 0.0) -> None:
+        """All phases but the first end after `seconds`."""
+        progress.phase = phase
+        progress.since = self._now
+        self.counts[phase] += 1
+        if phase == "waiting":
+            self.line[progress.since.to_bytes(TIME_BYTES) + stamp] = None
+        else:
+            progress.timer = cast("StoredTimer", self.context.send_after(seconds, ["due", stamp])).key
+        self._save(stamp, progress)
+
+    def _save(self, stamp: bytes, progress: Progress) -> None:
+        self.progress[stamp] = [getattr(progress, name) for name in Progress.__match_args__]
+
+    def _delete(self, stamp: bytes) -> None:
+        del self.entries[stamp], self.progress[stamp]
+
+    # ---------------------------------------------------------------------------------------- the messages
+
+    def _enqueue(self, stamp: bytes, entry: list[Any]) -> None:
+        """An operator may send a job again while it still waits for a late report."""
+        progress = Progress(self._now, self._now)
+        if stamp in self.progress:
+            earlier = self._leave(stamp)
+            progress.serial = earlier.serial
+            progress.is_overdue = progress.may_have_acted = True
+        self.entries[stamp] = entry
+        self._enter(stamp, progress, "waiting")
+
+    def _take(self, count: int) -> list[list[Any]]:
+        taken, size = list[list[Any]](), 0
+        for place in list(islice(self.line, count)):
+            stamp = place[TIME_BYTES:]
+            entry = Entry(*self.entries[stamp])
+            size += len(entry.job) + len(entry.context or b"")
+            if taken and size > TAKE_BYTES:
+                break
+            progress = self._leave(stamp)
+            progress.serial += 1
+            progress.attempts += 1
+            self.attempts += 1
+            self._enter(stamp, progress, "running", entry.timeout / 1000 + MARGIN_SECONDS)
+            taken.append(list(Attempt(stamp, progress.serial, progress.attempts, *entry[:4], entry.timeout)))
+        return taken
+
+    def _report(self, stamp: bytes, serial: int, outcome: Outcome, data: bytes) -> None:
+        """A report may come late, and more than once."""
+        if outcome in ("done", "rejected"):
+            check_msgpack(data)  # it becomes a part of a message
+            self._invocation.check_job_size("its result", data)
+        if stamp not in self.progress:
+            return
+        seen, text = Progress(*self.progress[stamp]), data[:PROBLEM_MAX].decode(errors="replace")
+        if seen.phase == "failed":
+            if outcome == "done":
+                self._note_late_success(stamp, data)
+            return
+        if outcome == "done" and seen.result is None:
+            seen.result = data
+        elif outcome == "rejected":
+            seen.error = data
+        elif outcome == "lost":
+            seen.error = self._error(text)
+        is_current = seen.phase == "running" and serial == seen.serial
+        if is_current:
+            seen.problem = text if outcome in ("failed", "unreadable") else seen.problem
+            seen.may_have_acted |= outcome in ("failed", "lost")
+            seen.attempts -= outcome in ("returned", "unreadable")
+        self._save(stamp, seen)
+        if is_current:
+            self._continue(stamp, {"returned": 0.0, "unreadable": UNREADABLE_SECONDS}.get(outcome))
+        elif seen.phase != "running" and (seen.result is not None or seen.error is not None):
+            self._continue(stamp)
+
+    def _cancel(self, stamp: bytes) -> None:
+        if stamp not in self.progress:
+            return
+        progress = Progress(*self.progress[stamp])
+        progress.error = progress.error or self._error("the job was cancelled")
+        self._save(stamp, progress)
+        if progress.phase in ("waiting", "paused"):
+            self._continue(stamp)
+
+    def _on_timer(self, stamp: bytes) -> None:
+        if stamp not in self.progress:  # an operator has sent the dead letter of this timer again
+            return
+        progress = Progress(*self.progress[stamp])
+        grace = GRACE_SECONDS - (self._now - self._invocation.transaction.view.began) / 1000
+        if progress.phase == "failed":
+            self._leave(stamp)
+            self._delete(stamp)
+        elif progress.phase != "running":
+            self._enter(stamp, self._leave(stamp), "waiting")
+        elif grace > 0:
+            self._enter(stamp, self._leave(stamp), "running", grace)
+        else:
+            progress.problem = "its worker has not reported until the deadline"
+            progress.may_have_acted = progress.is_overdue = True
+            self._save(stamp, progress)
+            self._continue(stamp)
+
+    # --------------------------------------------------------------------------------------------- the end
+
+    def _continue(self, stamp: bytes, pause: float | None = None) -> None:
+        """Ends a job that no attempt works on, or prepares the next attempt. By default the pause grows."""
+        entry, progress = Entry(*self.entries[stamp]), self._leave(stamp)
+        if progress.error is None and progress.attempts == entry.max_attempts:
+            progress.error = self._error(f"attempt {progress.attempts} was the last: {progress.problem}")
+        if progress.result is not None:
+            done = _done(entry, progress.result) if entry.takes_done else b""
+            self._tell_actor(entry, done, JobEnd(stamp, None, ""))
+            self._delete(stamp)
+        elif progress.error is not None:
+            self._fail(stamp, entry, progress, progress.error)
+        elif pause == 0:
+            self._enter(stamp, progress, "waiting")
+        else:
+            self._enter(stamp, progress, "paused", pause or _pause(entry, progress.attempts))
+
+    def _fail(self, stamp: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
+        fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
+        failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(causes.text_of(entry.id))})
+        end = JobEnd(stamp, messages.enqueue(stamp, entry), text_in(error)[:PROBLEM_MAX])
+        self._tell_actor(entry, failed if entry.takes_failed else b"", end)
+        if progress.is_overdue:
+            self._enter(stamp, progress, "failed", LATE_SECONDS)
+        else:
+            self._delete(stamp)
+
+    def _tell_actor(self, entry: Entry, message: bytes, end: JobEnd) -> None:
+        sent = OutboxMessage(self._invocation.transaction.view.now, message, entry.context, entry.id, end)
+        self._invocation.sent.append((Channel(entry.actor, self._invocation.address), sent))
+
+    def _note_late_success(self, stamp: bytes, result: bytes) -> None:
+        """The actor has got `Failed`, so an operator must decide."""
+        invocation, entry = self._invocation, Entry(*self.entries[stamp])
+        text = "the job has succeeded after its actor was told that it had failed"
+        letter = DeadLetter(
+            invocation.transaction.view.now, _done(entry, result), entry.context, entry.id, text
+        )
+        key = Channel(entry.actor, invocation.address).prefix(DEAD) + invocation.new_stamp("report")
+        invocation.writes.keys[key] = letter.encode()
+        self._leave(stamp)
+        self._delete(stamp)
+
+    def _error(self, text: str) -> bytes:
+        return self._invocation.environment.states.encode(ApplicationError(text))
+
+
+def _done(entry: Entry, result: bytes) -> bytes:
+    return record_of_packed(
+        DONE_TYPE, {"job": entry.job, "result": result, "id": pack(causes.text_of(entry.id))}
+    )
+
+
+def _pause(entry: Entry, attempts: int) -> float:
+    """The seconds after so many attempts. They differ, so jobs that have failed together do not return so."""
+    longest = min(entry.pause << min(attempts - 1, 64), entry.pause_max) / 1000
+    return longest * platform.current().random.uniform(0.5, 1.0)

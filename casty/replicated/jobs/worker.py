@@ -1,0 +1,298 @@
+"""`Workers`: on a node or a light client, they take jobs, run their handlers, and report (spec JOB-6).
+
+What must never happen: an async handler acts after the deadline of its attempt, because its actor may undo the
+job then. The deadline counts from the `take`, whose reply may come late. So the worker counts from the moment
+at which it has sent the `take`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import nullcontext
+from typing import Any, Final
+
+from casty.base.arguments import checked_callable, checked_count, checked_seconds, shown_value
+from casty.base.containers import OrderedSet
+from casty.base.exceptions import for_log, is_cancelled, safe_exception, text_of
+from casty.base.logs import logger_of
+from casty.base.threads import run_in_thread
+from casty.errors import (
+    ApplicationError,
+    CastyError,
+    CommitUncertainError,
+    MessageTooLargeError,
+    NotExecutedError,
+    SerializationError,
+)
+from casty.log.proposals import check_size
+from casty.network.endpoint import Endpoint
+from casty.replicated import causes
+from casty.replicated.context_variables import restore_context
+from casty.replicated.jobs import messages
+from casty.replicated.jobs.job import Handler, Job, JobContext
+from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attempt, Limits, Outcome, Status
+from casty.replicated.refs import ReplicaClient
+from casty.replicated.requests import TEXT_MAX
+from casty.values.dataclass_codec import is_sendable_class
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
+
+logger = logger_of(__name__)
+
+CALL_SECONDS: Final = 30.0
+"""For a `take` or a report. Several elections take less."""
+
+PAUSE_SECONDS: Final = 1.0
+"""After a call has failed, and after a job that cannot be read. So neither makes a loop."""
+
+REPORT_SECONDS: Final = 1.0
+"""How long a shutdown waits for the last reports."""
+
+type Report = tuple[Outcome, bytes]
+
+
+class Workers:
+    """All workers of one node or light client. `codec` is that of its messages for replicated actors."""
+
+    def __init__(
+        self, endpoint: Endpoint, client: ReplicaClient, types: TypeRegistry, codec: ValueCodec
+    ) -> None:
+        self.by_class: dict[type, Worker] = {}
+        self._endpoint = endpoint
+        self._client = client
+        self._types = types
+        self._codec = codec
+
+    def add(self, job: Any, handler: Handler[Any, Any], concurrency: int, stop_timeout: float) -> None:
+        """See `Client.worker`."""
+        kind: type[Job[Any]] = job
+        if not (is_sendable_class(job) and issubclass(job, Job)):
+            raise TypeError(f"job must be a dataclass that derives from Job, not {shown_value(job)}")
+        checked_callable("handler", handler)
+        checked_count("concurrency", concurrency, least=1)
+        checked_seconds("stop_timeout", stop_timeout)
+        Limits.of(kind)
+        if kind in self.by_class:
+            raise ValueError(f"there is a worker for {kind.__qualname__} already; raise its concurrency")
+        self._types.admit(kind)
+        address = PREFIX + self._types.codec_for(kind).name
+        worker = Worker(self._endpoint, self._client, self._codec, address, handler, concurrency, stop_timeout)
+        self.by_class[kind] = worker
+        if self._endpoint.is_started:
+            worker.start()
+
+    def start(self) -> None:
+        """Starts those that were added before the start of the node."""
+        for worker in self.by_class.values():
+            worker.start()
+
+    async def stop(self) -> None:
+        if self.by_class:
+            await asyncio.gather(*[worker.stop() for worker in self.by_class.values()])
+
+
+class Worker:
+    """Works on the jobs of one queue."""
+
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        client: ReplicaClient,
+        codec: ValueCodec,
+        address: str,
+        handler: Handler[Any, Any],
+        concurrency: int,
+        stop_timeout: float,
+    ) -> None:
+        self._endpoint = endpoint
+        self._client = client
+        self._codec = codec
+        self._address = address
+        self._handler = handler
+        self._concurrency = concurrency
+        self._stop_timeout = stop_timeout
+        self._variables = contextvars.copy_context()
+        self._has_room = asyncio.Event()
+        self._is_stopping = False
+        self._taker: asyncio.Task[None] | None = None
+        self._handlers: OrderedSet[asyncio.Task[Report | None]] = OrderedSet()
+        self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
+        """The `take`, and each attempt until it is reported."""
+
+    def start(self) -> None:
+        if self._taker is None and not self._is_stopping:
+            self._taker = self._endpoint.create_task(self._take_all())
+
+    async def stop(self) -> None:
+        """Lets the attempts end, cancels those that take too long, and waits for their reports."""
+        self._is_stopping = True
+        if self._taker is not None:
+            self._taker.cancel()
+        await _wait(self._handlers, self._stop_timeout)
+        for handler in self._handlers:
+            handler.cancel()
+        deadline = asyncio.get_running_loop().time() + REPORT_SECONDS
+        while self._calls and (seconds := deadline - self._endpoint.loop.time()) > 0:  # a `take` adds attempts
+            await _wait(self._calls, seconds)
+
+    def _begin[T](self, call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        task: asyncio.Task[T] = self._endpoint.create_task(call, eager=True)
+        self._calls.add(task)
+        task.add_done_callback(self._calls.discard)
+        return task
+
+    def _warn(self, about: object, text: str, error: BaseException | None = None) -> None:
+        endpoint = self._endpoint
+        suffix = endpoint.log_limiter.allow(("job", self._address, about), "", endpoint.loop.time())
+        if suffix is not None:
+            logger.warning("%s%s", text, suffix, exc_info=for_log(error), extra={"node": endpoint.known_as})
+
+    # --------------------------------------------------------------------------------------------- taking
+
+    async def _take_all(self) -> None:
+        has_taken = False
+        while True:
+            while len(self._handlers) >= self._concurrency:
+                self._has_room.clear()
+                await self._has_room.wait()
+            outcome: bool | CastyError | None = None if has_taken else await self._wait_for_jobs()
+            if outcome is None:
+                taking = self._begin(self._take())
+                outcome = await asyncio.shield(taking)
+            has_taken = outcome is True
+            if isinstance(outcome, CastyError):
+                self._warn(type(outcome), f"the worker cannot take from {self._address}: {outcome}")
+                await asyncio.sleep(PAUSE_SECONDS)
+
+    async def _wait_for_jobs(self) -> CastyError | None:
+        version: bytes | None = None
+        try:
+            while True:
+                version, response = await self._client.next_response(self._address, STATUS, None, version)
+                if Status(*self._client.reply_in(response, self._address, "status")).waiting:
+                    return None
+        except CastyError as error:
+            return error
+
+    async def _take(self) -> bool | CastyError:
+        """Begins attempts. Returns whether more jobs may wait."""
+        sent_at, room = self._endpoint.loop.time(), self._concurrency - len(self._handlers)
+        try:
+            response = await self._client.session.call(self._address, messages.take(room), None, CALL_SECONDS)
+            taken = self._client.reply_in(response, self._address, "take")
+        except CastyError as error:
+            return error
+        for fields in taken:
+            self._begin(self._attempt(Attempt(*fields), sent_at))
+        return len(taken) > 1 or len(taken) == room
+
+    # ------------------------------------------------------------------------------------------ one attempt
+
+    async def _attempt(self, attempt: Attempt, sent_at: float) -> None:
+        loop, timeout = self._endpoint.loop, attempt.timeout / 1000
+        seconds = min(timeout, sent_at + timeout + MARGIN_SECONDS / 2 - loop.time())
+        if self._is_stopping or seconds < timeout / 2:
+            await self._report(attempt, "returned", b"")
+            return
+        variables = self._variables.copy()
+        restore_context(variables, self._endpoint.tracing, self._endpoint.wire.values, attempt.context)
+        handler = asyncio.Task(self._handle(attempt, loop.time() + seconds), loop=loop, context=variables)
+        self._handlers.add(handler)
+        try:
+            await asyncio.wait([handler])
+        finally:
+            handler.cancel()
+            self._handlers.discard(handler)
+            self._has_room.set()
+        report: Report | None = ("returned", b"") if handler.cancelled() else handler.result()
+        if report is not None:
+            await self._report(attempt, *report)
+
+    async def _handle(self, attempt: Attempt, deadline: float) -> Report | None:
+        """Returns None if the handler still runs."""
+        try:
+            job = self._codec.decode(attempt.job)
+        except SerializationError as error:
+            self._warn("unreadable", f"a job of {attempt.actor} waits for another worker: {error}")
+            await asyncio.sleep(PAUSE_SECONDS)
+            return "unreadable", _text(str(error))
+        ctx = JobContext(causes.text_of(attempt.id), attempt.number, attempt.actor)
+        tracing, scope, thread = self._endpoint.tracing, asyncio.timeout_at(deadline), None
+        try:
+            with nullcontext() if tracing is None else tracing.around("work", self._client.ref(ctx.actor), job):
+                if _is_async(self._handler):
+                    result = self._handler(job, ctx)
+                else:
+                    thread = run_in_thread(contextvars.copy_context().run, _call, self._handler, job, ctx)
+                    result = await thread
+                if inspect.isawaitable(result):
+                    async with scope:
+                        result = await result
+        except ApplicationError as error:
+            return self._encoded("rejected", error)
+        except GeneratorExit:
+            raise
+        except BaseException as raised:  # also SystemExit: the job would end one worker after the other
+            if is_cancelled(raised):
+                return None if thread and thread.cancelled() else ("failed", b"its worker has shut down")
+            if isinstance(raised, KeyboardInterrupt) and thread is None:
+                raise
+            failure = safe_exception(raised)
+            text = f"{type(failure).__name__}: {text_of(failure)}"
+            text = f"it has not ended within {attempt.timeout / 1000:g} s" if scope.expired() else text
+            who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
+            self._warn(type(failure), f"{who} has failed: {text}", failure)
+            return "failed", _text(text)
+        return self._encoded("done", result)
+
+    def _encoded(self, outcome: Outcome, value: object) -> Report:
+        try:
+            data = self._codec.encode(value)
+            check_size(len(data), self._endpoint.wire.frame_bytes_max)
+        except (SerializationError, MessageTooLargeError) as error:
+            return self._lost(error)
+        return outcome, data
+
+    def _lost(self, error: CastyError) -> Report:
+        self._warn("lost", text := f"the result of a job of {self._address} cannot be sent: {error}")
+        return "lost", _text(text)
+
+    async def _report(self, attempt: Attempt, outcome: Outcome, data: bytes) -> None:
+        """Repeats the report until the queue has it. A copy has no effect there."""
+        while not self._endpoint.is_ending:
+            message = messages.report(attempt, outcome, data)
+            try:
+                response = await self._client.session.call(self._address, message, None, CALL_SECONDS)
+                self._client.reply_in(response, self._address, "report")
+            except (NotExecutedError, CommitUncertainError):
+                await asyncio.sleep(PAUSE_SECONDS)
+            except CastyError as error:
+                if outcome not in ("done", "rejected"):
+                    return  # the attempt ends at its deadline
+                outcome, data = self._lost(error)
+            else:
+                return
+
+
+def _is_async(handler: Callable[..., object]) -> bool:
+    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(type(handler).__call__)
+
+
+def _call(handler: Handler[Any, Any], job: object, ctx: JobContext) -> Any:
+    """Runs a plain handler. A future cannot hold a StopIteration."""
+    try:
+        return handler(job, ctx)
+    except StopIteration as error:
+        raise RuntimeError("the handler raised StopIteration") from error
+
+
+def _text(text: str) -> bytes:
+    return text[:TEXT_MAX].encode(errors="replace")
+
+
+async def _wait(tasks: Iterable[asyncio.Task[Any]], seconds: float) -> None:
+    if others := [task for task in tasks if task is not asyncio.current_task()]:
+        await asyncio.wait(others, timeout=seconds)

@@ -1,0 +1,27 @@
+"""The dataclasses of Casty itself that states and messages hold. Each node and client accepts them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from casty.replicated.invocation import StoredJob, StoredTimer
+from casty.replicated.jobs.job import Done, Failed
+from casty.replicated.jobs.messages import DONE_TYPE, FAILED_TYPE, HANDLE_TYPE
+from casty.replicated.layout import TIMER_TYPE
+from casty.values.dataclass_codec import DataclassCodec
+from casty.values.types import TypeRegistry
+
+OWN_TYPES: Final[Mapping[str, type]] = {
+    TIMER_TYPE: StoredTimer,
+    HANDLE_TYPE: StoredJob,
+    DONE_TYPE: Done,
+    FAILED_TYPE: Failed,
+}
+
+
+def new_registry(trusted_modules: Iterable[str] | None) -> TypeRegistry:
+    types = TypeRegistry(trusted_modules)
+    for name, cls in OWN_TYPES.items():
+        types.add_own(DataclassCodec(cls, name))
+    return types

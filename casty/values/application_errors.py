@@ -1,0 +1,65 @@
+"""An `ApplicationError` as a value: its class, its text, its arguments and its attributes (spec VALUE-9)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import MemberDescriptorType
+from typing import Any, Final, cast
+
+from casty.base.text import shown
+from casty.errors import ApplicationError
+from casty.values.packing import has_form, unpack
+from casty.values.record_codecs import ConvertedCodec
+
+ERROR_TYPE: Final = "casty:Error"
+
+_FORM: Final = [(str, str, list, dict)]
+
+
+def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
+    """The codec of all application errors. `name_of` gives the name of a class on the wire."""
+
+    def encode(error: ApplicationError) -> object:
+        slots = {name: getattr(error, name) for name in _slots_of(type(error)) if hasattr(error, name)}
+        return [name_of(type(error)), str(error), list(error.args), vars(error) | slots]
+
+    def decode(value: Any) -> ApplicationError:
+        if not has_form(value, _FORM):
+            raise ValueError(f"it is {shown(value)}; expected a type, a text, arguments and attributes")
+        name, text, arguments, attributes = value
+        kinds = [kind for kind in _subclasses(ApplicationError) if name_of(kind) == name]
+        if not kinds:
+            return ApplicationError(text)
+        error = kinds[-1].__new__(kinds[-1])  # the last is that of a module that was reloaded
+        error.args = tuple(arguments)
+        slots = set(_slots_of(kinds[-1]))
+        for key, attribute in attributes.items():
+            if key in slots:
+                object.__setattr__(error, key, attribute)
+            else:
+                vars(error)[key] = attribute  # so that no property runs
+        return error
+
+    return ConvertedCodec(ApplicationError, ERROR_TYPE, encode, decode)
+
+
+def text_in(data: bytes) -> str:
+    """The type and the text of an encoded error. It needs none of the classes."""
+    try:
+        _, fields = cast("list[Any]", unpack(cast("Any", unpack(data)).data))
+        name, text, _, _ = fields["value"]
+        return f"{name.rpartition(':')[2]}: {text}".removeprefix(f"{ApplicationError.__name__}: ")
+    except Exception:  # a worker may send any value
+        return shown(data)
+
+
+def _subclasses(kind: type[ApplicationError]) -> Iterator[type[ApplicationError]]:
+    yield kind
+    for subclass in kind.__subclasses__():
+        yield from _subclasses(subclass)
+
+
+def _slots_of(kind: type) -> Iterator[str]:
+    for cls in kind.__mro__:
+        if "__slots__" in vars(cls):
+            yield from (name for name, value in vars(cls).items() if type(value) is MemberDescriptorType)
