@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 import re
 from pathlib import Path
-from uuid import UUID
 
 import pytest
 from playwright.async_api import expect
 
 import tickets
+from casty import JobContext
 from casty.testing import Cluster, run
 from tests.examples.terminal import KILLED, started
 from tests.support.browser import page_at
-from tickets import Booking, Event, Hold, Pay, Seats, Settle
+from tickets import Booking, Charge, Event, Hold, Pay, Seats
 
 
 @pytest.mark.slow
@@ -49,18 +49,23 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
     )
 
 
-def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
-    """ACTOR-57, ACTOR-58, ACTOR-60: the charge is repeated with its key, and the hold expires."""
-    keys: list[UUID] = []
+def test_a_leader_that_dies_during_a_payment_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ACTOR-58, ACTOR-60, ACTOR-80, ACTOR-82: the charge is repeated with its key, and the hold expires."""
+    keys: list[str] = []
+    charge = tickets.charge
 
-    async def slow_provider(key: UUID, customer: str) -> bool:
-        keys.append(key)
+    async def slow_charge(job: Charge, ctx: JobContext) -> None:
+        keys.append(ctx.id)
         await asyncio.sleep(1)
-        return await tickets.charge_card(key, customer)
+        if len(keys) == 1:
+            raise ConnectionError("the answer is lost")
+        await charge(job, ctx)
+
+    monkeypatch.setattr(tickets, "charge", slow_charge)
 
     async def scenario() -> None:
         cluster = Cluster()
-        system = await cluster.start(3, lambda system: tickets.setup(system, slow_provider))
+        system = await cluster.start(3, tickets.setup)
         jazz = system.ref("event/jazz", Event)
         holds = [Hold(0, "ann"), Hold(1, "bob"), Hold(0, "bob"), Hold(96, "bob")]
         assert [await jazz.ask(hold) for hold in holds] == [True, True, False, False]
@@ -78,7 +83,5 @@ def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
         assert await jazz.ask(Hold(1, "mallory")) and await jazz.ask(Pay(1, "mallory"))
         await asyncio.sleep(2)
         assert await jazz.ask(Hold(1, "bob"))
-        await jazz.ask(Settle(1, keys[-1], is_paid=False))  # a repetition must not free bob's seat
-        assert (await jazz.ask(Seats()))[1] == Booking("bob", "held")
 
     run(scenario)

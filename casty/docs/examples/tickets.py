@@ -1,16 +1,17 @@
 """The members of a ticket service. A customer holds a seat and then pays, or the hold expires."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Literal
-from uuid import UUID
+from typing import ClassVar, Literal
 
 from casty import (
-    Actor,
-    ActorRef,
-    Context,
+    ApplicationError,
     DistributedActorSystem,
+    Done,
+    Failed,
+    Internal,
+    Job,
+    JobContext,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -45,17 +46,8 @@ class Pay(Request[bool]):
 
 
 @dataclass(frozen=True)
-class Expire:
+class Expire(Internal):
     seat: int
-
-
-@dataclass(frozen=True)
-class Settle:
-    """The result of a payment."""
-
-    seat: int
-    payment: UUID
-    is_paid: bool
 
 
 @dataclass(frozen=True)
@@ -64,13 +56,17 @@ class Seats(Query[list[Booking | None]]):
 
 
 @dataclass(frozen=True)
-class Charge:
-    event: ActorRef[Settle]
+class Charge(Job[None]):
     seat: int
     customer: str
+    timeout: ClassVar[float] = 5  # if a worker dies, the next attempt begins after this time
 
 
-type Message = Hold | Pay | Expire | Settle | Seats
+class DeclinedError(ApplicationError):
+    """Ends the job. After any other error, the job is repeated."""
+
+
+type Message = Hold | Pay | Expire | Done[Charge] | Failed[Charge] | Seats
 
 
 class Event(ReplicatedActor[Message]):
@@ -78,7 +74,6 @@ class Event(ReplicatedActor[Message]):
         self.seats = seats
         self.bookings = Table[int, Booking]()
         self.expiries = Table[int, Timer]()
-        self.payments = Table[UUID, bool]()
 
     async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
         match msg:
@@ -89,45 +84,27 @@ class Event(ReplicatedActor[Message]):
             case Pay(seat, customer) if self.bookings.get(seat) == Booking(customer, "held"):
                 self.bookings[seat] = Booking(customer, "paying")
                 self.expiries.pop(seat).cancel()
-                # The charge leaves only if this message takes effect.
-                await ctx.ref("payments", Payments).send(Charge(ctx.self_ref, seat, customer))
+                ctx.enqueue(Charge(seat, customer))  # it runs only if this message takes effect
                 ctx.reply(True)
             case Hold() | Pay():
                 ctx.reply(False)
             case Expire(seat):
                 del self.bookings[seat], self.expiries[seat]
-            case Settle(seat, payment, is_paid) if payment not in self.payments:
-                self.payments[payment] = is_paid
-                booking = self.bookings.pop(seat)
-                if is_paid:
-                    self.bookings[seat] = Booking(booking.customer, "sold")
-            case Settle():
-                pass  # a repeated result; the seat may have another customer by now
+            case Done(job):
+                self.bookings[job.seat] = Booking(job.customer, "sold")
+            case Failed(job):
+                del self.bookings[job.seat]
             case Seats():
                 ctx.reply([self.bookings.get(seat) for seat in range(self.seats)])
 
 
-type Provider = Callable[[UUID, str], Awaitable[bool]]
-
-
-async def charge_card(idempotency_key: UUID, customer: str) -> bool:
-    """Replace this with the call of a payment provider. It must charge once for each key."""
+async def charge(job: Charge, ctx: JobContext) -> None:
+    """Replace this with the call of a payment provider. Give it `ctx.id` as the idempotency key."""
     await asyncio.sleep(0.05)
-    return customer != "mallory"
+    if job.customer == "mallory":
+        raise DeclinedError("the card was declined")
 
 
-class Payments(Actor[Charge]):
-    """An ordinary actor, so it may wait and call the outside. It gets each charge at least once."""
-
-    def __init__(self, provider: Provider) -> None:
-        self.provider = provider
-
-    async def receive(self, msg: Charge, ctx: Context[Charge]) -> None:
-        assert ctx.delivery_id is not None, "only events send charges"
-        is_paid = await self.provider(ctx.delivery_id, msg.customer)
-        await msg.event.ask(Settle(msg.seat, ctx.delivery_id, is_paid))  # waits until the result is stored
-
-
-async def setup(system: DistributedActorSystem, provider: Provider = charge_card) -> None:
+def setup(system: DistributedActorSystem) -> None:
     system.replicate("event", Event, seats=96)
-    await system.spawn(Payments, name="payments", provider=provider)
+    system.worker(Charge, charge, concurrency=100)
