@@ -10,17 +10,17 @@ from casty.cli.node import signals
 def run() -> int:
     """Runs the command line and returns the exit status.
 
-    For `casty node`, signals that end the node work from here on, while its modules are still being imported.
+    For `casty node` and `casty worker`, signals work from here on, while the modules are still being imported.
     """
-    is_node = sys.argv[1:2] == ["node"]
-    if is_node:
+    is_service = sys.argv[1:2] in (["node"], ["worker"])
+    if is_service:
         signals.end_at_once()
     try:
         from casty.cli.main import main
 
         return main()
     finally:
-        if is_node:
+        if is_service:
             signals.ignore()
 
 

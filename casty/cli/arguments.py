@@ -30,6 +30,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=f"casty {__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
     _add_node(commands.add_parser("node", help="run one node of your application, or of a key-value store"))
+    _add_worker(commands.add_parser("worker", help="run jobs of your application in a process of their own"))
     _add_dev(commands.add_parser("dev", help="run three local nodes of your application, and kill them"))
     _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
     _add_operations(commands.add_parser)
@@ -73,6 +74,22 @@ def _add_node(node: argparse.ArgumentParser) -> None:
     node.add_argument(
         "--describe", action="store_true", help="print the capabilities of this node as JSON, and exit"
     )
+
+
+def _add_worker(worker: argparse.ArgumentParser) -> None:
+    worker.epilog = (
+        "It waits until the cluster is up. At SIGTERM or SIGINT it lets its attempts end. The settings may "
+        "also be variables, as for a node."
+    )
+    worker.add_argument(
+        "app",
+        nargs="?",
+        metavar="APP",
+        help="module:function; the function declares workers on a client",
+    )
+    _add_connection(worker)
+    for name in ("event_loop", "log_level", "exit_on_eof"):
+        _add_setting(worker, SETTINGS[name])
 
 
 def _add_setting(parser: argparse.ArgumentParser, setting: Setting) -> None:
@@ -184,6 +201,7 @@ def _add_certificates(parser: argparse.ArgumentParser) -> None:
     for option, value, text in (
         ("--member", "NAME", "node ids of members"),
         ("--administrator", "NAME", "they may change the members, back up and spawn"),
+        ("--worker", "NAME", "they may take jobs, and do what clients may"),
         ("--client", "NAME", "they may call actors and hold leases"),
         ("--host", "HOST", "more names or addresses for each certificate; {name} stands for its name"),
     ):

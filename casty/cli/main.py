@@ -27,6 +27,10 @@ def _run(parsed: argparse.Namespace) -> int:
         from casty.cli.node.run import run_node
 
         return run_node(parsed)
+    if parsed.command == "worker":
+        from casty.cli.node.worker import run_worker
+
+        return run_worker(parsed)
     if parsed.command == "dev":
         from casty.cli.dev.run import run_dev
 

@@ -28,6 +28,10 @@ class Role(IntEnum):
         return self.name.lower()
 
     @property
+    def may_work(self) -> bool:
+        return self in (Role.WORKER, Role.MEMBER)
+
+    @property
     def unit(self) -> str:
         """The organizational unit (OU) of a certificate with this role."""
         return f"casty-{self}"

@@ -10,7 +10,7 @@ from casty.errors import CastyError, OverloadedError, SerializationError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
-from casty.network.roles import MEMBER, WORKER
+from casty.network.roles import MEMBER
 from casty.network.x509 import Caller as Certified
 from casty.replicated.callers import REQUEST_BYTES, Caller, OpenFrame
 from casty.replicated.clock import LogClock
@@ -116,4 +116,4 @@ def _owner_of(certified: Certified | None) -> Owner:
     if certified is None:
         return Owner("", is_member=True, may_work=True)
     role = certified.role
-    return Owner(f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role in (WORKER, MEMBER))
+    return Owner(f"{role}:{certified.name}", is_member=role is MEMBER, may_work=role.may_work)

@@ -11,7 +11,6 @@ import time
 from collections.abc import Iterable, Sequence
 
 from casty.base import platform
-from casty.base.node_ids import is_node_id
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.members import change_members, transfer
@@ -24,7 +23,6 @@ from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, CastyError, ChangeRefusedError, CommitUncertainError
 from casty.log.leader_route import PAUSE_SECONDS
 from casty.monitoring.report import Report, Status, several_clusters
-from casty.network.tls import Certificates
 
 FIND_ATTEMPTS = 5
 """How often the command looks for a node of the cluster, for a second each, unless all seeds refuse it."""
@@ -48,8 +46,7 @@ def run_operation(arguments: argparse.Namespace) -> int:
     arguments.options = _options(arguments)
     try:
         settings = settings_from(arguments, os.environ)
-        if not settings.seeds:
-            raise ValueError("name a node of the cluster: --seeds HOST:PORT")
+        settings.require_seeds()
         return asyncio.run(_run(arguments, settings))
     except CommitUncertainError as error:
         status, text = EXIT_UNCERTAIN, str(error)
@@ -72,9 +69,7 @@ def _options(arguments: argparse.Namespace) -> str:
 
 def _client(arguments: argparse.Namespace, settings: Settings, seeds: Sequence[str]) -> DistributedActorSystem:
     """A node that only asks others. Its id begins with the name in its certificate (spec HELLO-9)."""
-    name = Certificates(settings.tls, lambda text, is_trouble: None).name if settings.tls is not None else ""
-    number = f"{platform.current().random.getrandbits(32):08x}"
-    own = f"{name}:{number}" if name and is_node_id(f"{name}:{number}") else f"operator-{number}"
+    own = settings.certified_id() or f"operator-{platform.current().random.getrandbits(32):08x}"
     return DistributedActorSystem(
         "127.0.0.1",
         0,

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import json
-import logging
 import os
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
 
@@ -17,9 +14,9 @@ from casty.base import _protocol as p
 from casty.base.logs import logger_of
 from casty.base.platform import seeded
 from casty.cli.console import complain
-from casty.cli.exit_status import EXIT_APPLICATION, EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
-from casty.cli.node import event_loop, signals
-from casty.cli.node.application import OPTIONS, Application, ApplicationError, is_inside_setup, load
+from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_UNSUPPORTED, EXIT_USAGE
+from casty.cli.node import process
+from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
@@ -49,13 +46,11 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         return 0
     try:
         settings = settings_from(arguments, dict(os.environ))
-        if not logging.root.handlers:
-            logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
-            logging.getLogger("casty").setLevel(settings.log_level.upper())
-        app = load(settings.app) if settings.app is not None else None
+        process.start_logging(settings)
+        app = load(settings.app, "system") if settings.app is not None else None
         system = _system(settings, app.options if app is not None else {})
-    except ApplicationError as error:
-        return _report(error)
+    except SetupError as error:
+        return error.report("node")
     except (ValueError, OSError) as error:
         complain(f"casty node: {error}")
         return EXIT_USAGE
@@ -64,9 +59,9 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        event_loop.run(_serve(_live(system, settings, app, prepare), system, settings), settings.event_loop)
-    except ApplicationError as error:
-        return _report(error)
+        process.run(_live(system, settings, app, prepare), settings)
+    except SetupError as error:
+        return error.report("node")
     except UnusableStorageError as error:
         complain(f"casty node: {error}")
         return EXIT_CONFIG
@@ -76,12 +71,8 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     except OSError as error:
         complain(f"casty node: {error}")
         return EXIT_USAGE
+    logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
     return 0
-
-
-def _report(error: ApplicationError) -> int:
-    complain(f"{error.user_traceback()}casty node: {error}")
-    return EXIT_APPLICATION
 
 
 def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:
@@ -114,38 +105,13 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         raise ValueError(f"{OPTIONS}: {error}") from None
 
 
-async def _serve(life: Coroutine[Any, Any, None], system: DistributedActorSystem, settings: Settings) -> None:
-    """Runs the node until it is told to end. That may also happen while it starts."""
-    told = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    logger.info("the event loop is that of %s", event_loop.name_of(loop))
-
-    def hear() -> None:
-        if is_inside_setup():
-            os._exit(0)  # the loop may never run again, and the node has not started
-        loop.call_soon_threadsafe(told.set)
-
-    with signals.heard(hear):  # asyncio's own handler would end the loop before the node
-        if settings.exit_on_eof:
-            _watch_standard_input(loop, told)
-        living = asyncio.create_task(life)
-        hearing = asyncio.create_task(told.wait())
-        await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
-        hearing.cancel()
-        living.cancel()
-        try:
-            await living
-        except asyncio.CancelledError:
-            logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
-
-
 async def _live(
     system: DistributedActorSystem, settings: Settings, app: Application | None, prepare: Prepare | None
 ) -> None:
     http = {"http": str(await system.serve_http(settings.http))} if settings.http else {}
     if app is not None:
         try:
-            await app.prepare(system)
+            await app.prepare(system, "node")
         except BaseException:
             await system.shutdown()  # its actors stop in order
             raise
@@ -165,24 +131,3 @@ async def _live(
 
 def _named(what: dict[str, Any]) -> dict[str, Any]:
     return {name: what[name] for name in ("protocol", "impl", "caps")}
-
-
-def _watch_standard_input(loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
-    """Ends the node when its standard input ends, so that it does not outlive a launcher that was killed."""
-    try:
-        descriptor = sys.stdin.fileno()
-        loop.add_reader(descriptor, _read, descriptor, loop, told)
-    except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
-        told.set()
-
-
-def _read(descriptor: int, loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
-    try:
-        more = os.read(descriptor, 4096)
-    except BlockingIOError:
-        return
-    except OSError:
-        more = b""
-    if not more:
-        loop.remove_reader(descriptor)
-        told.set()

@@ -17,7 +17,9 @@ from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
+from casty.base import platform
 from casty.base._protocol import MEMBERS_MAX
+from casty.base.node_ids import is_node_id
 from casty.base.platform import absolute
 from casty.cli.node import application
 from casty.cli.node.event_loop import checked_choice
@@ -31,7 +33,8 @@ from casty.network.options import (
     checked_cluster_name,
     checked_node_id,
 )
-from casty.network.tls import TLS
+from casty.network.tls import TLS, Certificates
+from casty.network.x509 import Caller
 
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 TLS_FILES: Final = ("tls_cert", "tls_key", "tls_ca")
@@ -264,6 +267,23 @@ class Settings:
         if self.tls_cert is None or self.tls_key is None or self.tls_ca is None:
             return None
         return TLS(self.tls_cert, self.tls_key, self.tls_ca, check_node_id=self.tls_check_node_id)
+
+    def require_seeds(self) -> None:
+        """Raises ValueError if there is none."""
+        if not self.seeds:
+            raise ValueError("name a node of the cluster: --seeds HOST:PORT")
+
+    def certificate(self) -> Caller | None:
+        """This process, as its peers see it; None without TLS. Raises ssl.SSLError."""
+        return None if self.tls is None else Certificates(self.tls, lambda text, is_trouble: None).own
+
+    def certified_id(self) -> str | None:
+        """A new id that the certificate allows (spec HELLO-9); None if it has no such name. Raises
+        ssl.SSLError."""
+        if (own := self.certificate()) is None:
+            return None
+        node_id = f"{own.name}:{platform.current().random.getrandbits(32):08x}"
+        return node_id if own.name and is_node_id(node_id) else None
 
 
 SETTINGS: Final = {each.name: Setting(each.name, each.default, **each.metadata) for each in fields(Settings)}

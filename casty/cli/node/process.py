@@ -1,0 +1,73 @@
+"""What the processes of `casty node` and `casty worker` share: their log, and how they are told to end."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import sys
+from collections.abc import Coroutine
+from typing import Any
+
+from casty.base.logs import logger_of
+from casty.cli.node import event_loop, signals
+from casty.cli.node.application import is_inside_setup
+from casty.cli.node.settings import Settings
+
+logger = logger_of(__name__)
+
+
+def start_logging(settings: Settings) -> None:
+    """Logs to standard error, unless the program has a handler already."""
+    if not logging.root.handlers:
+        logging.basicConfig(stream=sys.stderr, level="INFO", format="%(asctime)s %(levelname)s %(message)s")
+        logging.getLogger("casty").setLevel(settings.log_level.upper())
+
+
+def run(life: Coroutine[Any, Any, None], settings: Settings) -> None:
+    """Runs `life`, and cancels it when the process is told to end. That may also happen while it starts."""
+    event_loop.run(_serve(life, settings), settings.event_loop)
+
+
+async def _serve(life: Coroutine[Any, Any, None], settings: Settings) -> None:
+    told = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    logger.info("the event loop is that of %s", event_loop.name_of(loop))
+
+    def hear() -> None:
+        if is_inside_setup():
+            os._exit(0)  # the loop may never run again, and nothing has started
+        loop.call_soon_threadsafe(told.set)
+
+    with signals.heard(hear):  # asyncio's own handler would end the loop too early
+        if settings.exit_on_eof:
+            _watch_standard_input(loop, told)
+        living = asyncio.create_task(life)
+        hearing = asyncio.create_task(told.wait())
+        await asyncio.wait([living, hearing], return_when=asyncio.FIRST_COMPLETED)
+        hearing.cancel()
+        living.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await living
+
+
+def _watch_standard_input(loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
+    """Ends the process when its standard input ends, so that it does not outlive a launcher that was killed."""
+    try:
+        descriptor = sys.stdin.fileno()
+        loop.add_reader(descriptor, _read, descriptor, loop, told)
+    except (AttributeError, OSError, ValueError):  # closed, or a file, which ends at once
+        told.set()
+
+
+def _read(descriptor: int, loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:
+    try:
+        more = os.read(descriptor, 4096)
+    except BlockingIOError:
+        return
+    except OSError:
+        more = b""
+    if not more:
+        loop.remove_reader(descriptor)
+        told.set()

@@ -1,0 +1,175 @@
+"""`casty worker` as a real process. This module is its application, too."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+import threading
+from contextlib import AbstractAsyncContextManager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import (
+    TLS,
+    Client,
+    DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    connect,
+)
+from casty.cli.main import main
+from tests.cli.commands import casty
+from tests.cluster.harness import free_port, until
+from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
+
+TENANT = ContextVar("tenant", default="none")
+
+casty_options: dict[str, Any] = {"context": [TENANT], "max_frame_size": 1 << 20}
+"""The second one is only for nodes."""
+
+
+@dataclass(frozen=True)
+class Print(Job[str]):
+    text: str
+
+
+@dataclass(frozen=True)
+class Results(Query[list[str]]):
+    pass
+
+
+type Message = str | Results | Done[Print]
+
+
+class Office(ReplicatedActor[Message]):
+    def __init__(self) -> None:
+        self.results: list[str] = []
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case str():
+                ctx.enqueue(Print(msg))
+            case Done(job):
+                self.results.append(msg.result_of(job))
+            case Results():
+                ctx.reply(self.results)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("office", Office)
+
+
+def print_and_read(job: Print, ctx: JobContext) -> str:
+    """It ends when the test writes a line."""
+    print(job.text, flush=True)
+    return f"{sys.stdin.readline().strip()} for {TENANT.get()} in attempt {ctx.attempt}"
+
+
+def work(client: Client) -> None:
+    client.worker(Print, print_and_read, stop_timeout=BOUND)
+
+
+async def hang(client: Client) -> None:
+    def for_ever(job: Print, ctx: JobContext) -> str:
+        print(job.text, flush=True)
+        return str(threading.Event().wait())
+
+    await asyncio.sleep(0)
+    client.worker(Print, for_ever, stop_timeout=0.1)
+
+
+def idle(client: Client) -> None:
+    pass
+
+
+def member(folder: Path, *options: str) -> AbstractAsyncContextManager[NodeProcess]:
+    return node(folder, f"{__name__}:setup", *ALONE, *options)
+
+
+def worker(folder: Path, function: str, *options: str) -> AbstractAsyncContextManager[NodeProcess]:
+    return node(folder, "worker", f"{__name__}:{function}", *options, node_id="w", module="casty.__main__")
+
+
+@pytest.mark.processes
+async def test_it_waits_for_the_cluster_and_ends_its_attempt_at_a_signal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Under TLS, with the seeds in the environment and the options of its module."""
+    assert main(["certificates", str(tmp_path), "--member", "n1", "--worker", "printer"]) == 0
+    port = free_port()
+    monkeypatch.setenv("CASTY_SEEDS", seed := f"127.0.0.1:{port}")
+    monkeypatch.setenv("CASTY_TLS_CA", ca := str(tmp_path / "ca.pem"))
+
+    def files(name: str) -> list[str]:
+        return [f"--tls-cert={tmp_path / name}.pem", f"--tls-key={tmp_path / name}.key"]
+
+    async with worker(tmp_path, "work", *files("printer")) as printer:
+        await until(lambda: seed in printer.log)
+        async with (
+            member(tmp_path, "--port", str(port), *files("n1"), "--tls-check-node-id"),
+            connect(
+                [seed], name="n1:test", tls=TLS(tmp_path / "n1.pem", tmp_path / "n1.key", ca), context=[TENANT]
+            ) as client,
+        ):
+            TENANT.set("ann")
+            office = client.ref("office", Office)
+            await office.ask("letter", timeout=BOUND)
+            assert await printer.line() == "letter\n"
+            printer.signal(signal.SIGTERM)
+            await until(lambda: "ends its attempts" in printer.log)
+            printer.tell("printed")
+            assert await printer.ended() == 0
+            async with asyncio.timeout(BOUND):
+                results = await anext(each async for each in office.observe(Results()) if each)
+            assert results == ["printed for ann in attempt 1"]
+        assert "takes the jobs Print" in printer.log
+        assert printer.log.endswith("has shut down\n")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_neither_a_thread_that_hangs_nor_a_refusal_keeps_it_alive(tmp_path: Path) -> None:
+    async with member(tmp_path) as n1:
+        await n1.ready()
+        async with worker(tmp_path, "hang", "--seeds", n1.listen) as printer, connect([n1.listen]) as client:
+            await client.ref("office", Office).ask("letter", timeout=BOUND)
+            assert await printer.line() == "letter\n"
+            printer.signal(signal.SIGINT)
+            assert await printer.ended() == 0
+        async with worker(tmp_path, "work", "--seeds", n1.listen, "--cluster", "other") as stranger:
+            assert await stranger.ended() == 69
+            assert "CLUSTER_MISMATCH" in stranger.log.splitlines()[-1]
+
+
+async def test_mistakes_are_explained(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert main(["certificates", str(tmp_path), "--client", "web", "--administrator", "ops"]) == 0
+    monkeypatch.setattr("casty.cli.node.signals.NUMBERS", ())  # the command runs in a thread
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    seeds = "--seeds 127.0.0.1:1"
+
+    def tls(name: str) -> str:
+        return f"--tls-cert {tmp_path / name}.pem --tls-key {tmp_path / name}.key --tls-ca {tmp_path}/ca.pem"
+
+    for words, status, text in (
+        (seeds, 64, "name the function"),
+        (f"{__name__}:work", 64, "--seeds HOST:PORT"),
+        (f"{__name__}:idle {seeds}", 64, "idle has declared no worker"),
+        (f"{__name__}:print_and_read {seeds}", 64, "one argument, the client"),
+        (f"{__name__}:setup {seeds}", 70, "setup has failed, so the worker does not start"),
+        (f"{__name__}:work {seeds} {tls('web')}", 64, "has the role client"),
+        (f"{__name__}:work {seeds} {tls('ops')}", 64, "has the role administrator"),
+        (f"{__name__}:work {seeds} {tls('missing')}", 64, "missing.pem"),
+    ):
+        done = await casty("worker", *words.split())
+        assert (done.status, text in done.err) == (status, True), done
+    monkeypatch.setitem(casty_options, "intercepter", None)
+    assert "'intercepter'" in (await casty("worker", f"{__name__}:work", *seeds.split())).err
