@@ -93,7 +93,8 @@ def errors() -> Iterator[str]:
     rows = re.findall(r"(\w+Error) +(no|yes|maybe) +(.*)", casty.errors.__doc__ or "")
     said = {name: (effect, meaning) for name, effect, meaning in rows}
     yield "# Errors\n"
-    yield "All errors derive from `CastyError`. An arrow marks a subclass of the error above its group."
+    yield "All errors of Casty derive from `CastyError`. An arrow marks a subclass of the error above its"
+    yield "group. Your own business errors derive from `ApplicationError`, which is no `CastyError`."
     yield "[The API](api/exceptions.md) has their whole texts and attributes.\n"
     yield "`error.effect` says whether the message or command of the failed call took effect:\n"
     yield "- **no**: it did not, and never will. You can repeat the call."

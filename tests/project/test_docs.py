@@ -13,12 +13,12 @@ from argparse import Namespace
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import chdir, closing, suppress
 from dataclasses import dataclass
-from datetime import date
+from datetime import date, datetime, timedelta
 from io import BytesIO
 from pathlib import Path
 from random import Random
 from types import ModuleType
-from typing import Any
+from typing import Any, ClassVar
 from uuid import UUID, uuid4
 
 import pytest
@@ -56,13 +56,16 @@ def namespace(code: str, **more: object) -> dict[str, Any]:
         names |= {name: getattr(package, name) for name in package.__all__}
     names |= {
         "Any": Any,
+        "ClassVar": ClassVar,
         "Random": Random,
         "UUID": UUID,
         "asyncio": asyncio,
         "dataclass": dataclass,
         "date": date,
+        "datetime": datetime,
         "json": json,
         "suppress": suppress,
+        "timedelta": timedelta,
         "uuid4": uuid4,
     } | more
     program = code.replace("asyncio.run(main())", "")

@@ -13,9 +13,12 @@ from pathlib import Path
 import pytest
 
 from casty.base import _protocol as p
+from casty.replicated.changes.index import DELETION_MILLIS
 from casty.replicated.lease_actor import MILLIS_MAX
 from casty.replicated.messages import OUTBOX_MAX
+from casty.replicated.requests import KEY_BYTES_MAX
 from casty.replicated.sessions import SESSIONS_MAX
+from casty.replicated.transaction import DEPTH_MAX
 from tests.project import test_replicated_page, test_services_page
 from tests.project.test_docs import BLOCK, GUIDE, GUIDE_TESTS, PAGES, VIRTUAL_TESTS
 from tests.support import DOCS, ROOT
@@ -60,4 +63,5 @@ def test_the_fixed_limits_are_those_of_the_code() -> None:
     table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
     stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
     wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX]
-    assert stated == [*wire, SESSIONS_MAX, OUTBOX_MAX, MILLIS_MAX // 1000, p.GROUP_MEMBERS_MAX]
+    replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, KEY_BYTES_MAX, DELETION_MILLIS // 3_600_000]
+    assert stated == [*wire, *replicated, MILLIS_MAX // 1000, p.GROUP_MEMBERS_MAX]

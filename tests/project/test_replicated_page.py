@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections.abc import Callable, Coroutine
+from contextlib import closing
 from datetime import date
+from itertools import islice
 from typing import Any
-from uuid import UUID
+from uuid import NAMESPACE_URL, uuid5
 
 import pytest
 
-from casty import ActorFailedError, AskTimeoutError, DistributedActorSystem
+from casty import (
+    ActorFailedError,
+    ApplicationError,
+    DistributedActorSystem,
+    IdempotencyKeyReusedError,
+    NotPermittedError,
+)
 from casty.testing import Cluster, run
 from tests.project.test_docs import GUIDE, blocks, namespace
 
@@ -28,8 +37,16 @@ def of_block(test: Test) -> Test:
     return test
 
 
-async def start(cluster: Cluster, kind: Any) -> DistributedActorSystem:
-    return await cluster.start(3, lambda system: system.replicate(kind.__name__.lower(), kind))
+async def start(cluster: Cluster, names: dict[str, Any], *classes: str) -> DistributedActorSystem:
+    """Runs the `setup` of the blocks, if they have one, and replicates these classes, too."""
+
+    def setup(system: DistributedActorSystem) -> None:
+        if "setup" in names:
+            names["setup"](system)
+        for name in classes:
+            system.replicate(name.lower(), names[name])
+
+    return await cluster.start(3, setup)
 
 
 @of_block
@@ -39,7 +56,7 @@ async def model(cluster: Cluster) -> None:
     first = await names["buy"](system, "jazz", 60)
     await cluster.kill(await cluster.leader())
     assert await names["buy"](system, "opera", 60) != first
-    with pytest.raises(ActorFailedError, match="jazz is sold out"):
+    with pytest.raises(names["SoldOut"], match="jazz is sold out"):
         await names["buy"](system, "jazz", 60)
 
 
@@ -54,7 +71,7 @@ async def atomic(cluster: Cluster) -> None:
 @of_block
 async def tables(cluster: Cluster) -> None:
     names = code("tables")
-    diary = (await start(cluster, names["Diary"])).ref("diary")
+    diary = (await start(cluster, names, "Diary")).ref("diary")
     for day, text in ((3, "c"), (1, "a"), (9, "z"), (1, "b")):
         await diary.ask(names["Note"](date(2027, 1, day), text))
     assert await diary.ask(names["Between"](date(2027, 1, 1), date(2027, 1, 9))) == ["a", "b", "c"]
@@ -71,24 +88,6 @@ async def timers(cluster: Cluster) -> None:
     await cluster.kill(await cluster.leader())
     await asyncio.sleep(25)
     assert await cart.ask(names["Add"]("d")) == ["d"]
-
-
-@of_block
-async def sends(cluster: Cluster) -> None:
-    """The first attempt fails."""
-    attempts: list[tuple[str, UUID | None]] = []
-
-    async def send_mail(address: str, _: str, idempotency_key: UUID | None) -> None:
-        attempts.append((address, idempotency_key))
-        if len(attempts) == 1:
-            raise ConnectionError
-
-    names = code("sends", send_mail=send_mail)
-    user = (await cluster.start(3, names["setup"])).ref("user/ann")
-    for address in ("first", "second"):
-        await user.ask(address)
-    await asyncio.sleep(20)
-    assert attempts == [("first", attempts[0][1] or "an id")] * 2
 
 
 @of_block
@@ -133,31 +132,6 @@ async def rollback(cluster: Cluster) -> None:
 
 
 @of_block
-async def timeout(cluster: Cluster) -> None:
-    """The sale reaches a leader that cannot commit it. The answer after the timeout stays true."""
-    names = code("model", "timeout")
-    event = (await cluster.start(3, names["setup"])).ref("event/jazz")
-    await event.ask(names["Sell"](1))
-    timeouts: list[AskTimeoutError] = []
-
-    class Interrupted:
-        async def ask(self, msg: object, **options: Any) -> Any:
-            if isinstance(msg, names["Sell"]):
-                cluster.partition({"n1"}, {"n2"}, {"n3"})
-            try:
-                return await event.ask(msg, **options)
-            except AskTimeoutError as error:
-                timeouts.append(error)
-                cluster.heal()
-                raise
-
-    is_sold = await names["sell_the_rest"](Interrupted())
-    await asyncio.sleep(30)
-    assert len(timeouts) == 1
-    assert await event.ask(names["FreeSeats"]()) == (0 if is_sold else 99)
-
-
-@of_block
 async def leases(cluster: Cluster) -> None:
     """The last holder of each lease may write, and those before it may not."""
     names = code("leases")
@@ -172,48 +146,166 @@ async def leases(cluster: Cluster) -> None:
     assert await system.ref("journal").ask(names["Write"]("reports", old.token, "late")) is False
 
 
-@of_block
-async def bank(cluster: Cluster) -> None:
-    """The leader dies while three callers transfer money: each transfer is made once, and none is lost."""
-    names = code("bank")
-    system = await cluster.start(3, names["setup"])
-    north = system.ref("bank/north")
-    for account in ("ann", "bob"):
-        await north.ask(names["Open"](account, 1000))
-    leader = await cluster.leader()
-    committed = cluster.systems[leader].commit_index
-    paying = asyncio.gather(*(names["pay"](system, "ann", "bob", 50) for _ in range(3)))
-    while cluster.systems[leader].commit_index < committed + 20:
-        await asyncio.sleep(0.001)
-    assert not paying.done()
-    await cluster.kill(leader)
-    assert await paying == [2000] * 3
-    assert await north.ask(names["Transfer"]("ann", "bob", 851)) is False
-    assert await north.ask(names["Transfer"]("ann", "bob", 850)) is True
+async def free_seats(system: DistributedActorSystem, names: dict[str, Any], keys: str) -> list[int]:
+    """Each letter is the key of an event."""
+    return [await system.ref(f"event/{key}").ask(names["FreeSeats"]()) for key in keys]
 
 
 @of_block
 async def transaction(cluster: Cluster) -> None:
-    names = code("transaction")
-    system = await cluster.start(3, names["setup"])
-    ann, bob, eve = [system.ref(f"account/{key}") for key in ("ann", "bob", "eve")]
-    await eve.ask(names["Freeze"]())
-    await asyncio.gather(ann.ask(names["Transfer"]("bob", 30)), ann.ask(names["Transfer"]("eve", 50)))
-    await cluster.kill(await cluster.leader())
-    await asyncio.sleep(10)
-    assert [await each.ask(names["Balance"]()) for each in (ann, bob, eve)] == [70, 130, 100]
+    names = code("model", "transaction")
+    system = await start(cluster, names)
+    assert len(await system.ref("order/1").ask(names["Book"]({"a": 10, "b": 60}))) == 2
+    with pytest.raises(names["SoldOut"], match="b is sold out"):
+        await system.ref("order/2").ask(names["Book"]({"a": 10, "b": 60}))
+    assert await free_seats(system, names, "ab") == [90, 40]
+    assert [key async for key in system.keys("order")] == ["1"]
+
+
+@of_block
+async def savepoint(cluster: Cluster) -> None:
+    names = code("model", "transaction", "savepoint")
+    system = await start(cluster, names, "Agent")
+    wishes = [names["Book"](seats) for seats in ({"a": 1, "b": 101}, {"c": 60}, {"a": 101})]
+    assert len(await system.ref("agent/ann").ask(wishes)) == 1
+    with pytest.raises(ApplicationError, match="all wishes"):
+        await system.ref("agent/bob").ask(wishes)
+    assert await free_seats(system, names, "abc") == [100, 100, 40]
+
+
+@of_block
+async def totals(cluster: Cluster) -> None:
+    names = code("model", "transaction", "totals")
+    system = await start(cluster, names, "Reports")
+    answers = system.ref("reports").observe(names["Total"](["a", "b"]))
+    assert await anext(answers) == 200
+    await system.ref("order/1").ask(names["Book"]({"a": 1, "b": 2}))
+    assert await anext(answers) == 197
+
+
+@of_block
+async def index(cluster: Cluster) -> None:
+    names = code("index", islice=islice)
+    system = await start(cluster, names, "Person", "Task")
+    for task, person in (("c", "ann"), ("a", "ann"), ("b", "ann"), ("a", "bob")):
+        await system.ref(f"task/{task}").ask(names["Assign"](person))
+    ann = system.ref("person/ann")
+    with pytest.raises(NotPermittedError):
+        await ann.ask(names["Track"]("z", True))
+    assert await ann.ask(names["OpenTasks"]()) == ["b", "c"]
+    assert await ann.ask(names["OpenTasks"]("c")) == ["c"]
 
 
 @of_block
 async def idempotency(cluster: Cluster) -> None:
-    names = code("idempotency")
-    slow = {"heartbeat_interval": 3.0, "election_timeout": 10.0}  # an hour of heartbeats takes CPU time
-    system = await cluster.start(1, lambda system: system.replicate("customer", names["Customer"]), **slow)
-    ann = system.ref("customer/ann")
-    first, other, again = [await ann.ask(names["Order"](key, "tea")) for key in "aba"]
-    assert first == again != other
-    await asyncio.sleep(3601)
-    assert await ann.ask(names["Order"]("a", "tea")) != first
+    names = code("model", "transaction", "idempotency", uuid5=uuid5, NAMESPACE_URL=NAMESPACE_URL)
+    system, book = await start(cluster, names), names["book"]
+    async with cluster.connect() as one, cluster.connect() as other:
+        first = await book(one, "ann", "k", {"a": 1})
+        assert await book(other, "ann", "k", {"a": 1}) == first != await book(one, "bob", "k", {"a": 1})
+        with pytest.raises(IdempotencyKeyReusedError):
+            await book(one, "ann", "k", {"a": 2})
+    assert await free_seats(system, names, "a") == [98]
+
+
+class Provider:
+    """It needs a second. It declines 13 cents, and loses each answer for 7 and the first for other amounts."""
+
+    def __init__(self) -> None:
+        self.payments: dict[str, int] = {}
+        self.refunds: list[int] = []
+
+    async def charge(self, cents: int, idempotency_key: str) -> str | None:
+        await asyncio.sleep(1)
+        if cents == 13:
+            return None
+        is_first = idempotency_key not in self.payments
+        self.payments[idempotency_key] = cents
+        if is_first or cents == 7:
+            raise ConnectionError
+        return f"receipt {cents}"
+
+    async def refund(self, payment: str) -> None:
+        self.refunds.append(self.payments.get(payment, 0))
+
+
+@of_block
+async def job(cluster: Cluster) -> None:
+    names = code("job", provider=Provider())
+    invoice = (await start(cluster, names)).ref("invoice/1")
+    await invoice.ask(names["Pay"](13))
+    assert await invoice.ask(names["Outcome"]()) is None
+    await asyncio.sleep(2)
+    assert await invoice.ask(names["Outcome"]()) == "not paid: the card was declined"
+
+
+@of_block
+async def outcome(cluster: Cluster) -> None:
+    names = code("job", "outcome", provider=(provider := Provider()))
+    await start(cluster, names)
+    async with cluster.connect() as client:
+        assert [await names["pay"](client, "1", 5) for _ in range(2)] == ["paid with receipt 5"] * 2
+    await asyncio.sleep(5)
+    assert list(provider.payments.values()) == [5]
+
+
+@of_block
+async def undo(cluster: Cluster) -> None:
+    """Only 1 stays paid. 2 is cancelled in its first attempt, 3 in the one that succeeds, and 7 gives up."""
+    names = code("job", "undo", provider=(provider := Provider()))
+    names["Charge"].pause = names["Charge"].pause_max = 0.01
+    system = await start(cluster, names, "Booking")
+    system.worker(names["Refund"], names["refund"])
+    for cents in (1, 2, 3, 7, 13):
+        await system.ref(f"booking/{cents}").ask(names["Pay"](cents))
+    for cents in (2, 3):
+        await asyncio.sleep(0.75)
+        await system.ref(f"booking/{cents}").ask(names["Cancel"]())
+    await asyncio.sleep(10)
+    assert (sorted(provider.payments.values()), provider.refunds) == ([1, 2, 3, 7], [2, 3, 7])
+    with pytest.raises(ApplicationError, match="no payment is under way"):
+        await system.ref("booking/1").ask(names["Cancel"]())
+
+
+@of_block
+async def workers(cluster: Cluster) -> None:
+    names = code("job", "outcome", "undo", "workers", provider=Provider())
+    await cluster.start(3, lambda system: system.replicate("invoice", names["Invoice"]))
+    async with cluster.connect() as client:
+        names["work"](client)
+        assert await names["pay"](client, "1", 5) == "paid with receipt 5"
+
+
+@of_block
+async def changes(cluster: Cluster) -> None:
+    """The reader is stopped and started for each look. At the end it meets another cluster."""
+    names = code("model", "changes", sqlite3=sqlite3)
+    receive = names["Event"].receive
+
+    async def receive_more(event: Any, msg: Any, ctx: Any) -> None:
+        """A sale of 0 deletes the event, and it cannot tell that 13 seats are free."""
+        if msg == names["Sell"](0):
+            ctx.stop()
+        elif event.free == 13:
+            raise ApplicationError("unlucky")
+        await receive(event, msg, ctx)
+
+    async def copied(cluster: Cluster, sales: dict[str, int]) -> list[tuple[str, int | None, str | None]]:
+        async with cluster.connect() as client:
+            for key, seats in sales.items():
+                await names["buy"](client, key, seats)
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(names["copy_events"](client, db), 2)
+        db.rollback()
+        return db.execute("SELECT * FROM events ORDER BY key").fetchall()
+
+    names["Event"].receive = receive_more
+    with closing(sqlite3.connect(":memory:")) as db:
+        await start(cluster, names)
+        assert await copied(cluster, {"a": 1, "b": 2}) == [("a", 99, None), ("b", 98, None)]
+        assert await copied(cluster, {"a": 0, "c": 87}) == [("b", 98, None), ("c", None, "unlucky")]
+        await start(other := Cluster(), names)
+        assert await copied(other, {"d": 4}) == [("d", 96, None)]
 
 
 @pytest.mark.parametrize("name", TESTS)
