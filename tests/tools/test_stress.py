@@ -44,7 +44,7 @@ def test_the_short_run_has_each_kind_of_change() -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 def test_a_short_run_passes(tmp_path: Path) -> None:
-    """ACTOR-57, ACTOR-58, ACTOR-62. Its faults are those that this process draws."""
+    """ACTOR-57, ACTOR-58, ACTOR-62, ACTOR-80, ACTOR-81. Its faults are those that this process draws."""
     command = [sys.executable, str(ROOT / "tools" / "stress"), "transfers", "--seed", str(SEED), "--busy"]
     command += ["--rounds", str(ROUNDS), "--keep", str(tmp_path)]
     hashes = os.environ | {"PYTHONHASHSEED": "random"}
@@ -148,17 +148,18 @@ def test_a_history_joins_the_clients_of_all_nodes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("answer", "balances", "steps", "charges", "difference"),
     [
-        (True, (70, 130), "debit timer credit", "a a", None),
-        (None, (70, 130), "debit timer credit", "a", None),
+        (True, (70, 130), "debit receipt timer credit", "a a", None),
+        (None, (70, 130), "debit receipt timer credit", "a", None),
         (None, (100, 100), "", "", None),
         (True, (100, 100), "", "", "the debit of transfer 7 happened 0 times"),
-        (False, (70, 130), "debit timer credit", "a", "the debit of transfer 7 happened 1 times"),
-        (None, (70, 100), "debit timer", "a", "the total is 170"),
-        (True, (80, 120), "debit timer credit", "a", "account 0 has 80"),
-        (True, (70, 130), "debit timer timer credit", "a", "the timer of transfer 7 happened 2 times"),
-        (True, (70, 130), "debit credit", "a", "the timer of transfer 7 happened 0 times"),
-        (True, (70, 130), "debit timer credit", "", "charged with 0 ids"),
-        (True, (70, 130), "debit timer credit", "a b", "charged with 2 ids"),
+        (False, (70, 130), "debit receipt timer credit", "a", "the debit of transfer 7 happened 1 times"),
+        (None, (70, 100), "debit receipt timer", "a", "the total is 170"),
+        (True, (80, 120), "debit receipt timer credit", "a", "account 0 has 80"),
+        (True, (70, 130), "debit receipt timer timer credit", "a", "the timer of transfer 7 happened 2 times"),
+        (True, (70, 130), "debit timer credit", "a", "the receipt of transfer 7 happened 0 times"),
+        (True, (70, 130), "debit receipt credit", "a", "the timer of transfer 7 happened 0 times"),
+        (True, (70, 130), "debit receipt timer credit", "", "charged with 0 ids"),
+        (True, (70, 130), "debit receipt timer credit", "a b", "charged with 2 ids"),
         (None, (100, 100), "", "a", "charged with 1 ids"),
     ],
 )
@@ -169,7 +170,7 @@ def test_a_wrong_step_of_a_transfer_is_found(
     books.answers[Transfer(7, source=0, target=1, amount=30, delay=1.0)] = answer
     source = Counter((step, 7) for step in steps.split() if step != "credit")
     target = Counter((step, 7) for step in steps.split() if step == "credit")
-    lines = [f"7 {delivery}" for delivery in charges.split()]
+    lines = [f"7 {job}" for job in charges.split()]
     found = books.differences([(balances[0], source), (balances[1], target)], lines)
     assert found == [] if difference is None else difference in found[0]
 

@@ -1,4 +1,4 @@
-"""Accounts that count each step of a transfer, and an ordinary actor for charges."""
+"""Accounts that count each step of a transfer, and the job that charges it."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import asyncio
 import random
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from casty import (
     Actor,
     Context,
     DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -27,7 +30,7 @@ EXPECTED: Final = (NotExecutedError, AskTimeoutError, CommitUncertainError, Syst
 """The errors that the faults explain. Any other error of a call is a failure of the test."""
 
 FAILING_CHARGES: Final = 0.02
-"""The share of deliveries that `Payments` refuses, so that the leader must repeat them."""
+"""The share of attempts that fail, so that a worker must repeat them."""
 
 type Statement = tuple[int, dict[tuple[str, int], int]]
 """The balance of an account, and how often each step of each transfer has happened there."""
@@ -35,7 +38,8 @@ type Statement = tuple[int, dict[tuple[str, int], int]]
 
 @dataclass(frozen=True)
 class Transfer(Request[bool]):
-    """Moves money, sends a charge, and starts a timer of `delay` seconds. False if the balance is too low."""
+    """Moves money, enqueues a charge, and starts a timer of `delay` seconds. False if the balance is too
+    low."""
 
     number: int
     source: int
@@ -61,20 +65,21 @@ class Audit(Query[Statement]):
     pass
 
 
-type Message = Transfer | Credit | Ring | Audit
+@dataclass(frozen=True)
+class Charge(Job[None]):
+    number: int
+    timeout: ClassVar[float] = 5.0
 
 
-class Payments(Actor[int]):
-    """Appends the number of each charged transfer to a file, with the id of its delivery."""
+type Message = Transfer | Credit | Ring | Done[Charge] | Audit
 
-    def __init__(self, file: Path) -> None:
-        self._file = file
 
-    async def receive(self, msg: int, ctx: Context[int]) -> None:
-        if random.random() < FAILING_CHARGES:
-            raise ConnectionError("a planned failure")
-        with self._file.open("a", encoding="ascii") as file:
-            file.write(f"{msg} {ctx.delivery_id}\n")
+async def charge(path: Path, job: Charge, ctx: JobContext) -> None:
+    """Appends the number of the transfer to a file, with the id of the job."""
+    if random.random() < FAILING_CHARGES:
+        raise ConnectionError("a planned failure")
+    with path.open("a", encoding="ascii") as file:
+        file.write(f"{job.number} {ctx.id}\n")
 
 
 class Auditor(Actor[None]):
@@ -111,12 +116,14 @@ def account_class(version: int) -> type[ReplicatedActor[Message]]:
                     if is_covered:
                         self._book("debit", number, -amount)
                         await ctx.ref(f"account/{target}").send(Credit(number, amount))
-                        await ctx.ref("payments", Payments).send(number)
+                        ctx.enqueue(Charge(number))
                         ctx.send_after(delay, Ring(number, ctx.time + delay))
                 case Credit(number, amount):
                     self._book("credit", number, amount)
                 case Ring(number, due):
                     self._book("timer" if ctx.time >= due - 1e-6 else "early timer", number, 0)  # for rounding
+                case Done(job):
+                    self._book("receipt", job.number, 0)
                 case Audit():
                     ctx.reply((getattr(self, balance), dict(self.steps)))
 

@@ -23,14 +23,14 @@ DELAY_SECONDS_MAX: Final = 4.0
 
 ASK_SECONDS: Final = 30.0
 SETTLE_SECONDS: Final = 120.0
-"""After the last transfer, all messages and timers must have arrived within this time."""
+"""After the last transfer, all messages, timers and jobs must have ended within this time."""
 
 
 class Bank:
     def __init__(self, client: Client, folder: Path, seed: int) -> None:
         self.books = Books()
         self.charges: list[str] = []
-        """The lines that the ordinary actors of all nodes have written."""
+        """The lines that the workers of all nodes have written."""
         self.is_stopping = False
         self._client = client
         self._charge_lines = Lines(folder, "*.charges")

@@ -1,4 +1,4 @@
-"""`Books` compares what the clients were told with what the accounts and the ordinary actors have recorded."""
+"""`Books` compares what the clients were told with what the accounts and the workers have recorded."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _of_accounts(done: Iterable[Transfer], statements: Sequence[Statement]) -> l
     for each in done:
         balances[each.source] -= each.amount
         balances[each.target] += each.amount
-        expected[each.source].update([("debit", each.number), ("timer", each.number)])
+        expected[each.source].update((step, each.number) for step in ("debit", "timer", "receipt"))
         expected[each.target].update([("credit", each.number)])
     found: list[str] = []
     for account, (balance, steps) in enumerate(statements):
@@ -51,8 +51,8 @@ def _of_accounts(done: Iterable[Transfer], statements: Sequence[Statement]) -> l
 
 def _of_charges(done: Iterable[Transfer], charges: Iterable[str]) -> list[str]:
     ids: defaultdict[int, set[str]] = defaultdict(set)
-    for number, delivery in map(str.split, charges):
-        ids[int(number)].add(delivery)
+    for number, job in map(str.split, charges):
+        ids[int(number)].add(job)
     numbers = {each.number for each in done}
     return [
         f"transfer {number} was charged with {len(ids[number])} ids; expected {int(number in numbers)}"

@@ -1,5 +1,5 @@
-"""What runs in each node: the replicated actors, an apply callback that writes a journal, and clients that
-record their operations."""
+"""What runs in each node: the replicated actors, a worker, an apply callback that writes a journal, and clients
+that record their operations."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -20,7 +21,7 @@ from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedCont
 from casty.cli.node.kv import KeyValue
 from conformance.history.operation import Operation, request_of, to_line
 from conformance.history.plan import MIXES, Plan
-from stress.transfers.accounts import EXPECTED, Auditor, Payments, account_class
+from stress.transfers.accounts import EXPECTED, Auditor, Charge, account_class, charge
 
 CLIENTS: Final = 2
 """On each node."""
@@ -176,7 +177,7 @@ async def serve(
     system.set_snapshot_callbacks(journal.save, journal.restore)
     system.replicate("key", Key)
     system.replicate("account", account_class(version))
-    await system.spawn(Payments, name="payments", file=Path(f"{files}.charges"))
+    system.worker(Charge, partial(charge, Path(f"{files}.charges")))
     await system.spawn(Auditor, name="auditor", node=system)
     clients = Clients(system, files, first_client)
 

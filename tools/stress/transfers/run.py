@@ -1,7 +1,7 @@
 """Replicated actors move money between 1,000 accounts, while the members change and nodes fail.
 
-A transfer comes from a light client. It sends the money to another account, starts a timer, and sends a charge
-to an ordinary actor. More clients run on each member, and on a node that is no member: they use registers,
+A transfer comes from a light client. It sends the money to another account, starts a timer, and enqueues a
+job that charges. More clients run on each member, and on a node that is no member: they use registers,
 counters and texts. The leader also appends commands for the apply callback.
 
 Each node is a process with a disk, or with `--memory` without one. A round adds, removes and replaces voters
@@ -12,7 +12,7 @@ version that renames an attribute. The test fails if
 - the total of the accounts changes, or a member has other balances than the transfers give;
 - an acknowledged transfer is lost, or a refused one takes effect;
 - money arrives twice, or a timer fires twice, early or never;
-- a charge never reaches the ordinary actor, or its repetitions have different ids;
+- a job never runs, its attempts have different ids, or its account does not get exactly one `Done`;
 - no order of the other clients' operations explains all that they saw (linearizability);
 - an acknowledged command is lost or was applied twice, or callbacks got different commands or another order;
 - a message fails, or a client does not succeed although a majority of the members is alive;
