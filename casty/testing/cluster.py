@@ -5,15 +5,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import combinations
 from typing import Any, Unpack
 
 from casty.base import platform
-from casty.base.arguments import checked_count
+from casty.base.arguments import checked_callable, checked_count
 from casty.client.client import Client, ClientOptions
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import SystemStoppedError
 from casty.raft.types import NodeId
+from casty.replicated.jobs.job import Handler, JobContext, JobOf
+from casty.testing.advance import QUIET_SECONDS, SETTLE_SECONDS, idle_seconds
 from casty.testing.sim.computers import Computers, Program
 from casty.testing.sim.process import Host, Process
 from casty.testing.virtual_time import SYNC_SECONDS
@@ -21,11 +25,14 @@ from casty.testing.virtual_time import SYNC_SECONDS
 PORT = 4000
 READY_SECONDS = 60.0
 POLL_SECONDS = 0.01
+FAKE_CONCURRENCY = 1000
 SHARED_OPTIONS = "cluster", "context"
 """Those that must be the same on all nodes, also on that of the test."""
 
 type Setup = Callable[[DistributedActorSystem], object]
 """Prepares a node before it starts. May be async."""
+
+type _SetUp = Callable[[DistributedActorSystem], Awaitable[None]]
 
 
 class Cluster:
@@ -44,6 +51,8 @@ class Cluster:
 
     def __init__(self) -> None:
         self._nodes: _Nodes | None = None
+        self._system: DistributedActorSystem | None = None
+        self._fakes: dict[Any, Handler[Any, Any]] = {}
 
     async def start(
         self, size: int = 3, setup: Setup = lambda system: None, **options: Any
@@ -65,11 +74,13 @@ class Cluster:
         if self._nodes is not None:
             msg = "this cluster was started before; create another Cluster"
             raise RuntimeError(msg)
-        self._nodes = nodes = _Nodes(process.host, size, setup, options)
+        self._nodes = nodes = _Nodes(process.host, size, partial(self._set_up, setup), options)
         process.at_end.callback(nodes.end)
         for host in nodes.hosts:
             nodes.start(host)
-        client = nodes.new_system(process, 0, member=False, node_id="test", **nodes.shared)
+        self._system = client = nodes.new_system(process, 0, member=False, node_id="test", **nodes.shared)
+        for job in self._fakes:
+            self._add_fake(client, job)
         entered: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._client = asyncio.create_task(_keep(client, entered), name="the test's node")
         await entered
@@ -77,6 +88,13 @@ class Cluster:
         reaches = parts_of(client).remote.reaches
         await self._until(lambda: all(reaches(NodeId(name)) for name in nodes.names), "the test reaches all")
         return client
+
+    async def _set_up(self, setup: Setup, system: DistributedActorSystem) -> None:
+        done = setup(system)
+        if inspect.isawaitable(done):
+            await done
+        for job in self._fakes:
+            parts_of(system).workers.retire(job)
 
     def connect(self, **options: Unpack[ClientOptions]) -> Client:
         """A new light client of this cluster, on the test's computer. `options` are those of `casty.connect`.
@@ -140,6 +158,72 @@ class Cluster:
             return await outcome
         finally:
             task.cancel()
+
+    # ------------------------------------------------------------------------------------- the time and jobs
+
+    @property
+    def now(self) -> datetime:
+        """The time of the wall clocks, in UTC. Each test begins at the start of 1970."""
+        test = self.computers.test
+        return datetime.fromtimestamp(test.clock.now + test.wall_clock_offset, UTC)
+
+    async def advance(
+        self,
+        duration: timedelta = timedelta(),
+        /,
+        *,
+        days: float = 0,
+        hours: float = 0,
+        minutes: float = 0,
+        seconds: float = 0,
+    ) -> None:
+        """Lets this much time pass for replicated actors. Their timers and jobs happen in their order.
+
+        `now` and `ctx.time` skip the time in which nothing is due and no job runs, so days cost almost nothing.
+        The event loops do not skip it: `asyncio.sleep`, leases and the timers of ordinary actors notice only a
+        few seconds. Raises ValueError for a negative time, and TimeoutError if no node leads.
+        """
+        duration += timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
+        if duration < timedelta():
+            raise ValueError(f"the time to advance must not be negative: {duration.total_seconds():g} s")
+        end = self.now + duration
+        while self.now < end:
+            idle = await self._idle_seconds()
+            left = (end - self.now).total_seconds()
+            if (skipped := min(idle, left) - SETTLE_SECONDS) > 0:
+                for host in (self.computers.test, *self.computers.hosts):
+                    host.wall_clock_offset += skipped
+                await asyncio.sleep(SETTLE_SECONDS)
+        await asyncio.sleep(2 * QUIET_SECONDS)  # for the timers of the last moment
+
+    async def _idle_seconds(self) -> float:
+        """Watches the leader for a moment."""
+        system = self.systems[await self.leader()]
+        index = system.commit_index
+        await asyncio.sleep(QUIET_SECONDS)
+        replicas = parts_of(system).replicas
+        return idle_seconds(replicas) if replicas.leader.is_ready and system.commit_index == index else 0.0
+
+    def worker[J, R](self, job: Callable[..., JobOf[J, R]], handler: Handler[J, R]) -> None:
+        """Lets this handler do all jobs of the class from now on, in place of the workers of the members.
+
+        Call it before or after the start, and again for another handler. It runs in the test's event loop, also
+        if it is a plain function. Raises TypeError for a wrong argument, at the latest in `start`.
+        """
+        checked_callable("handler", handler)
+        if job not in self._fakes and self._system is not None:
+            self._add_fake(self._system, job)
+            for program in self.computers.programs.values():
+                if program.system is not None:
+                    program.process.context.run(parts_of(program.system).workers.retire, job)
+        self._fakes[job] = handler
+
+    def _add_fake(self, system: DistributedActorSystem, kind: Any) -> None:
+        async def handle(job: object, ctx: JobContext) -> Any:
+            result = self._fakes[kind](job, ctx)
+            return await result if inspect.isawaitable(result) else result
+
+        system.worker(kind, handle, concurrency=FAKE_CONCURRENCY)
 
     # --------------------------------------------------------------------------------------------- the faults
 
@@ -222,7 +306,7 @@ class Cluster:
 
 
 class _Node(Program):
-    def __init__(self, process: Process, create: Callable[[], DistributedActorSystem], setup: Setup) -> None:
+    def __init__(self, process: Process, create: Callable[[], DistributedActorSystem], setup: _SetUp) -> None:
         super().__init__(process)
         self.started: asyncio.Future[DistributedActorSystem] = process.loop.create_future()
         self._create = create
@@ -230,9 +314,7 @@ class _Node(Program):
 
     async def run(self) -> None:
         system = self._create()  # here, so that the test gets the error of a wrong option
-        done = self._setup(system)
-        if inspect.isawaitable(done):
-            await done
+        await self._setup(system)
         async with system as self.system:
             self.started.set_result(system)
             await self.told_to_leave
@@ -241,12 +323,13 @@ class _Node(Program):
 class _Nodes(Computers[_Node]):
     """The members. `test` is the computer that the test runs on."""
 
-    def __init__(self, test: Host, size: int, setup: Setup, options: dict[str, Any]) -> None:
+    def __init__(self, test: Host, size: int, setup: _SetUp, options: dict[str, Any]) -> None:
         network = test.interface.network
         before = len(network.hosts)  # of another cluster in the same test
         addresses = [f"127.1.{before}.{number + 1}" for number in range(size)]
         hosts = [Host(network.clock, network, each, network.seed, SYNC_SECONDS) for each in addresses]
         super().__init__(network, hosts)
+        self.test = test
         self.names = [f"n{number + 1}" for number in range(size)]
         self.seeds = [f"{address}:{PORT}" for address in addresses]
         self.shared = {name: options[name] for name in SHARED_OPTIONS if name in options}

@@ -70,7 +70,7 @@ class Workers:
         """See `Client.worker`."""
         kind: type[Job[Any]] = job
         if not (is_sendable_class(job) and issubclass(job, Job)):
-            raise TypeError(f"job must be a dataclass that derives from Job, not {shown_value(job)}")
+            raise TypeError(f"job must be a dataclass that derives from Job, not {shown_value(kind)}")
         checked_callable("handler", handler)
         checked_count("concurrency", concurrency, least=1)
         checked_seconds("stop_timeout", stop_timeout)
@@ -88,6 +88,11 @@ class Workers:
         """Starts those that were added before the start of the node."""
         for worker in self.by_class.values():
             worker.start()
+
+    def retire(self, job: Any) -> None:
+        """Lets the worker of this class take no further job, if there is one."""
+        if (worker := self.by_class.get(job)) is not None:
+            worker.retire()
 
     async def stop(self) -> None:
         if self.by_class:
@@ -126,11 +131,14 @@ class Worker:
         if self._taker is None and not self._is_stopping:
             self._taker = self._endpoint.create_task(self._take_all())
 
-    async def stop(self) -> None:
-        """Lets the attempts end, cancels those that take too long, and waits for their reports."""
+    def retire(self) -> None:
         self._is_stopping = True
         if self._taker is not None:
             self._taker.cancel()
+
+    async def stop(self) -> None:
+        """Lets the attempts end, cancels those that take too long, and waits for their reports."""
+        self.retire()
         await _wait(self._handlers, self._stop_timeout)
         for handler in self._handlers:
             handler.cancel()
