@@ -52,7 +52,7 @@ class ApplicationError(Exception):
     of a replicated actor are undone. Creating one raises TypeError if its class is a frozen dataclass.
     """
 
-    def __new__(cls, *args: object, **kwargs: object) -> Self:
+    def __new__(cls, *args: Any, **kwargs: Any) -> Self:
         if getattr(getattr(cls, "__dataclass_params__", None), "frozen", False):
             raise TypeError(f"{cls.__qualname__} must not be frozen, because Python sets its traceback")
         return super().__new__(cls, *args)

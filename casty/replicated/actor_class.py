@@ -82,7 +82,8 @@ class ActorClass:
 
     def refusal(self, message: Any) -> str:
         """Why the class does not take the message; empty if it does."""
-        if (kind := type(message)) in self._jobs and not self.takes(kind, message.job):
+        kind = type(cast("object", message))
+        if kind in self._jobs and not self.takes(kind, message.job):
             return f"{self.kind.__qualname__} takes no {kind.__name__}[{type(message.job).__qualname__}]"
         if self.accepted is None or isinstance(message, self.accepted):
             return ""

@@ -204,15 +204,15 @@ class Executor:
             writes = self._receive(invocation, actor_class, message)
         except BaseException as raised:  # also SystemExit and KeyboardInterrupt: a timer would end each leader
             transaction.roll_back(savepoint)
-            if transaction.unreadable is None and isinstance(raised, UnreadableError):
-                transaction.unreadable = raised
+            if isinstance(raised, UnreadableError):
+                transaction.abort(raised)
             if transaction.unreadable is None:
                 return self._response_for(invocation, message, safe_exception(raised))
         else:
             sent = [channel for channel, _ in invocation.sent] if invocation.sent else []
             transaction.end(invocation.data, writes, sent, invocation.counts)
         finally:
-            invocation.has_ended = True
+            invocation.end()
         if transaction.unreadable is not None:
             raise transaction.unreadable
         return Response(OK, invocation.answer or NIL)

@@ -186,6 +186,10 @@ class Invocation(ReplicatedContext[Any]):
         self._kept: Attributes = {}
         self._others: Mapping[str, object] = {}
 
+    def end(self) -> None:
+        """Lets each later use of the context fail."""
+        self.has_ended = True
+
     def forbid_writes(self) -> None:
         """Makes this the invocation of a query."""
         self.stamps = None
@@ -242,8 +246,9 @@ class Invocation(ReplicatedContext[Any]):
             return self.environment.states.decode(data)
         except SerializationError as error:
             text = f"a row of {self.address} cannot be read: {error}"
-            self.transaction.unreadable = UnreadableError("UnreadableState", text, self.address, data)
-            raise self.transaction.unreadable from error
+            raise self.transaction.abort(
+                UnreadableError("UnreadableState", text, self.address, data)
+            ) from error
 
     # ------------------------------------------------------------------------------------------ the context
 

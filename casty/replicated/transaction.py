@@ -89,6 +89,11 @@ class Transaction:
         self._cause = self._cause or platform.current().random.randbytes(causes.ID_BYTES)
         return self._cause
 
+    def abort(self, error: UnreadableError) -> UnreadableError:
+        """Ends the whole transaction. Returns the first of such errors."""
+        self.unreadable = self.unreadable or error
+        return self.unreadable
+
     def state_of(self, address: str) -> tuple[SortedMap, Counts]:
         """The keys of an actor and its counts, with its changes so far."""
         self.read[address] = None

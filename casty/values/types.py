@@ -133,7 +133,7 @@ class TypeRegistry:
 
     def sent_as(self, cls: type) -> type | None:
         """The class whose codec sends instances of `cls`: itself, a base that has `encode`, or None."""
-        if issubclass(cls, ApplicationError):
+        if ApplicationError in cls.__mro__:
             return ApplicationError
         if is_sendable_class(cls):
             return cls

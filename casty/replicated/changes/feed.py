@@ -161,7 +161,7 @@ class Feeds:
             page.size += 2 * ITEM_BYTES + 4 * len(key) + len(response.data)
             if page.items and page.size > FRAME_BYTES:
                 return page.response(is_last=False)
-            page.items.append((cursor.encode(), key, *response))
+            page.items.append((cursor.encode(), key, response.status, response.data))
         page.cursor = cursor
         page.steps += 1
         return None

@@ -110,7 +110,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
                 ctx.reply(
                     [[each, self.entries[each], self.progress[each]] for each in islice(self.entries, LIST_MAX)]
                 )
-            case ["enqueue", bytes(stamp), list(entry)] if sender is None:
+            case ["enqueue", bytes(stamp), entry] if sender is None:
                 self._enqueue(stamp, entry)
             case ["cancel", bytes(stamp)] if sender is None:
                 self._cancel(stamp)
