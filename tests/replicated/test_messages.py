@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
-from uuid import UUID, uuid4
+from uuid import uuid4
 
 import pytest
 
-import casty
-from casty import Actor, ActorFailedError, DistributedActorSystem, OverloadedError, Table
-from casty.replicated import messages, service
-from casty.replicated.transaction import OutboxRef
+from casty import ActorFailedError, DistributedActorSystem, Table
+from casty.replicated import service
+from casty.replicated.invocation import TransactionRef
 from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Script, Scripted, World, do, in_world, note, read
 
@@ -61,9 +59,10 @@ MISTAKES: dict[str, tuple[Script, str]] = {
     "reply": (lambda self, ctx: self.rows, r"the reply cannot be sent.*use dict\(table\)"),
     "too large": (lambda self, ctx: self.notes.append(bytes(1 << 24)), "MessageTooLargeError"),
     "sleeps": (lambda self, ctx: asyncio.sleep(1), "must not wait"),
-    "asks": (lambda self, ctx: ctx.self_ref.ask(NOTES), "must not wait"),
+    "asks": (lambda self, ctx: ctx.self_ref.ask(NOTES), "ReentrancyError"),
+    "ordinary actor": (lambda self, ctx: ctx.ref("payments"), "enqueue a job"),
     "invalid name": (
-        lambda self, ctx: OutboxRef[object]("it/a\0", is_replicated=True).send(NOTES),
+        lambda self, ctx: TransactionRef[object]("it/a\0").send(NOTES),
         "control character",
     ),
     "no field": (
@@ -177,57 +176,6 @@ async def test_sent_messages_arrive_once_and_in_order(world: World) -> None:
         assert await world.operate(op, id=letter["id"]) == {"found": is_found}
     assert await world.ask("it/b", NOTES) == [*expected, -1]
     assert (await world.operate("outbox"))["dead"] == 0
-
-
-TRACE: ContextVar[str] = ContextVar("trace")
-
-
-class Payments(Actor[int]):
-    """Fails twice for each amount."""
-
-    def __init__(self, seen: list[tuple[int, UUID | None, str]]) -> None:
-        self.seen = seen
-
-    async def receive(self, msg: int, ctx: casty.Context[int]) -> None:
-        self.seen.append((msg, ctx.delivery_id, TRACE.get("")))
-        ctx.reply("a reply is no success")
-        await asyncio.sleep(20)
-        if self.seen.count(self.seen[-1]) < 3:
-            raise {1: SystemExit, 2: asyncio.CancelledError}.get(len(self.seen), OSError)
-
-
-@in_world
-async def test_an_ordinary_actor_gets_a_message_until_it_succeeds(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """[ACTOR-57], [ACTOR-48], REPLICA-9: with one id and the sender's context. The outbox is bounded."""
-    monkeypatch.setattr(messages, "OUTBOX_MAX", 2)
-    seen: list[tuple[int, UUID | None, str]] = []
-
-    def setup(system: DistributedActorSystem) -> None:
-        system.replicate("it", Scripted)
-
-    async def pay(system: DistributedActorSystem) -> None:
-        it = await system.lookup("it")
-        for amount in (1, 2):
-            TRACE.set(f"t{amount}")
-            await it.ask(do(lambda self, ctx, amount=amount: ctx.ref("payments").send(amount)))  # type: ignore[misc]
-
-    await world.start(setup, context=[TRACE])
-    await world.cluster.run_on("n1", pay)
-    with pytest.raises(OverloadedError, match="no effect: 2 messages wait for payments"):
-        await world.ask("it", do(lambda self, ctx: ctx.ref("payments").send(3)))
-    await world.ask("it", do(lambda self, ctx: ctx.ref("it/other").send(note(TRACE.get("none")))))
-    await asyncio.sleep(30)
-    outbox = await world.operate("outbox")
-    assert (outbox["waiting"], round(outbox["age"])) == (2, 30)
-    assert "no actor named 'payments'" in outbox["channels"][0]["problem"]
-    await world.fail_over()
-    await world.cluster.run_on("n2", lambda system: system.spawn(Payments, seen, name="payments"))
-    await asyncio.sleep(200)
-    assert [(amount, trace) for amount, _, trace in seen] == [(1, "t1")] * 3 + [(2, "t2")] * 3
-    assert len({name for _, name, _ in seen} - {None}) == 2
-    assert (await world.operate("outbox"))["waiting"] == 0
 
 
 @in_world

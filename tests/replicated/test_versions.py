@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 
-from casty import ActorFailedError, ActorNotFoundError, DistributedActorSystem, ReplicatedActor, Table
+from casty import (
+    ActorFailedError,
+    ActorNotFoundError,
+    DistributedActorSystem,
+    OverloadedError,
+    ReplicatedActor,
+    Table,
+)
+from casty.replicated import messages
 from tests.replicated.inside import stored
 from tests.replicated.scripts import NOTES, Context, Do, Read, Scripted, World, do, in_world, note, read
 
@@ -69,8 +77,9 @@ async def test_attributes_come_and_go_without_loss(world: World) -> None:
 
 
 @in_world
-async def test_a_rename_waits_for_migrate(world: World) -> None:
-    """[ACTOR-61]: asks fail, timers and sent messages wait, and nothing is lost."""
+async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-61], [ACTOR-57]: asks fail, timers and sent messages wait up to a limit, and nothing is lost."""
+    monkeypatch.setattr(messages, "OUTBOX_MAX", 1)
     await world.start((deploy := Deploy(world, version(a=Table({1: 2}), notes=[]))).setup)
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
     for migrate, why in ((dict.popitem, "returned tuple"), (None, "looks like a rename, so define")):
@@ -80,8 +89,12 @@ async def test_a_rename_waits_for_migrate(world: World) -> None:
             with pytest.raises(ActorFailedError, match=text):
                 await world.ask("it", message)
     await world.ask("other", do(lambda self, ctx: ctx.ref("it").send(note("sent"))))
+    with pytest.raises(OverloadedError, match="no effect: 1 messages wait for it"):
+        await world.ask("other", do(lambda self, ctx: ctx.ref("it").send(note("refused"))))
     await asyncio.sleep(200)
-    waiting = (await world.operate("outbox"))["channels"]
+    outbox = await world.operate("outbox")
+    assert (outbox["waiting"], round(outbox["age"])) == (1, 200)
+    waiting = outbox["channels"]
     assert [(each["timer"], each["size"], "cannot be read" in each["problem"]) for each in waiting] == [
         (False, 1, True),
         (True, 1, True),

@@ -1,0 +1,365 @@
+"""Jobs and their workers."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any, ClassVar
+from uuid import UUID
+
+import pytest
+
+from casty import (
+    ActorFailedError,
+    ApplicationError,
+    DistributedActorSystem,
+    Done,
+    Failed,
+    Job,
+    JobContext,
+    JobHandle,
+    NotPermittedError,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+)
+from casty.testing import Cluster
+from tests.replicated.inside import cut, hold_commits, now, stored, until
+
+
+@dataclass(frozen=True)
+class Pay(Job[int]):
+    cents: int
+    timeout: ClassVar[float] = 10
+
+
+@dataclass(frozen=True)
+class Once(Job[Any]):
+    how: str = ""
+    timeout: ClassVar[float] = 10
+    max_attempts: ClassVar[int | None] = 1
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    """The actor takes no result of it."""
+
+    to: str
+
+
+class DeclinedError(ApplicationError):
+    pass
+
+
+@dataclass(frozen=True)
+class Ends(Query[list[tuple[str, Any]]]):
+    pass
+
+
+@dataclass(frozen=True)
+class Begin:
+    jobs: list[Pay | Once | Mail]
+    then: str = ""
+
+
+type Message = Begin | str | Ends | Done[Pay | Once] | Failed[Pay | Once]
+
+
+class Owner(ReplicatedActor[Message]):
+    def __init__(self) -> None:
+        self.handles = Table[str, JobHandle]()
+        self.ends = Table[int, tuple[str, Any]]()
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Begin(jobs, then):
+                handles = [ctx.enqueue(job) for job in jobs]
+                self.handles.update({handle.id: handle for handle in handles})
+                ctx.reply([handle.id for handle in handles])
+                await self.receive(then, ctx)
+            case Done(_, result, id):
+                assert self.handles[id].is_over
+                self.ends[len(self.ends)] = id, result
+            case Failed(_, error, may_have_acted, id):
+                self.ends[len(self.ends)] = id, (type(error).__name__, str(error), may_have_acted)
+            case Ends():
+                ctx.reply(list(self.ends.values()))
+            case "cancel":
+                for handle in self.handles.values():
+                    handle.cancel()
+            case "stop":
+                ctx.stop()
+            case "fail":
+                raise DeclinedError
+            case str():
+                pass
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("owner", Owner)
+
+
+@dataclass
+class World:
+    cluster: Cluster
+    system: DistributedActorSystem
+
+    async def begin(self, *jobs: Pay | Once | Mail, then: str = "") -> list[str]:
+        ids: list[str] = await self.system.ref("owner", Owner).ask(Begin(list(jobs), then), timeout=30)
+        return ids
+
+    async def tell(self, what: str) -> None:
+        await self.begin(then=what)
+
+    async def ends(self) -> list[Any]:
+        return [end for _, end in await self.system.ref("owner", Owner).ask(Ends(), timeout=30)]
+
+    async def operate(self, op: str, **fields: object) -> Any:
+        return await self.system.ref("$replicas", node=await self.cluster.leader()).ask({"op": op, **fields})
+
+
+@pytest.fixture
+async def world(cluster: Cluster) -> World:
+    return World(cluster, await cluster.start(3, setup))
+
+
+async def test_a_job_is_a_part_of_its_transaction(world: World) -> None:
+    """[ACTOR-80], [ACTOR-81], [ACTOR-82], JOB-1, JOB-2, JOB-3: and nothing remains of it."""
+    seen: list[JobContext] = []
+
+    def pay(job: Pay, ctx: JobContext) -> int:
+        seen.append(ctx)
+        return 100 // (job.cents if ctx.attempt == 3 else 0)
+
+    world.system.worker(Pay, pay)
+    with pytest.raises(DeclinedError):
+        await world.begin(Pay(1), then="fail")
+    [name] = await world.begin(Pay(5))
+    await asyncio.sleep(5)
+    assert seen == [JobContext(name, attempt, "owner") for attempt in (1, 2, 3)]
+    assert UUID(name).version == 8
+    assert await world.system.ref("owner", Owner).ask(Ends()) == [(name, 20)]
+    for member in world.cluster.systems.values():
+        assert [key for space in (b"r$", b"t", b"d", b"o", b"x", b"j") for key in stored(member, space)] == []
+
+
+async def test_a_worker_gets_no_job_before_its_commit(world: World) -> None:
+    """[ACTOR-80], JOB-3: also a worker on the leader."""
+    seen: list[int] = []
+
+    def pay(job: Pay, ctx: JobContext) -> int:
+        seen.append(job.cents)
+        return 0
+
+    async def start(system: DistributedActorSystem) -> None:
+        system.worker(Pay, pay)
+
+    await world.cluster.run_on(await world.cluster.leader(), start)
+    await world.begin(Pay(1))
+    await until(lambda: seen)
+    leader = await hold_commits(world.cluster)
+    await world.system.ref("owner", Owner).send(Begin([Pay(2)]))
+    await until(lambda: not world.cluster.systems[leader].is_leader)
+    assert seen == [1]
+
+
+async def test_jobs_that_hang_or_fail_delay_no_other(world: World) -> None:
+    """[ACTOR-80], JOB-4, JOB-6: the pauses grow to their limit, and the concurrency holds."""
+    attempts: list[float] = []
+    running = Counter[str]()
+
+    async def pay(job: Pay, ctx: JobContext) -> int:
+        if job.cents == 0:
+            attempts.append(now())
+        running.update(now=1)
+        running["most"] = max(running.values())
+        try:
+            await asyncio.sleep(max(0, job.cents))
+        finally:
+            running.update(now=-1)
+        if job.cents <= 0:
+            sys.exit(1)
+        return job.cents
+
+    world.system.worker(Pay, pay, concurrency=5)
+    await world.begin(Pay(3600), Pay(0), *[Pay(-1)] * 20, *[Pay(1)] * 20)
+    await asyncio.sleep(8)
+    assert await world.ends() == [1] * 20
+    assert running["most"] == 5
+    await asyncio.sleep(60)
+    for number, (before, after) in enumerate(pairwise(attempts[3:]), start=3):
+        assert 2**number / 2 <= after - before <= 2**number + 0.5
+
+
+def raising(error: BaseException) -> Callable[[], object]:
+    def act() -> object:
+        raise error
+
+    return act
+
+
+ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
+    "rejected": (raising(DeclinedError("no funds")), "DeclinedError", "no funds", False),
+    "error": (raising(OSError("reset")), "ApplicationError", "attempt 1 was the last: OSError: reset", True),
+    "cancelled inside": (raising(asyncio.CancelledError()), "ApplicationError", "CancelledError", True),
+    "timeout": (lambda: asyncio.sleep(11), "ApplicationError", "has not ended within 10 s", True),
+    "no value": (object, "ApplicationError", "cannot be sent", True),
+    "large": (lambda: bytes(3 << 20), "ApplicationError", "the limit is", True),
+    "huge": (lambda: bytes(20 << 20), "ApplicationError", "cannot be sent", True),
+    "large error": (raising(DeclinedError(bytes(3 << 20))), "ApplicationError", "the limit is", True),
+}
+
+
+@pytest.mark.parametrize("how", ENDINGS)
+async def test_failed_says_why_and_whether_an_attempt_may_have_acted(world: World, how: str) -> None:
+    """[ACTOR-81], JOB-4, JOB-5."""
+    act, kind, text, may_have_acted = ENDINGS[how]
+    world.cluster.worker(Once, lambda job, ctx: act())
+    await world.begin(Once(how))
+    await asyncio.sleep(12)
+    [end] = await world.ends()
+    assert (end[0], end[2]) == (kind, may_have_acted)
+    assert text in end[1]
+
+
+async def test_a_cancelled_job_ends_after_its_attempt(world: World) -> None:
+    """[ACTOR-81], JOB-5: so a refund cannot overtake the payment."""
+
+    async def pay(job: Pay, ctx: JobContext) -> int:
+        await asyncio.sleep(3)
+        return 10 // job.cents
+
+    world.system.worker(Pay, pay, concurrency=2)
+    await world.begin(Pay(1), Pay(0), Pay(2))
+    await asyncio.sleep(1)
+    await world.tell("cancel")
+    await asyncio.sleep(1)
+    assert await world.ends() == [("ApplicationError", "the job was cancelled", False)]
+    await asyncio.sleep(30)
+    assert (await world.ends())[1:] == [10, ("ApplicationError", "the job was cancelled", True)]
+
+
+async def test_a_success_after_failed_is_a_dead_letter(world: World) -> None:
+    """[ACTOR-81], JOB-5: the worker was cut off until after the deadline."""
+
+    async def act(job: Once, ctx: JobContext) -> str:
+        for name in world.cluster.systems:
+            cut(world.cluster, "test", name)
+        return "paid"
+
+    world.cluster.worker(Once, act)
+    await world.begin(Once())
+    await asyncio.sleep(40)
+    world.cluster.heal()
+    await asyncio.sleep(40)
+    [(_, text, may_have_acted)] = await world.ends()
+    assert "has not reported until the deadline" in text
+    assert may_have_acted
+    [letter] = (await world.operate("outbox"))["letters"]
+    assert "has succeeded after" in letter["error"]
+
+
+async def test_jobs_survive_their_workers_and_the_leader(cluster: Cluster) -> None:
+    """[ACTOR-80], [ACTOR-81], JOB-4: a new leader waits for the reports of attempts that run."""
+    runs: dict[int, list[str]] = {}
+
+    def with_worker(system: DistributedActorSystem) -> None:
+        async def pay(job: Pay, ctx: JobContext) -> int:
+            runs.setdefault(job.cents, []).append(str(system.node_id))
+            await asyncio.sleep(2)
+            return job.cents
+
+        setup(system)
+        system.worker(Pay, pay)
+
+    world = World(cluster, await cluster.start(3, with_worker))
+    await world.begin(*map(Pay, range(30)))
+    await asyncio.sleep(1)
+    await cluster.kill(leader := await cluster.leader())
+    await asyncio.sleep(40)
+    assert sorted(await world.ends()) == [*range(30)]
+    assert Counter((nodes[0] == leader, len(nodes)) for nodes in runs.values()) == {
+        (True, 2): 10,
+        (False, 1): 20,
+    }
+
+
+async def test_a_shutdown_ends_the_attempts(world: World) -> None:
+    """JOB-6: a short one ends, and a long one is cancelled and repeated at once."""
+
+    async def pay(job: Pay, ctx: JobContext) -> int:
+        await asyncio.sleep(job.cents)
+        return job.cents
+
+    async with world.cluster.connect() as client:
+        client.worker(Pay, pay, concurrency=2, stop_timeout=3)
+        await world.begin(Pay(2), Pay(9), Pay(1))
+        await asyncio.sleep(1)
+    world.cluster.worker(Pay, lambda job, ctx: 100 * ctx.attempt + job.cents)
+    await asyncio.sleep(2)
+    assert sorted(await world.ends()) == [2, 101, 209]
+
+
+async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> None:
+    """[ACTOR-81], JOB-5: a job outlives its actor, and a new actor of that name gets no result."""
+    ids: list[str] = []
+
+    def refuse(job: Mail | Once, ctx: JobContext) -> None:
+        ids.append(ctx.id)
+        raise DeclinedError("no such address")
+
+    await world.begin(Once(), Pay(1), then="stop")
+    await world.begin(Mail("ada"))
+    world.cluster.worker(Pay, lambda job, ctx: 1)
+    world.cluster.worker(Once, refuse)
+    world.cluster.worker(Mail, refuse)
+    await asyncio.sleep(2)
+    letters = (await world.operate("outbox"))["letters"]
+    assert ["no such address" in letter["error"] for letter in letters] == [True, True]
+    world.cluster.worker(Once, lambda job, ctx: ids.append(ctx.id))
+    world.cluster.worker(Mail, lambda job, ctx: ids.append(ctx.id))
+    for letter in letters:
+        await world.operate("retry", id=letter["id"])
+    await asyncio.sleep(2)
+    assert list(Counter(ids).values()) == [2, 2]
+    assert await world.ends() == []
+    assert (await world.operate("outbox"))["dead"] == 0
+    assert stored(world.cluster.systems["n1"], b"j") == {}
+
+
+async def test_a_backlog_refuses_no_message(world: World) -> None:
+    """[ACTOR-80]: also if one transaction enqueues many jobs."""
+    for _ in range(3):
+        await world.begin(*[Mail("ada")] * 4000)
+    world.cluster.worker(Pay, lambda job, ctx: job.cents)
+    await world.begin(Pay(7))
+    await asyncio.sleep(1)
+    assert await world.ends() == [7]
+
+
+async def test_only_a_queue_sends_results(world: World) -> None:
+    """[ACTOR-79]."""
+    [name] = await world.begin(Pay(1))
+    with pytest.raises(NotPermittedError, match="only replicated actors send Done"):
+        await world.system.ref("owner", Owner).ask(Done(Pay(1), 1, name))
+    with pytest.raises(ActorFailedError, match=r"enqueue\(\) takes a Job, not 1"):
+        await world.begin(1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+TRACE: ContextVar[str] = ContextVar("trace")
+
+
+async def test_a_handler_has_the_context_variables_of_its_request(cluster: Cluster) -> None:
+    """[ACTOR-48]."""
+    cluster.worker(Once, lambda job, ctx: TRACE.get())
+    world = World(cluster, await cluster.start(3, setup, context=[TRACE]))
+    TRACE.set("t1")
+    await world.begin(Once())
+    await asyncio.sleep(1)
+    assert await world.ends() == ["t1"]
