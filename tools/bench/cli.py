@@ -26,7 +26,7 @@ from conformance.harness.process_reaper import ProcessReaper
 
 EXIT_INTERRUPTED: Final = 130
 NODES: Final = (1, 3, 5, 7)
-NAMES: Final = (*GROUPS, "replicated")
+NAMES: Final = (*GROUPS, *replicated.GROUPS)
 DESCRIPTION: Final = """\
 Measures the speed of Casty, beside the least work that each operation needs and other projects (--peers).
 
@@ -38,8 +38,10 @@ Measures the speed of Casty, beside the least work that each operation needs and
 The group `client` checks all counters after each measurement. It ends with its targets, for which it also
 measures idle clients (one second a round). Add --peers=postgres,etcd for all targets.
 
-The group `replicated` runs only if you name it, and takes some minutes. It measures the memory, snapshots,
-failover, tables and timers of replicated actors, and compares them with their targets.
+Two groups run only if you name them, and take some minutes. They compare their figures with targets.
+
+  replicated   the memory, snapshots, failover, tables and timers of replicated actors
+  jobs         the time of many jobs, and the cost of a backlog
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
 rounds. "Casty is 2 × (1.8 to 2.1)" means twice as fast: the median of the ratios in each round, with quartiles.
@@ -52,7 +54,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "tools/bench", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last")
+    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last two")
     add(
         "--peers",
         nargs="?",
@@ -71,7 +73,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=replicated.ACTORS,
         metavar="N",
-        help="how many replicated actors; a tenth as many rows and timers (default: %(default)s)",
+        help="how many replicated actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
     )
     add(
         "--clients",
@@ -91,8 +93,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parsed = parser.parse_args(arguments)
     if unknown := [group for group in parsed.groups if group not in NAMES]:
         parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
-    if "replicated" in parsed.groups and (parsed.tls or parsed.uvloop or parsed.svg):
-        parser.error("the group replicated has no --tls, --uvloop or --svg")
+    if replicated.GROUPS.keys() & parsed.groups and (parsed.tls or parsed.uvloop or parsed.svg):
+        parser.error("the groups replicated and jobs have no --tls, --uvloop or --svg")
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:
@@ -141,7 +143,7 @@ class Run:
             if group in GROUPS:
                 await Comparison(group, GROUPS[group], rounds, complain).run(self.systems, options, self.show)
             else:
-                await replicated.measure(self.parsed.actors, nodes, rounds, self.note)
+                await replicated.measure(group, self.parsed.actors, nodes, rounds, self.note)
         if "client" in groups:
             await self._measure_targets(options)
 

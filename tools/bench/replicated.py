@@ -1,6 +1,6 @@
-"""The group `replicated`: what many replicated actors, rows and timers cost, beside the target of each figure.
+"""The groups `replicated` and `jobs`: what many actors, rows, timers and jobs cost, beside their targets.
 
-Each measurement has a new cluster with default options. `python -m bench.replicated` is one of its members.
+Each measurement has a new cluster with default options. `main` runs one of its members.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from itertools import batched
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -23,7 +24,17 @@ from typing import Any, Final, NamedTuple
 from child import Child, read_line, start
 
 from bench.results import Figure
-from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table, connect
+from casty import (
+    DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+    connect,
+)
 from casty.cli.console import program
 
 ACTORS: Final = 1_000_000
@@ -34,6 +45,10 @@ BATCH_SIZE: Final = 1000
 
 MESSAGES: Final = 200
 """In one round with a table."""
+
+JOBS: Final = 1000
+JOB_SECONDS: Final = 0.3
+CONCURRENCY: Final = 100
 
 TIMEOUT_SECONDS: Final = 120.0
 
@@ -71,6 +86,38 @@ class Ledger(ReplicatedActor[tuple[int, ...]]):
             self.rows[row] = self.rows.get(row, 0) + 1
 
 
+@dataclass(frozen=True)
+class Call(Job[None]):
+    """A call of a provider that takes so many seconds."""
+
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Finished(Query[int]):
+    """How many calls have succeeded."""
+
+
+type CallerMessage = tuple[int, float] | Done[Call] | Finished
+
+
+class Caller(ReplicatedActor[CallerMessage]):
+    """Enqueues so many calls of so many seconds."""
+
+    def __init__(self) -> None:
+        self.finished = 0
+
+    async def receive(self, msg: CallerMessage, ctx: ReplicatedContext[CallerMessage]) -> None:
+        match msg:
+            case Done():
+                self.finished += 1
+            case Finished():
+                ctx.reply(self.finished)
+            case count, seconds:
+                for _ in range(count):
+                    ctx.enqueue(Call(seconds))
+
+
 class Cluster(NamedTuple):
     """Members in processes of their own, and a node in this process that is no member."""
 
@@ -105,7 +152,9 @@ async def cluster_of(nodes: int) -> AsyncIterator[Cluster]:
     async with AsyncExitStack() as stack:
         members: list[Child] = []
         for _ in range(nodes):
-            child = await start("-m", __name__, str(nodes), *(each.listen for each in members))
+            child = await start(
+                "-c", f"from {__name__} import main; main()", str(nodes), *(each.listen for each in members)
+            )
             members.append(await stack.enter_async_context(child))
         client = DistributedActorSystem("127.0.0.1", 0, [each.listen for each in members], member=False)
         yield Cluster(members, await stack.enter_async_context(client))
@@ -188,17 +237,73 @@ def by_role(reports: list[dict[str, Any]], name: str) -> list[tuple[str, float]]
     return [(role, max(report[name] for report in reports if report["role"] == role)) for role in roles]
 
 
-async def measure(actors: int, nodes: int, rounds: int, show: Callable[[Figure], None]) -> None:
-    """Calls `show` with each figure. The quiet members are measured for one second a round."""
-    tenth = max(1, actors // 10)
-    parts: list[Callable[[Cluster], Awaitable[list[Figure]]]] = [
-        lambda cluster: many_actors(cluster, actors),
-        lambda cluster: large_table(cluster, tenth, rounds),
-        lambda cluster: waiting_timers(cluster, tenth, rounds),
+async def many_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
+    """From the enqueueing to the last `Done`. The worker is a light client; a job that hangs has one more
+    place."""
+
+    async def call(job: Call, ctx: JobContext) -> None:
+        await asyncio.sleep(job.seconds)
+
+    async def seconds_of(caller: str, *, hangs: bool) -> float:
+        async with connect([each.listen for each in cluster.members]) as client:
+            client.worker(Call, call, concurrency=CONCURRENCY + hangs, stop_timeout=0)
+            ref = client.ref(caller, Caller)
+            await ref.ask((int(hangs), 3600.0), timeout=TIMEOUT_SECONDS)
+            began = time.perf_counter()
+            for batch in batched(range(count), CONCURRENCY):
+                await ref.send((len(batch), JOB_SECONDS))
+            async with asyncio.timeout(TIMEOUT_SECONDS):
+                await anext(finished async for finished in ref.observe(Finished()) if finished == count)
+            return time.perf_counter() - began
+
+    alone = statistics.median([await seconds_of(f"caller/{number}", hangs=False) for number in range(rounds)])
+    title = f"{count:,} jobs of {JOB_SECONDS} s, {CONCURRENCY} at a time"
+    return [
+        Figure(title, alone, 4, "s"),
+        Figure(f"{title}, beside one that hangs", await seconds_of("caller/hangs", hangs=True), 4, "s"),
     ]
-    for part in parts:
+
+
+async def waiting_jobs(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
+    """Two clusters take turns. Neither has a worker, and one has the backlog."""
+    for number, batch in enumerate(batched(range(count), BATCH_SIZE)):
+        await cluster.ask(f"caller/{number}", (len(batch), 0.0))
+
+    async def cost(which: Cluster, name: str, message: object) -> float:
+        before = await which.cpu_seconds()
+        for _ in range(MESSAGES):
+            await which.ask(name, message)
+        return await which.cpu_seconds() - before
+
+    figures: list[Figure] = []
+    async with cluster_of(len(cluster.members)) as empty:
+        for what, name, message in (("a message", "device", 0.0), ("one that enqueues", "caller", (1, 0.0))):
+            ratios = [
+                await cost(cluster, name, message) / await cost(empty, name, message) for _ in range(rounds)
+            ]
+            title = f"{count:,} waiting jobs: CPU time of {what}, against none"
+            figures.append(Figure(title, statistics.median(ratios), 1.2, "×"))
+    return figures
+
+
+type Part = Callable[[Cluster, int, int], Awaitable[list[Figure]]]
+"""A measurement. It gets the number of actors, and the rounds."""
+
+GROUPS: Final[dict[str, list[Part]]] = {
+    "replicated": [
+        lambda cluster, actors, rounds: many_actors(cluster, actors),
+        lambda cluster, actors, rounds: large_table(cluster, max(1, actors // 10), rounds),
+        lambda cluster, actors, rounds: waiting_timers(cluster, max(1, actors // 10), rounds),
+    ],
+    "jobs": [lambda cluster, actors, rounds: many_jobs(cluster, min(JOBS, actors), rounds), waiting_jobs],
+}
+
+
+async def measure(group: str, actors: int, nodes: int, rounds: int, show: Callable[[Figure], None]) -> None:
+    """Calls `show` with each figure. The quiet members are measured for one second a round."""
+    for part in GROUPS[group]:
         async with cluster_of(nodes) as cluster:
-            for figure in await part(cluster):
+            for figure in await part(cluster, actors, rounds):
                 show(figure)
 
 
@@ -206,7 +311,7 @@ async def serve(nodes: str, *seeds: str) -> None:
     """Runs a member. It answers the lines `snapshot` and `report` until its standard input ends."""
     with tempfile.TemporaryDirectory() as folder:
         system = DistributedActorSystem("127.0.0.1", 0, seeds, int(nodes), persistence_dir=folder)
-        for kind in (Device, Factory, Ledger):
+        for kind in (Device, Factory, Ledger, Caller):
             system.replicate(kind.__name__.lower(), kind)
         async with system:
             print(system.listen, flush=True)
@@ -230,7 +335,3 @@ def main() -> int:
     logging.getLogger("casty.cluster.loop_watchdog").disabled = True  # `failovers` stops this process
     asyncio.run(serve(*sys.argv[1:]))
     return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
