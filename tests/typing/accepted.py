@@ -6,41 +6,57 @@ import asyncio
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Literal, assert_type
-from uuid import UUID
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Literal, assert_never, assert_type
 
 from casty import (
     Actor,
     ActorRef,
     ActorSystem,
+    ApplicationError,
     CastyError,
+    Changed,
     Client,
     Context,
+    Deleted,
     DistributedActorSystem,
+    Done,
+    Failed,
+    Job,
+    JobContext,
+    JobHandle,
     Mailbox,
-    Recipient,
+    QueryFailed,
     ReplicatedActor,
     ReplicatedContext,
     ReplicatedRef,
     Stop,
     Table,
     Timer,
+    UpToDate,
     connect,
     connect_blocking,
 )
 from casty.actor import Spawner, System
 from casty.testing import Probe
-from casty.types import BlockingClient, BlockingRef, DeadLetter, Group, Lease, LogPosition
+from casty.types import BlockingClient, BlockingRef, Change, DeadLetter, Group, Lease, LogPosition
 from tests.typing.messages import (
     AliasCounter,
+    Book,
     Cache,
+    Charge,
     Counter,
     CounterMessage,
     GetCount,
     GetNames,
     Increment,
+    Mail,
+    OrderMessage,
     ReadCount,
     Tally,
+    book,
+    charge,
 )
 
 
@@ -160,7 +176,8 @@ async def replicating(system: DistributedActorSystem) -> None:
     tally = await system.lookup("tally/1", Tally)
     assert_type(tally, ReplicatedRef[Increment | ReadCount])
     assert_type(await tally.ask(ReadCount()), int)
-    await tally.send(Increment())
+    assert_type(await tally.ask(ReadCount(), idempotency_key="a"), int)
+    await tally.send(Increment(), idempotency_key=None)
     async for count in tally.observe(ReadCount()):
         assert_type(count, int)
     async for key in system.keys("tally", prefix="1"):
@@ -178,17 +195,113 @@ class Booking(ReplicatedActor[GetCount]):
         assert_type(ctx.is_new, bool)
         assert_type(self.holds.pop("a"), int)
         assert_type(next(self.holds.range("a", reverse=True)), tuple[str, int])
-        assert_type(ctx.ref("tally/1", Tally), Recipient[Increment | ReadCount])
-        assert_type(ctx.ref("tally/1"), Recipient[Any])
-        assert_type(ctx.ref("tally/1", ReplicatedActor[Increment]), Recipient[Increment])
-        await ctx.ref("counter", Counter).send(Increment())
+        assert_type(ctx.ref("tally/1", Tally), ReplicatedRef[Increment | ReadCount])
+        assert_type(ctx.ref("tally/1"), ReplicatedRef[Any])
+        assert_type(ctx.ref("tally/1", ReplicatedActor[Increment]), ReplicatedRef[Increment])
+        assert_type(await ctx.ref("tally/1", Tally).ask(ReadCount()), int)
+        await ctx.ref("tally/1", Tally).send(Increment())
         self.timer = ctx.send_after(1.0, msg)
+        self.timer = ctx.send_after(timedelta(days=3), msg)
+        self.timer = ctx.send_every(timedelta(hours=1), msg)
+        self.timer = ctx.send_at(datetime.now(UTC), msg)
         ctx.reply(1, to=msg)
+
+
+class Order(ReplicatedActor[OrderMessage]):
+    async def receive(self, msg: OrderMessage, ctx: ReplicatedContext[OrderMessage]) -> None:
+        match msg:
+            case Increment():
+                assert_type(ctx.enqueue(Charge(5)), JobHandle)
+                assert_type(ctx.enqueue(Mail()).id, str)
+            case Done(done):  # checkers do not see that nested patterns are exhaustive
+                match done:
+                    case Charge():
+                        assert_type(msg.result_of(done), int)
+                    case Book():
+                        assert_type(msg.result_of(done), str)
+                    case _:
+                        assert_never(done)
+            case Failed(job, error, may_have_acted):
+                assert_type(job, Charge)
+                assert_type(error, ApplicationError)
+                assert_type(may_have_acted, bool)
+            case _:
+                assert_never(msg)
+
+
+def results(both: Done[Charge | Book], each: Done[Charge] | Done[Book], only: Done[Charge] | Increment) -> None:
+    match both:
+        case Done(Charge() as payment):
+            assert_type(both.result_of(payment), int)
+        case Done(Book() as parcel):
+            assert_type(both.result_of(parcel), str)
+        case _:
+            pass
+    match each:
+        case Done(Charge() as payment):
+            assert_type(each.result_of(payment), int)
+        case _:
+            pass
+    match only:
+        case Done(job):
+            assert_type(only.result_of(job), int)
+        case Increment():
+            pass
+
+
+class Provider:
+    async def __call__(self, job: Charge, ctx: JobContext) -> int:
+        return job.cents
+
+    async def send(self, job: Mail, ctx: JobContext) -> None: ...
+
+
+async def with_provider(provider: Provider, job: Charge, ctx: JobContext) -> int:
+    return await provider(job, ctx)
+
+
+class Maybe(Job[int | None]):
+    pass
+
+
+async def narrower(job: object, ctx: JobContext) -> int:
+    return 1
+
+
+def working(system: DistributedActorSystem, client: Client) -> None:
+    system.worker(Charge, charge, concurrency=100)
+    system.worker(Book, book, stop_timeout=1.0)
+    system.worker(Charge, Provider())
+    system.worker(Maybe, narrower)
+    system.worker(Charge, partial(with_provider, Provider()))
+    system.worker(Mail, Provider().send)
+    system.worker(Charge, lambda job, ctx: job.cents + ctx.attempt)
+    client.worker(Charge, charge)
+    client.worker(Book, book)
+    client.worker(Book, lambda job, _: job.parcel)
+
+
+async def following(system: DistributedActorSystem, client: Client, blocking: BlockingClient) -> None:
+    system.replicate("tally", Tally, changes=True, start=3)
+    assert_type(await anext(client.changes("tally", ReadCount(), after=None)), Change[int])
+    assert_type(next(blocking.changes("tally", ReadCount(), after="")), Change[int])
+    async for item in system.changes("tally", ReadCount()):
+        assert_type(item.cursor, str)
+        match item:
+            case Changed(key, count):
+                assert_type((key, count), tuple[str, int])
+            case QueryFailed(_, error):
+                assert_type(error, Exception)
+            case Deleted(key):
+                assert_type(key, str)
+            case UpToDate():
+                pass
+            case _:
+                assert_never(item)
 
 
 class Payments(Actor[Increment]):
     async def receive(self, msg: Increment, ctx: Context[Increment]) -> None:
-        assert_type(ctx.delivery_id, UUID | None)
         assert_type(await ctx.system.lookup("tally/1", Tally), ActorRef[Increment | ReadCount])
 
 
@@ -273,6 +386,8 @@ def blocking_client(replicated: ReplicatedRef[Increment], ordinary: ActorRef[Inc
         narrower.send(Increment())
         assert_type(tally.ask(ReadCount()), int)
         assert_type(tally.ask(Increment()), Any)
+        assert_type(tally.ask(ReadCount(), idempotency_key="a"), int)
+        tally.send(Increment(), idempotency_key="a")
         assert_type(tally.actor_ref, ReplicatedRef[Increment | ReadCount])
         assert_type(next(tally.observe(ReadCount())), int)
         assert_type(client.blocking(replicated), BlockingRef[Increment])

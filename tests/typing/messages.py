@@ -3,9 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, ClassVar
 
-from casty import Actor, ActorRef, Context, Query, ReplicatedActor, ReplicatedContext, Request
+from casty import (
+    Actor,
+    ActorRef,
+    Context,
+    Done,
+    Failed,
+    Job,
+    JobContext,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+)
 
 
 @dataclass(frozen=True)
@@ -88,3 +100,33 @@ class Tally(ReplicatedActor[Increment | ReadCount]):
     async def receive(
         self, msg: Increment | ReadCount, ctx: ReplicatedContext[Increment | ReadCount]
     ) -> None: ...
+
+
+@dataclass(frozen=True)
+class Charge(Job[int]):
+    cents: int
+    timeout: ClassVar[float] = 10
+    max_attempts: ClassVar[int | None] = 8
+
+
+@dataclass(frozen=True)
+class Book(Job[str]):
+    parcel: str
+    timeout = 10
+    max_attempts = 8
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    pass
+
+
+type OrderMessage = Increment | Done[Charge | Book] | Failed[Charge]
+
+
+async def charge(job: Charge, ctx: JobContext) -> int:
+    return job.cents
+
+
+def book(job: Book, ctx: JobContext) -> str:
+    return ctx.id

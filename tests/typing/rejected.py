@@ -5,23 +5,47 @@ Each ignore is the test: where a checker accepts the line, it reports the ignore
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from typing import ClassVar, assert_never
+
 from casty import (
     Actor,
     ActorRef,
     ActorSystem,
+    Changed,
     Client,
     Context,
+    Deleted,
     DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
     Mailbox,
     ReplicatedActor,
     ReplicatedContext,
     Table,
+    UpToDate,
     connect,
     connect_blocking,
 )
 from casty.testing import Probe
 from casty.types import BlockingClient
-from tests.typing.messages import Cache, Counter, Foreign, ForeignRequest, GetCount, Increment, ReadCount, Tally
+from tests.typing.messages import (
+    Book,
+    Cache,
+    Charge,
+    Counter,
+    Foreign,
+    ForeignRequest,
+    GetCount,
+    Increment,
+    Mail,
+    ReadCount,
+    Tally,
+    book,
+    charge,
+)
 
 
 async def spawning(system: ActorSystem) -> None:
@@ -100,12 +124,89 @@ class Waiting(ReplicatedActor[GetCount]):
     async def on_start(self) -> None: ...  # type: ignore[override, misc]  # pyright: ignore[reportIncompatibleMethodOverride]
 
     async def receive(self, msg: GetCount, ctx: ReplicatedContext[GetCount]) -> None:
-        await ctx.ref("tally", Tally).ask(ReadCount())  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+        await ctx.ref("tally", Tally).ask(ForeignRequest())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+        len(await ctx.ref("tally", Tally).ask(ReadCount()))  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.ref("counter", Counter)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType, reportCallIssue]
+        ctx.enqueue(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.enqueue(Charge)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.send_at(datetime.now(UTC), Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.send_at(date(2027, 1, 1), msg)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.send_at(ctx.time, msg)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+        ctx.send_after(datetime.now(UTC), msg)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         await ctx.ref("tally", Tally).send(Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         await ctx.spawn(Counter)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
         ctx.watch(ctx.self_ref)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
         ctx.send_after(1.0, Foreign())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
         Table[str, int]()["a"] = "b"  # type: ignore[assignment]  # pyright: ignore[reportArgumentType]
+
+
+@dataclass(frozen=True)
+class Slow(Job[None]):
+    timeout: float = 600  # type: ignore[misc]  # pyright: ignore[reportIncompatibleVariableOverride]
+    max_attempts: ClassVar[str] = "8"  # type: ignore[assignment]  # pyright: ignore[reportIncompatibleVariableOverride]
+
+
+async def async_with_text(job: Charge, ctx: JobContext) -> str:
+    return ""
+
+
+def plain_with_text(job: Charge, ctx: JobContext) -> str:
+    return ""
+
+
+async def without_result(job: Charge, ctx: JobContext) -> int | None: ...
+
+
+async def without_context(job: Charge) -> int:
+    return 1
+
+
+async def for_mail(job: Mail, ctx: JobContext) -> int:
+    return 1
+
+
+def working(system: DistributedActorSystem, client: Client, blocking: BlockingClient) -> None:
+    system.worker(Charge, for_mail)  # type: ignore[misc]  # pyright: ignore[reportArgumentType]
+    system.worker(Mail, for_mail)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.worker(Charge, async_with_text)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.worker(Charge, plain_with_text)  # type: ignore[misc]  # pyright: ignore[reportArgumentType]
+    system.worker(Charge, without_result)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.worker(Charge, without_context)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.worker(Charge(1), charge)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    system.worker(Foreign, charge)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    client.worker(Charge, book)  # type: ignore[misc]  # pyright: ignore[reportArgumentType]
+    client.worker(Book, charge)  # type: ignore[misc]  # pyright: ignore[reportArgumentType]
+    client.worker(Charge, async_with_text)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    blocking.worker(Book, book)  # type: ignore[attr-defined]  # pyright: ignore[reportAttributeAccessIssue, reportUnknownMemberType]
+
+
+def results(msg: Done[Charge | Book]) -> str:
+    match msg:
+        case Done(Charge() as job):
+            return msg.result_of(job)  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+        case _:
+            return msg.result  # type: ignore[return-value]  # pyright: ignore[reportReturnType]
+
+
+async def following(system: DistributedActorSystem, client: Client, blocking: BlockingClient) -> None:
+    system.changes("tally", GetCount())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    client.changes("tally", Increment())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    blocking.changes("tally", ReadCount(), after=1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    async for item in client.changes("tally", ReadCount()):
+        match item:
+            case Changed(_, count):
+                len(count)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+            case Deleted() | UpToDate():
+                pass
+            case _:
+                assert_never(item)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+
+
+async def repeating(client: Client, blocking: BlockingClient, counter: ActorRef[Increment]) -> None:
+    await client.ref("a", Tally).ask(Increment(), idempotency_key=1)  # type: ignore[call-overload]  # pyright: ignore[reportArgumentType, reportCallIssue]
+    await client.ref("a", Tally).send(Increment(), idempotency_key=b"a")  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    blocking.ref("a", Tally).send(Increment(), idempotency_key=1)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
+    await counter.send(Increment(), idempotency_key="a")  # type: ignore[call-arg]  # pyright: ignore[reportCallIssue]
 
 
 class NarrowReplica(ReplicatedActor[Increment | GetCount]):
