@@ -15,7 +15,7 @@ import pytest
 @pytest.mark.processes
 @pytest.mark.timeout(120)
 def test_the_demonstration_loses_nothing() -> None:
-    """COMMIT-4, SNAP-8, MEMBERS-8, ACTOR-57, ACTOR-58: leaders die under load, and all nodes are replaced."""
+    """COMMIT-4, SNAP-8, MEMBERS-8, ACTOR-76, ACTOR-81: leaders die under load, and all nodes are replaced."""
     done = subprocess.run(
         [sys.executable, "-m", "casty", "demo"],
         stdin=subprocess.DEVNULL,
@@ -26,8 +26,9 @@ def test_the_demonstration_loses_nothing() -> None:
         env=os.environ | {"PYTHONIOENCODING": "ascii:strict", "LC_ALL": "C", "PYTHONUTF8": "0"},
     )
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "each arrived exactly once.\nThe accounts have 50000 coins" in done.stdout
-    assert len(re.findall(r"killed .* with [1-9]\d* transfers under way", done.stdout)) == 2
+    assert "each took effect exactly once.\nThe accounts had 50000 coins at each" in done.stdout
+    assert re.search(r"Each transfer has one receipt, although [1-9]\d* attempts", done.stdout)
+    assert len(re.findall(r"killed .* with [1-9]\d* jobs open", done.stdout)) == 2
     assert "catches up from the log" in done.stdout
     assert "catches up through a snapshot" in done.stdout
     assert "the cluster has grown to 5" in done.stdout

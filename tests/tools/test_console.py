@@ -200,7 +200,7 @@ def test_the_demonstration_draws_as_the_terminal_can(
     assert isinstance(open_view(plain=True), PlainView)
     assert is_coloured() is coloured
     view.event("something " * 30, "good")
-    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], 1)
+    view.update([Row("n1", "leader", 1, 2, 3, 4), Row("n2", "killed")], "transfers: 1")
     assert ("\x1b[1;32m" in out.getvalue()) is (live and coloured)
     if live:
         shown = re.sub(r"\x1b\[[0-9?;]*[A-Za-z]|\r", "", out.getvalue()).splitlines()

@@ -1,2 +1,2 @@
-"""`casty demo`: kills leaders, replaces every machine of a cluster, and proves that no transfer between
-replicated actors was lost or repeated."""
+"""`casty demo`: kills leaders, replaces every machine of a cluster, and proves that no transaction and
+no job was lost or repeated."""

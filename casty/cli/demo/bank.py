@@ -8,6 +8,9 @@ from casty import (
     Actor,
     Context,
     DistributedActorSystem,
+    Done,
+    Internal,
+    Job,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -17,11 +20,9 @@ from casty import (
 
 ACCOUNTS = [f"account/{number}" for number in range(50)]
 OPENING_BALANCE = 1000
-DELAY_SECONDS = 1.0
-"""The money of a transfer is in no account for so long. A lost timer or message would change the total."""
 
 type Statement = tuple[int, dict[int, int]]
-"""The balance of an account, and how often each transfer to it has arrived."""
+"""The balance of an account, and how often it was told that the receipt of each transfer is sent."""
 
 
 @dataclass(frozen=True)
@@ -32,13 +33,14 @@ class Transfer(Request[None]):
 
 
 @dataclass(frozen=True)
-class Due:
-    transfer: Transfer
+class Deposit(Internal):
+    amount: int
 
 
 @dataclass(frozen=True)
-class Deposit:
-    transfer: Transfer
+class SendReceipt(Job[None]):
+    number: int
+    pause = 0.2
 
 
 @dataclass(frozen=True)
@@ -46,28 +48,46 @@ class GetStatement(Query[Statement]):
     pass
 
 
-type Message = Transfer | Due | Deposit | GetStatement
+@dataclass(frozen=True)
+class GetTotals(Query[tuple[int, int]]):
+    """The coins, and the receipts that are not sent yet."""
+
+
+type Message = Transfer | Deposit | Done[SendReceipt] | GetStatement | GetTotals
 
 
 class Account(ReplicatedActor[Message]):
-    """Pays at once, and sends the money when a timer fires. It has no code for failures."""
+    """Pays another account in one transaction, and sends a receipt with a job. It has no code for failures."""
 
     def __init__(self) -> None:
         self.balance = OPENING_BALANCE
-        self.arrivals = Table[int, int]()
+        self.open_receipts = 0
+        self.receipts = Table[int, int]()
 
     async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
         match msg:
-            case Transfer():
-                self.balance -= msg.amount
-                ctx.send_after(DELAY_SECONDS, Due(msg))
-            case Due(transfer):
-                await ctx.ref(transfer.to, Account).send(Deposit(transfer))
-            case Deposit(transfer):
-                self.balance += transfer.amount
-                self.arrivals[transfer.number] = self.arrivals.get(transfer.number, 0) + 1
+            case Transfer(number, to, amount):
+                self.balance -= amount
+                await ctx.ref(to, Account).ask(Deposit(amount))
+                ctx.enqueue(SendReceipt(number))
+                self.open_receipts += 1
+            case Deposit(amount):
+                self.balance += amount
+            case Done(job):
+                self.open_receipts -= 1
+                self.receipts[job.number] = self.receipts.get(job.number, 0) + 1
             case GetStatement():
-                ctx.reply((self.balance, dict(self.arrivals)), to=msg)
+                ctx.reply((self.balance, dict(self.receipts)), to=msg)
+            case GetTotals():
+                ctx.reply((self.balance, self.open_receipts), to=msg)
+
+
+class Bank(ReplicatedActor[GetTotals]):
+    """Reads all accounts at one moment."""
+
+    async def receive(self, msg: GetTotals, ctx: ReplicatedContext[GetTotals]) -> None:
+        totals = [await ctx.ref(name, Account).ask(msg) for name in ACCOUNTS]
+        ctx.reply((sum(coins for coins, _ in totals), sum(receipts for _, receipts in totals)), to=msg)
 
 
 @dataclass(frozen=True)
@@ -94,4 +114,5 @@ class Auditor(Actor[Audit | Compact]):
 async def setup(system: DistributedActorSystem) -> None:
     """The application that each node of the demonstration runs."""
     system.replicate("account", Account)
+    system.replicate("bank", Bank)
     await system.spawn(Auditor, name="auditor", node=system)

@@ -18,8 +18,8 @@ from typing import Any
 
 from casty.base.platform import absolute
 from casty.cli.console import complain
-from casty.cli.demo.bank import ACCOUNTS, DELAY_SECONDS, OPENING_BALANCE, Audit, Auditor, Compact, Statement
-from casty.cli.demo.load import Load
+from casty.cli.demo.bank import ACCOUNTS, OPENING_BALANCE, Audit, Auditor, Compact, Statement
+from casty.cli.demo.load import MAIL_FAILURES, Load
 from casty.cli.demo.view import LiveView, Row, View, open_view
 from casty.cli.dev.cluster import CommandError, LocalCluster, LocalNode
 from casty.cli.exit_status import EXIT_USAGE
@@ -156,9 +156,8 @@ class _Show:
     async def _begin_transfers(self) -> None:
         self._load.start()
         self._view.event(f"{len(ACCOUNTS)} accounts are replicated actors, with {OPENING_BALANCE} coins each")
-        self._view.event(
-            f"a transfer takes coins from one, and a timer sends them on after {DELAY_SECONDS:g} s"
-        )
+        self._view.event("a transfer changes two of them in one transaction, and enqueues a receipt")
+        self._view.event(f"a worker mails the receipts; one of {MAIL_FAILURES} attempts fails")
         await self._until(lambda: len(self._load.acknowledged) >= 300, "300 transfers")
 
     async def _fail_over(self, how: str, *, compact: bool) -> None:
@@ -167,11 +166,12 @@ class _Show:
         if victim is None:
             raise DemoFailedError("there was no leader to kill")
         node = self._nodes[victim]
-        under_way = await self._under_way(node)
+        await self._load.count()
+        open_jobs = self._load.open_receipts
         await self._end(node, signal.SIGKILL)
         before = len(self._load.acknowledged)
         self._view.event(
-            f"leader {victim} killed (SIGKILL, process {node.pid}) with {under_way} transfers under way", "bad"
+            f"leader {victim} killed (SIGKILL, process {node.pid}) with {open_jobs} jobs open", "bad"
         )
         await self._until(lambda: self._leader() not in (None, victim), "another leader")
         self._view.event(f"{self._leader()} leads now, in term {self._term()}", "good")
@@ -230,23 +230,30 @@ class _Show:
         self._statuses.pop(node.name, None)
 
     async def _prove(self) -> str:
-        """Checks that all nodes have the same accounts, and that each transfer has arrived once."""
+        """Checks that all nodes have the same accounts, and that each transfer and job has counted once."""
+        load, coins = self._load, OPENING_BALANCE * len(ACCOUNTS)
         end = asyncio.get_running_loop().time() + STEP_SECONDS
-        while (left := sum([await self._under_way(node) for node in self._cluster.nodes])) > 0:
+        await load.count()
+        while load.open_receipts > 0:
             if asyncio.get_running_loop().time() > end:
-                raise DemoFailedError(f"{left} timers and messages still wait after {STEP_SECONDS:g} s")
+                raise DemoFailedError(f"{load.open_receipts} jobs are still open after {STEP_SECONDS:g} s")
             await asyncio.sleep(PERIOD)
+            await load.count()
+        if list(load.sums) != [coins]:
+            raise DemoFailedError(f"the accounts had {list(load.sums)} coins; expected always {coins}")
         statements, *others = [await self._statements(who) for who in self._nodes]
         if any(other != statements for other in others):
             raise DemoFailedError(f"the accounts on {', '.join(self._nodes)} differ")
-        arrivals = sum((Counter(arrived) for _, arrived in statements), Counter[int]())
-        done, total = Counter(self._load.acknowledged), sum(balance for balance, _ in statements)
-        if arrivals != done or total != OPENING_BALANCE * len(ACCOUNTS):
-            lost, extra = (done - arrivals).total(), (arrivals - done).total()
-            raise DemoFailedError(f"{lost} transfers were lost and {extra} repeated; the total is {total}")
+        done = Counter(load.acknowledged)
+        results = sum((Counter(receipts) for _, receipts in statements), Counter[int]())
+        for what, found in (("receipts", Counter(load.mailed.values())), ("results of jobs", results)):
+            if found != done:
+                lost, extra = (done - found).total(), (found - done).total()
+                raise DemoFailedError(f"{lost} {what} were lost, and {extra} repeated")
         return (
-            f"\n{len(done)} transfers were acknowledged, and each arrived exactly once.\n"
-            f"The accounts have {total} coins, as at the start.\n"
+            f"\n{len(done)} transfers were acknowledged, and each took effect exactly once.\n"
+            f"The accounts had {coins} coins at each of {load.sums[coins]} counts.\n"
+            f"Each transfer has one receipt, although {load.failed_attempts} attempts to mail one failed.\n"
             f"2 leaders were killed, and a disk was deleted; {', '.join(self._leaders)} led in turn.\n"
             f"None of the first {len(FIRST)} machines is left. {', '.join(self._nodes)} have the same state: "
             f"{hashlib.sha256(repr(statements).encode()).hexdigest()[:16]}…"
@@ -254,12 +261,6 @@ class _Show:
 
     async def _statements(self, who: str) -> list[Statement]:
         return await self._system.ref("auditor", Auditor, node=who).ask(Audit(), timeout=STEP_SECONDS)
-
-    async def _under_way(self, node: LocalNode) -> int:
-        """The timers and the messages between accounts that a node stores."""
-        if (outbox := (await node.status()).get("outbox")) is None:
-            raise DemoFailedError(f"{node.name} does not tell its status")
-        return int(outbox["timers"] + outbox["waiting"])
 
     # ------------------------------------------------------------------------------------ node status
 
@@ -272,8 +273,13 @@ class _Show:
             leader = self._leader()
             if leader is not None and self._leaders[-1:] != [leader]:
                 self._leaders.append(leader)
-            self._view.update([self._row(who) for who in self._nodes], len(self._load.acknowledged))
+            self._view.update([self._row(who) for who in self._nodes], self._progress())
             await asyncio.sleep(PERIOD)
+
+    def _progress(self) -> str:
+        load = self._load
+        coins = ", ".join(map(str, load.sums)) or "–"
+        return f"transfers: {len(load.acknowledged)}   receipts mailed: {len(load.mailed)}   coins: {coins}"
 
     def _row(self, who: str) -> Row:
         node = self._nodes[who]

@@ -33,8 +33,8 @@ class View(Protocol):
         """Shows an event."""
         ...
 
-    def update(self, rows: Sequence[Row], transfers: int) -> None:
-        """Shows the current state of the nodes, and the number of acknowledged transfers."""
+    def update(self, rows: Sequence[Row], progress: str) -> None:
+        """Shows the current state of the nodes, and a line about the work."""
         ...
 
     def close(self) -> None: ...
@@ -52,7 +52,7 @@ class PlainView:
         self._out.write(f"{time.monotonic() - self._began:6.2f} s  {text}\n")
         self._out.flush()
 
-    def update(self, rows: Sequence[Row], transfers: int) -> None:
+    def update(self, rows: Sequence[Row], progress: str) -> None:
         now = [_in_words(row) for row in rows]
         if now != self._shown:
             self._shown = now
@@ -98,7 +98,7 @@ class LiveView:
         self._began = time.monotonic()
         self._events: list[tuple[float, str, str]] = []
         self._rows: Sequence[Row] = ()
-        self._transfers = 0
+        self._progress = ""
         self._drawn = 0
         self._is_coloured = is_coloured(stream=out)
         out.write("\x1b[?25l")
@@ -107,8 +107,8 @@ class LiveView:
         self._events.append((time.monotonic() - self._began, text, kind))
         self._draw()
 
-    def update(self, rows: Sequence[Row], transfers: int) -> None:
-        self._rows, self._transfers = rows, transfers
+    def update(self, rows: Sequence[Row], progress: str) -> None:
+        self._rows, self._progress = rows, progress
         self._draw()
 
     def close(self) -> None:
@@ -134,7 +134,7 @@ class LiveView:
             figures = f"{_figure(row.term):>6}{_figure(row.commit):>9}"
             figures += f"{_figure(row.applied):>9}{_figure(row.snapshot):>10}"
             lines.append(f"  {row.node_id:<6}{colour}{mark} {row.state:<13}{_OFF}{figures}")
-        lines += ["", f"  transfers acknowledged: {self._transfers}", ""]
+        lines += ["", f"  {self._progress}"[:width], ""]
         for at, text, kind in self._events[-_EVENTS_SHOWN:]:
             room = max(1, width - 13)
             lines.append(f"  \x1b[2m{at:6.2f} s{_OFF}  {_COLOURS.get(kind, '')}{text[:room]}{_OFF}")
