@@ -18,7 +18,7 @@ from io import BytesIO
 from pathlib import Path
 from random import Random
 from types import ModuleType
-from typing import Any, ClassVar
+from typing import Any
 from uuid import UUID, uuid4
 
 import pytest
@@ -56,7 +56,6 @@ def namespace(code: str, **more: object) -> dict[str, Any]:
         names |= {name: getattr(package, name) for name in package.__all__}
     names |= {
         "Any": Any,
-        "ClassVar": ClassVar,
         "Random": Random,
         "UUID": UUID,
         "asyncio": asyncio,
