@@ -79,12 +79,13 @@ def follow(programs: Path, folder: Path) -> None:
                 assert cluster is not None and cluster.stdin is not None and counting is not None
                 if line == "quit":
                     expect(counting, rest, is_exact=True)
+                    rest = []
                 print(line, file=cluster.stdin, flush=True)
                 expect(cluster, wanted, is_exact=False)
                 assert line != "quit" or cluster.wait() == 0
                 continue
             name, *words = shlex.split(line)
-            pipe = subprocess.PIPE
+            is_cluster, pipe = words[0] == "dev", subprocess.PIPE
             process = subprocess.Popen(
                 [programs / name, *words],
                 cwd=folder,
@@ -98,8 +99,8 @@ def follow(programs: Path, folder: Path) -> None:
             if "…" in wanted:  # it runs during the next steps
                 counting, at = process, wanted.index("…")
                 wanted, rest = wanted[:at], [str(number) for number in range(at + 1, int(wanted[-1]) + 1)]
-            expect(process, wanted, is_exact=name != "casty")
-            cluster = process if name == "casty" else cluster
+            expect(process, wanted, is_exact=not is_cluster)
+            cluster = process if is_cluster else cluster
         assert cluster is not None, "the page has steps"
 
 
