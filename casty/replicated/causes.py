@@ -12,6 +12,7 @@ from typing import Any, Final
 from casty.base import _protocol as p
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.packing import is_array, is_map, pack, unpack_checked
+from casty.values.records import UNSET
 
 ID_BYTES: Final = 16
 
@@ -29,8 +30,8 @@ def text_of(value: bytes) -> str:
 
 
 def fingerprint(message: bytes) -> bytes:
-    """An id for an encoded value. The order of its maps, the modules of its classes, and fields that have
-    their defaults do not count. So it stays the same through a deploy."""
+    """An id for an encoded value. The order of its maps and sets, the modules of its classes, and fields that
+    have their defaults do not count. So it stays the same through a deploy."""
     try:
         return _digest(unpack_checked(message, _digest_of_extension))
     except Exception:  # a client may send any bytes; they are refused when they are decoded
@@ -51,4 +52,7 @@ def _digest_of_extension(code: int, body: bytes) -> bytes:
         value[0] = value[0].rpartition(":")[2]
     if code == p.EXT_DATACLASS:
         value[1] = {name: field for name, field in value[1].items() if not name.endswith(OPTIONAL)}
+        value[1].pop(UNSET, None)
+    if code in (p.EXT_SET, p.EXT_FROZENSET):
+        value.sort(key=_digest)
     return derive(code, _digest(value))
