@@ -104,6 +104,10 @@ class Executor:
         """
         self._built_in[name] = ActorClass(name, kind, {}, self.environment.states)
 
+    def is_built_in(self, address: str) -> bool:
+        """Whether this is a lease or a job queue."""
+        return address.partition("/")[0] in self._built_in
+
     def describe(self, types: Mapping[str, type]) -> dict[str, ClassSchema]:
         """The classes as other members learn them. `types` are this node's types by their names on the wire."""
         return {name: actor_class.describe(types) for name, actor_class in self.classes.items()}

@@ -157,7 +157,7 @@ class Messages:
             leader.make_room(len(NIL))
             return Response(OK, NIL)
         try:
-            if key is None or address.startswith("$"):
+            if key is None or self._executor.is_built_in(address):
                 result = self._executor.run(leader.pending, address, message, context, caller.owner)
             else:
                 result = run_once(self._executor, leader.pending, address, message, context, caller.owner, key)

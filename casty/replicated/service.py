@@ -17,6 +17,7 @@ from casty.log.log_service import refusal_of
 from casty.raft.types import Millis
 from casty.remote.service import Service
 from casty.replicated import layout
+from casty.replicated.jobs.messages import PREFIX as QUEUES
 from casty.replicated.layout import DEAD, OUTBOX, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
 from casty.replicated.pending import PendingState
 from casty.replicated.replicas import Replicas
@@ -49,7 +50,7 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     return {
         "waiting": data.count(OUTBOX),
         "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
-        "timers": data.count(TIMERS) - data.count(TIMERS + b"$"),
+        "timers": data.count(TIMERS) - data.count(TIMERS + QUEUES.encode()),
         "dead": data.count(DEAD),
     }
 

@@ -107,7 +107,7 @@ class Feeds:
     def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
         """The page to fill, or the outcome. None if the request waits."""
         _, name, query, _, known, is_up_to_date = item
-        if not layout.is_address(name) or "/" in name or name.startswith("$"):
+        if not layout.is_address(name) or "/" in name:
             return SerializationError(f"the changes are those of {shown(name)}; expected the name of actors")
         data, keys = self._store.data, (switch_key(name), last_change_key(name))
         switch = Switch.find(data, name)
