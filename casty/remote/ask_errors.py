@@ -39,6 +39,8 @@ def code_of(error: CastyError) -> tuple[str, str, str]:
             return "ACTOR_NOT_FOUND", "ActorNotFoundError", str(error)
         case NotExecutedError():
             return "MAILBOX_FULL", type(error).__name__, str(error)
+        case NotPermittedError():
+            return "NOT_PERMITTED", "NotPermittedError", str(error)
         case ResultLostError():
             return "BAD_REPLY", "ResultLostError", str(error)
         case UnknownTypeError():
