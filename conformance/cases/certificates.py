@@ -1,4 +1,4 @@
-"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12 … T-15)."""
+"""Cases for TLS: a node refuses peers without TLS, a valid certificate or a role (T-04 … T-06, T-12 … T-16)."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ import ssl
 from typing import Final
 
 from conformance.case import Harm, Level, case
+from conformance.cases.jobs import QUEUE, STAMP
 from conformance.cases.leases import LEASE, NEXT_BOOT_ID, expect_renewal, expect_token, take
 from conformance.cases.sessions import (
     EXPIRED,
     SESSIONS_MAX,
     Session,
     expect_response,
+    failed,
     item,
     ok,
     open_session,
@@ -266,3 +268,25 @@ async def lease_belongs_to_its_owner(env: CaseEnv) -> None:
     await expect_token(own, 2, take(), above=token, to="$lease/$job")
     expect_response(await client.request("forward", LEASE, pack(["look"]), None), "invalid", "forward")
     (await client.ask("$lease/$other", take())).expect(code="NOT_PERMITTED")
+
+
+@case("T-16", "JOB-1", "HELLO-15", harm=Harm.SECURITY, capabilities=OWNERS)
+async def client_does_not_work_on_jobs(env: CaseEnv) -> None:
+    """The role client neither takes a job nor reports a result.
+
+    given: n1 leads a cluster of one
+    when: the member n3 and the client n3 each take and report in a session. The client also asks n1 to take in
+        its own session
+    expect: no job and nil for the member; $NotPermittedError twice, and NOT_PERMITTED for the client
+    why: a client could read the waiting payments, or say that they are paid
+    """
+    member, client = await _clients_of_one(env, "n3", "client")
+    own, other = await open_session(member), await open_session(client)
+    steps: tuple[tuple[list[object], object], ...] = (
+        (["take", 1], []),
+        (["report", STAMP, 1, "done", pack(None)], None),
+    )
+    for serial, (sent, reply) in enumerate(steps, 1):
+        await own.expect(ok(reply), item(serial, sent, to=QUEUE))
+        await other.expect(failed("$NotPermittedError"), item(serial, sent, to=QUEUE))
+    (await client.ask(QUEUE, ["take", 1])).expect(code="NOT_PERMITTED")

@@ -12,7 +12,7 @@ from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
 from conformance.outcome import ExpectationFailed
 
-REQUESTS_VERSION: Final = 2
+REQUESTS_VERSION: Final = 3
 
 
 async def light_client(env: CaseEnv, scripted: ScriptedCluster, name: str = "web", address: str = "") -> Client:

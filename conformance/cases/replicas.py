@@ -42,6 +42,8 @@ from conformance.wire.batch import (
 )
 from conformance.wire.describe import response_text, stamp_text
 from conformance.wire.message import Entry, message
+from conformance.wire.msgpack_reader import PackedError
+from conformance.wire.msgpack_writer import is_dict, is_list
 from conformance.wire.value import pack, value_in
 
 INSPECTION: Final = (*CAPS, "introspect", "snapshot")
@@ -188,6 +190,23 @@ def counter(version: bytes, value: int) -> bytes:
     return version + pack({"value": pack(value)})
 
 
+def shortest(data: bytes) -> bytes:
+    """An encoded value in the shortest formats, also the values that its bins hold. A node may use longer ones
+    (PAYLOAD-3). Bytes that are no value stay as they are."""
+
+    def shortened(value: object) -> object:
+        if is_list(value):
+            return [shortened(each) for each in value]
+        if is_dict(value):
+            return {key: shortened(each) for key, each in value.items()}
+        return shortest(value) if isinstance(value, bytes) else value
+
+    try:
+        return pack(shortened(value_in(data)))
+    except PackedError:
+        return data
+
+
 @case("Q-73", "REPLICA-4", "REPLICA-6", "REQUEST-3", "SESSION-5", harm=Harm.PROTOCOL, capabilities=CAPS)
 async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
     """The batches of a leader form a chain with rising stamps, and write the keys of the specification.
@@ -213,14 +232,14 @@ async def leader_appends_a_chain_of_batches(env: CaseEnv) -> None:
             raise ExpectationFailed(wanted, f"{stamp_text(each.stamp)} after {stamp_text(each.previous)}")
         if not began - 1 <= each.time <= ended:
             raise ExpectationFailed(f"a time from {began} to {ended} (REQUEST-3)", f"{each.time}")
-    actor = b"a" + COUNTER.encode()
     keys = {
-        actor: counter(store.keys.get(actor, b"")[:STAMP_BYTES], 10),
+        b"a" + COUNTER.encode(): pack({"value": pack(10)}),
         b"s" + session.id: pack(["", 2, store.time]),
         b"p" + session.id + (2).to_bytes(8): pack([[2, "ok", pack(10)]]),
     }
-    if store.keys != keys:
-        raise ExpectationFailed(f"the keys {keys} (REPLICA-6)", repr(store.keys))
+    found = {key: value[STAMP_BYTES:] if key.startswith(b"a") else value for key, value in store.keys.items()}
+    if {key: shortest(value) for key, value in found.items()} != keys:
+        raise ExpectationFailed(f"the keys {keys}, and a version in the first (REPLICA-6)", repr(store.keys))
 
 
 async def succeed(env: CaseEnv, keys: Mapping[bytes, bytes]) -> tuple[ScriptedCluster, Client]:
@@ -260,13 +279,14 @@ def timer(number: int, due: int, value: list[object]) -> dict[bytes, bytes]:
     """The keys of a timer of the counter that runs once (REPLICA-6)."""
     place = due.to_bytes(8) + stamp(1, number)
     address = COUNTER.encode()
-    return {b"t" + address + b"\0" + place: pack([pack(value), None, "o", 0]), b"d" + place + address: b""}
+    fields = [pack(value), None, "o", 0, stamp(1, number)]
+    return {b"t" + address + b"\0" + place: pack(fields), b"d" + place + address: b""}
 
 
-def stored(number: int, value: object, receiver: str = COUNTER, node: str = "") -> dict[bytes, bytes]:
-    """The key of a message in the outbox. Its delivery id is its stamp (REPLICA-6)."""
-    key = f"o{receiver}\0{node}\0$counter/sender\0".encode() + stamp(1, number)
-    return {key: (1000).to_bytes(8) + pack([pack(value), None, stamp(1, number)])}
+def stored(number: int, value: object) -> dict[bytes, bytes]:
+    """The key of a message in the outbox. Its id is its stamp (REPLICA-6)."""
+    key = f"o{COUNTER}\0$counter/sender\0".encode() + stamp(1, number)
+    return {key: (1000).to_bytes(8) + pack([pack(value), None, stamp(1, number), None])}
 
 
 async def observe(client: Client, known: bytes | None, query: Sequence[object] = GET) -> tuple[bytes, Any]:
@@ -324,31 +344,6 @@ async def due_timers_come_before_a_message(env: CaseEnv) -> None:
         keys |= timer(100 + number, 2000, ["add", 1])
     _, client = await succeed(env, keys)
     await Session(client, session).expect(ok(2001), item(1, ["add", 1]))
-
-
-@case("Q-77", "REPLICA-9", capabilities=CAPS)
-async def stored_messages_reach_an_ordinary_actor(env: CaseEnv) -> None:
-    """A leader delivers the messages of a channel one after the other, and repeats one that has failed.
-
-    given: n2 has written two messages for its ordinary actor shop. Then n1 is elected
-    when: n2 answers the first delivery with an error, and the others with nil
-    expect: asks to `$actors` of n2 with the first message, the first again with the same id, and the second
-    why: the receiver must get each message at least once, and in order
-    """
-    scripted, _ = await succeed(env, stored(1, "one", "shop", "n2") | stored(2, "two", "shop", "n2"))
-    n2, _ = scripted.peers
-    error = {"code": "ACTOR_FAILED", "error_type": "OSError", "text": "try again"}
-    for number, value, answer in ((1, "one", error), (1, "one", {"value": None}), (2, "two", {"value": None})):
-        asked = await n2.requests.receive("ASK_REQ")
-        wanted = {
-            "op": "deliver",
-            "actor": "shop",
-            "message": pack(value),
-            "context": None,
-            "id": stamp(1, number),
-        }
-        asked.expect(message=wanted)
-        asked.connection.send(message("ASK_RES", "", id=asked["id"], **answer))
 
 
 @case("Q-44", "REPLICA-1", "REPLICA-11", harm=Harm.PROTOCOL, capabilities=CAPS)
@@ -422,6 +417,7 @@ async def observer_sees_each_new_version(env: CaseEnv) -> None:
         first = await client.response(id)
         later, value = await observe(client, version)
         if first.status != "unchanged":
+            first = first._replace(data=shortest(first.data))
             expect_response(first, ok([later, pack(count)]), "the observer that has waited")
         if later <= version or value != count:
             wanted = f"{count} and a version above {stamp_text(version)}"

@@ -53,9 +53,11 @@ def expect_response(got: Response, wanted: Response | str, to: str) -> None:
         raise ExpectationFailed(f"the response {response_text(*wanted)} to {to}", response_text(*got))
 
 
-def item(serial: int, value: Sequence[object], *, after: int | None = None, to: str = COUNTER) -> list[Any]:
+def item(
+    serial: int, value: Sequence[object], *, after: int | None = None, to: str = COUNTER, key: str | None = None
+) -> list[Any]:
     """A message of a session, without its id. `after` is by default the serial before this one."""
-    return [serial, serial - 1 if after is None else after, to, pack([*value]), None]
+    return [serial, serial - 1 if after is None else after, to, pack([*value]), None, key]
 
 
 class Session(NamedTuple):
@@ -151,7 +153,7 @@ async def messages_keep_the_order_of_their_client(env: CaseEnv) -> None:
     await session.expect(EARLY, item(2, ["add", 2]))
     await session.expect(ok(1), item(1, ["add", 1]))
     await session.expect(ok(3), item(2, ["add", 2]))
-    await session.expect(ok(None), [4, 2, "", b"", None], first_open=4)
+    await session.expect(ok(None), [4, 2, "", b"", None, None], first_open=4)
     await session.expect(OUTDATED, item(3, ["add", 8]), first_open=3)
     await session.expect(OUTDATED, item(5, ["add", 32]), first_open=6)
     await session.expect(ok(67), item(6, ["add", 64]), first_open=6)

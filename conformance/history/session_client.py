@@ -63,7 +63,7 @@ class SessionClient(Client):
             self._session = opened.data
             self._serial = 0
         self._serial += 1
-        item = (self._serial, self._serial - 1, address, pack(["add", operation.argument]), None)
+        item = (self._serial, self._serial - 1, address, pack(["add", operation.argument]), None, None)
 
         def send(client: ActorClient) -> Awaitable[Response]:
             return client.request("message", *item, session=self._session, first_open=self._serial)

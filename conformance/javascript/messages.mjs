@@ -82,6 +82,7 @@ const TYPES = [
   [5, 'ASK_REQ', { id: u64, timeout_ms: optional(u63), message: value }, 'message'],
   [6, 'ASK_RES', {
     id: u64, value: optional(value), code: optional(str), error_type: optional(str), text: optional(str),
+    error: optional(bin),
   }, 'value'],
   [7, 'VOTE_REQUEST', ballot],
   [8, 'VOTE_RESPONSE', ballotAnswer],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
+from uuid import UUID
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.batch import Batch, is_batch
@@ -27,7 +28,9 @@ __all__ = [
     "escaped",
     "hexdump",
     "id_text",
+    "job_text",
     "members_text",
+    "queue_message_text",
     "response_text",
     "said",
     "stamp_text",
@@ -38,6 +41,7 @@ __all__ = [
 _ITEMS_MAX = 6
 _DEPTH_MAX = 4
 _SAID_CHARACTERS_MAX = 160
+_CURSOR_BYTES = 40
 
 
 def summary(message: Message) -> str:
@@ -60,6 +64,9 @@ def said(value: object, depth: int = 0) -> str:
     if depth == _DEPTH_MAX:
         return "…"
     match value:
+        case Dataclass("casty:Error", {"value": [str(tag), str(why), list(), dict()] as error}):  # VALUE-9
+            named = [_field(str(name), item, depth + 1) for name, item in error[3].items()]
+            text = f"{escaped(tag)}({_listed([said(why), *named], 1 + len(named))})"
         case Dataclass(tag, fields):
             named = (_field(name, item, depth + 1) for name, item in fields.items())
             text = f"{escaped(tag)}({_listed(named, len(fields))})"
@@ -188,24 +195,56 @@ def _item(kind: str, fields: list[Any]) -> str:
     match kind, fields:
         case "open" | "close", []:
             return ""
-        case "message", [serial, after, address, data, context]:
+        case "message", [serial, after, address, data, context, key]:
             order = "" if after == serial - 1 else f" after={said(after)}"
             call = _call(address, data, context) if address else "(empty)"
-            return f"serial={said(serial)}{order} {call}"
+            return f"serial={said(serial)}{order} {call}" + ("" if key is None else f" key={said(key)}")
         case "renew", [address, token]:
             return f"{escaped(address)} token={said(token)}"
         case "query" | "forward", [address, data, context]:
             return _call(address, data, context)
         case "observe", [address, data, context, known]:
-            version = "" if known is None else f" known={stamp_text(known)}"
+            version = "" if known is None else f" known={_version_text(known)}"
             return _call(address, data, context) + version
+        case "changes", [name, data, context, cursor, is_up_to_date]:
+            after = "" if cursor is None else f" after={_cursor_text(cursor)}"
+            return _call(name, data, context) + after + " up_to_date" * is_up_to_date
         case _:
             return f"(invalid) {said(fields)}"
 
 
 def _call(address: str, data: bytes, context: bytes | None) -> str:
     variables = f" context={encoded_text(context)}" if context else ""
-    return f"{escaped(address)} ← {encoded_text(data)}{variables}"
+    text = queue_message_text(data) if address.startswith("$jobs/") else encoded_text(data)
+    return f"{escaped(address)} ← {text}{variables}"
+
+
+def queue_message_text(data: bytes) -> str:
+    """``report job 2.7 serial=1 done shop:Receipt(number=5)`` (JOB-1, JOB-3)."""
+    match _value_or_bytes(data):
+        case ["report", bytes(stamp), serial, str(outcome), bytes(result)]:
+            is_value = outcome in ("done", "rejected")
+            text = encoded_text(result) if is_value else said(result.decode(errors="replace"))
+            return f"report job {stamp_text(stamp)} serial={said(serial)} {escaped(outcome)} {text}"
+        case ["enqueue", bytes(stamp), [bytes(id), str(actor), bytes(job), *_]] if len(id) == 16:
+            return f"enqueue job {stamp_text(stamp)} {job_text(id, actor, job)}"
+        case ["due", bytes(stamp)]:
+            return f"due job {stamp_text(stamp)}"
+        case other:
+            return said(other)
+
+
+def job_text(id: bytes, actor: str, job: bytes) -> str:
+    """A job with its id as a provider sees it (JOB-2)."""
+    number = int.from_bytes(id) & ~(0xF << 76 | 0x3 << 62) | 0x8 << 76 | 0x2 << 62
+    return f"{encoded_text(job)} of {escaped(actor)} id={UUID(int=number)}"
+
+
+def _value_or_bytes(data: bytes) -> Any:
+    try:
+        return value_in(data)
+    except PackedError:
+        return data
 
 
 def _responses(message: Message) -> Iterable[str]:
@@ -217,13 +256,20 @@ def _responses(message: Message) -> Iterable[str]:
 def response_text(status: str, data: bytes) -> str:
     """The status with its data (SESSION-3). A response does not name the kind of its request, so the form of
     the data decides how it is shown."""
-    try:
-        value = value_in(data)
-    except PackedError:
-        value = data
+    value = _value_or_bytes(data)
     match value:
-        case [bytes(version), bytes(reply)] if len(version) in (0, 16):  # for an observer
-            return f"{response_text(status, reply)} version={stamp_text(version)}"
+        case [bytes(version), bytes(reply)] if len(version) in (0, 16, 17):  # for an observer
+            return f"{response_text(status, reply)} version={_version_text(version)}"
+        case [str(), str(), bytes(error)] if status == "rejected":
+            return f"rejected {encoded_text(error)}"
+        case [[*items], bytes(cursor), bool(is_up_to_date)] if len(cursor) == _CURSOR_BYTES:
+            page = _listed(map(_change_text, items), len(items))
+            return (
+                f"{escaped(status)} changes [{page}] after={_cursor_text(cursor)}"
+                + " up_to_date" * is_up_to_date
+            )
+        case [[bytes(), int(), int(), bytes(), str(), bytes(), _, int()], *_]:  # for a take
+            return f"{escaped(status)} [{_listed(map(_attempt_text, value), len(value))}]"
         case _ if not data:
             return escaped(status)
         case _ if status != "ok":
@@ -232,6 +278,33 @@ def response_text(status: str, data: bytes) -> str:
             return f"ok session={id_text(data)}"
         case _:
             return f"ok {said(value)}"
+
+
+def _change_text(item: Any) -> str:
+    match item:
+        case [bytes(), str(key), str(status), bytes(data)]:
+            return f"{said(key)}: {response_text(status, data)}"
+        case _:
+            return said(item)
+
+
+def _attempt_text(attempt: Any) -> str:
+    match attempt:
+        case [bytes(stamp), serial, number, bytes(id), str(actor), bytes(job), _, _] if len(id) == 16:
+            name = f"job {stamp_text(stamp)} serial={said(serial)} attempt={said(number)}"
+            return f"{name} {job_text(id, actor, job)}"
+        case _:
+            return said(attempt)
+
+
+def _version_text(version: bytes) -> str:
+    """That of several actors is no stamp (REPLICA-11)."""
+    return id_text(version[1:]) if len(version) == 17 else stamp_text(version)
+
+
+def _cursor_text(cursor: bytes) -> str:
+    """Its position (CHANGES-2)."""
+    return stamp_text(cursor[-16:])
 
 
 def stamp_text(stamp: bytes) -> str:
@@ -245,6 +318,7 @@ def _answer(message: Message) -> Iterable[str]:
     for name in ("code", "error_type"):
         yield escaped(message.get(name, ""))
     yield said(message["text"]) if "text" in message.fields else ""
+    yield f"error={encoded_text(message['error'])}" if "error" in message.fields else ""
 
 
 def _vote_request(message: Message) -> Iterable[str]:

@@ -1,21 +1,31 @@
-"""Prints batches for people, with decoded keys and values (REPLICA-2, REPLICA-6)."""
+"""Prints batches for people, with decoded keys and values (REPLICA-2, REPLICA-6, JOB-3, CHANGES-1)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from conformance.wire.batch import STAMP_BYTES, TIME_BYTES, Batch, is_batch
-from conformance.wire.describe import encoded_text, escaped, id_text, response_text, said, stamp_text
+from conformance.wire.describe import (
+    encoded_text,
+    escaped,
+    id_text,
+    job_text,
+    queue_message_text,
+    response_text,
+    said,
+    stamp_text,
+)
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import value_in
 
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, PackedError)
-_TIMER_INDEXES: Final = (b"d", b"i")
-"""These keys only repeat what the line of their timer says."""
+_INDEXES: Final = (b"d", b"i", b"e", b"l")
+"""These keys only repeat what the line of another key says."""
+_QUEUE: Final = b"$jobs/"
 
 
 def batch_lines(message: Message) -> Iterator[str]:
@@ -43,7 +53,7 @@ def batch_lines(message: Message) -> Iterator[str]:
 
 
 def _write(key: bytes, value: bytes | None) -> Iterator[str]:
-    if key.startswith(_TIMER_INDEXES):
+    if key.startswith(_INDEXES):
         return
     if value is None:
         yield f"delete {_key(key)}"
@@ -54,18 +64,36 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             for name, content in value_in(value[STAMP_BYTES:]).items():
                 text = f"table {content}" if isinstance(content, int) else encoded_text(content)
                 yield f"  {escaped(name)} = {text}"
+        case b"r" if key.startswith(_QUEUE, 1):
+            yield f"{_key(key)}{_queue_row(value_in(value_in(value)[1]))}"
         case b"r":
             name, content = map(encoded_text, value_in(value))
             yield f"{_table(key)[0]}[{name}] = {content}"
         case b"t":
-            message, context, kind, interval = value_in(value)
+            message, context, kind, interval, _ = value_in(value)
             repeats = {"o": "", "e": f", every {interval:,} ms", "i": f", if idle for {interval:,} ms"}[kind]
-            yield f"{_key(key)}{repeats}: {_message(message, context)}"
+            yield f"{_key(key)}{repeats}: {_message(key, message, context)}"
         case b"o" | b"x":
-            message, context, detail = value_in(value[TIME_BYTES:])
+            message, context, _, detail = value_in(value[TIME_BYTES:])
             error = f", error {said(detail)}" if key.startswith(b"x") else ""
             time = _time(int.from_bytes(value[:TIME_BYTES]))
-            yield f"{_key(key)} at {time}: {_message(message, context)}{error}"
+            if key.startswith(b"o") and detail is not None:  # JOB-5
+                text = _message(key, message, context) if message else "not taken"
+                yield f"{_key(key)} at {time}: outcome of job {stamp_text(detail[0])}: {text}"
+            else:
+                yield f"{_key(key)} at {time}: {_message(key, message, context)}{error}"
+        case b"j":
+            yield f"{_key(key)} in {_text(value)}"
+        case b"y":
+            expires, message, status, data = value_in(value)
+            yield f"{_key(key)} until {_time(expires)}: {encoded_text(message)} → {response_text(status, data)}"
+        case b"f":
+            stamp, unindexed, forgotten = value_in(value)
+            state = "complete" if unindexed is None else f"complete before {_text(unindexed[1:])}"
+            yield f"{_key(key)} since {stamp_text(stamp)}: {state}, forgotten {stamp_text(forgotten)}"
+        case b"c":
+            verb = {b"+": "changed", b"-": "deleted"}[value[:1]]
+            yield f"{_key(key)}: {said(value[1:].decode())} {verb}"
         case b"s":
             owner, last, used = value_in(value)
             yield f"{_key(key)}: owner {said(owner)}, last serial {said(last)}, used at {_time(used)}"
@@ -81,8 +109,25 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             raise ValueError(key)
 
 
-def _message(message: bytes, context: bytes | None) -> str:
-    return encoded_text(message) + (f", context {encoded_text(context)}" if context else "")
+def _message(key: bytes, message: bytes, context: bytes | None) -> str:
+    text = queue_message_text(message) if key.startswith(_QUEUE, 1) else encoded_text(message)
+    return text + (f", context {encoded_text(context)}" if context else "")
+
+
+def _queue_row(row: Any) -> str:
+    """A row of the tables entries, progress or line (JOB-3)."""
+    match row:
+        case [id, actor, job, _, _, _, timeout, max_attempts, _, _]:
+            return f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {said(max_attempts)}"
+        case [_, _, phase, _, serial, attempts, _, _, problem, result, error]:
+            text = f": {escaped(phase)}, serial {said(serial)}, attempts {said(attempts)}"
+            text += f", problem {said(problem)}" if problem else ""
+            text += "" if result is None else f", result {encoded_text(result)}"
+            return text + ("" if error is None else f", error {encoded_text(error)}")
+        case None:
+            return ": in line"
+        case _:
+            raise ValueError(row)
 
 
 def _key(key: bytes) -> str:
@@ -90,6 +135,9 @@ def _key(key: bytes) -> str:
     match key[:1]:
         case b"a":
             return f"actor {_text(rest)}"
+        case b"r" if key.startswith(_QUEUE, 1):
+            table, row = _table(key)
+            return f"{table}[job {stamp_text(_unescaped(row[1:])[-STAMP_BYTES:])}]"
         case b"r":
             table, row = _table(key)
             return f"{table}[{_table_key(row)}]"
@@ -98,10 +146,17 @@ def _key(key: bytes) -> str:
             due = _time(int.from_bytes(place[:TIME_BYTES]))
             return f"timer {stamp_text(place[TIME_BYTES:])} of {_text(address)} at {due}"
         case b"o" | b"x":
-            receiver, node, sender, stamp = rest.split(b"\0", 3)
+            receiver, sender, stamp = rest.split(b"\0", 2)
             kind = "message" if key.startswith(b"o") else "dead letter"
-            host = f" on {_text(node)}" if node else ""
-            return f"{kind} {stamp_text(stamp)} from {_text(sender)} to {_text(receiver)}{host}"
+            return f"{kind} {stamp_text(stamp)} from {_text(sender)} to {_text(receiver)}"
+        case b"j" | b"c":
+            name, stamp = rest.split(b"\0", 1)
+            return f"{'job' if key.startswith(b'j') else 'change'} {stamp_text(stamp)} of {_text(name)}"
+        case b"y":
+            address, name = rest.split(b"\0", 1)
+            return f"idempotency key {said(name.decode())} of {_text(address)}"
+        case b"f":
+            return f"index of {_text(rest)}"
         case b"s":
             return f"session {id_text(rest)}"
         case b"p":
@@ -121,8 +176,8 @@ def _range(start: bytes, stop: bytes) -> str:
             return f"replies of session {id_text(start[1:])}"
         case b"r" if table:
             return f"all rows of {_text(address)} table {int.from_bytes(table)}"
-        case b"r" | b"t" | b"i" if separator:
-            what = {b"r": "rows", b"t": "timers", b"i": "times of repeating timers"}[start[:1]]
+        case b"r" | b"t" | b"i" | b"j" if separator:
+            what = {b"r": "rows", b"t": "timers", b"i": "times of repeating timers", b"j": "jobs"}[start[:1]]
             return f"all {what} of {_text(address)}"
         case _:
             return f"the keys from {said(start)} to {said(stop)}"
@@ -138,11 +193,16 @@ def _table_key(key: bytes) -> str:
     """Decodes the common kinds of REPLICA-7. A deletion has no other form of its key."""
     kind, rest = key[:1], key[1:]
     if kind == b"s":
-        return said(rest[:-2].replace(b"\0\xff", b"\0").decode())
+        return said(_unescaped(rest).decode())
     if kind == b"i":
         number = int.from_bytes(rest[1:])
         return said(number if rest[0] >= 0x80 else number + 1 - (1 << 8 * len(rest[1:])))
     return said(UUID(bytes=rest)) if kind == b"u" else f"key {key.hex()}"
+
+
+def _unescaped(content: bytes) -> bytes:
+    """The bytes of a bin or a str in a table key."""
+    return content[:-2].replace(b"\0\xff", b"\0")
 
 
 def _time(millis: int) -> str:

@@ -8,7 +8,7 @@ import ssl
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,19 +16,33 @@ import msgpack
 import pytest
 
 import casty
-from casty import TLS, Actor, Context, DistributedActorSystem, NotPermittedError
+from casty import (
+    TLS,
+    Actor,
+    Context,
+    DistributedActorSystem,
+    Done,
+    Internal,
+    Job,
+    JobContext,
+    NotPermittedError,
+    ReplicatedActor,
+    ReplicatedContext,
+)
 from casty.base import _protocol as p
 from casty.cluster.admin import status
 from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPERATIONS
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
+from casty.replicated.requests import FAILED, NIL, OK
 from casty.wire.messages import Peers
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
 from tests.log.members import Lines, Notes, with_notes
 from tests.network.test_tls import DAY, NOW, Authority, authority
 from tests.network.test_tls import replace as renew
+from tests.replicated.inside import RawClient
 from tests.support import ROOT, logged, syntax_tree
 from tests.support.peers import Peer, frame, peer_of
 
@@ -48,6 +62,34 @@ ADMINISTRATIVE = {
 }
 CALLS = [(actor, op) for actor, ops in ADMINISTRATIVE.items() for op in ops]
 RAFT = [kind for kind, name in p.TYPE_NAMES.items() if any(w in name for w in ("VOTE", "APP", "SNAP", "NOW"))]
+QUEUE = "$jobs/shop:Charge"
+
+
+@dataclass(frozen=True)
+class Charge(Job[str]):
+    pass
+
+
+@dataclass(frozen=True)
+class Refund(Internal):
+    pass
+
+
+type OrderMessage = str | Done[Charge] | Refund
+
+
+class Order(ReplicatedActor[OrderMessage]):
+    """Replies with what it has got from its job, and from others that may send internal messages."""
+
+    def __init__(self) -> None:
+        self.seen: list[object] = []
+
+    async def receive(self, msg: OrderMessage, ctx: ReplicatedContext[OrderMessage]) -> None:
+        if msg == "pay":
+            ctx.enqueue(Charge())
+        elif not isinstance(msg, str):
+            self.seen.append(msg.result if isinstance(msg, Done) else "refund")
+        ctx.reply(self.seen)
 
 
 def context(tls: TLS) -> ssl.SSLContext:
@@ -58,6 +100,8 @@ def context(tls: TLS) -> ssl.SSLContext:
 async def leader(ca: Authority, **options: Any) -> AsyncIterator[DistributedActorSystem]:
     member = node(size=1, node_id="n1", tls=replace(ca.issue("n1"), **options))
     with_notes(member)
+    member.register_type(Charge, "shop:Charge")
+    member.replicate("order", Order)
     async with member:
         await member.wait_ready()
         yield member
@@ -89,11 +133,11 @@ def test_the_table_has_every_frame_and_every_operation() -> None:
 
 
 @pytest.mark.event_loops
-@pytest.mark.parametrize("role", ["client", ""])
+@pytest.mark.parametrize("role", ["client", "worker", ""])
 async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
     role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """HELLO-15: as an ask and as a message. None of it reaches an actor or the core."""
+    """HELLO-15: as an ask and as a message, and so is a worker. None of it reaches an actor or the core."""
     ca = authority(tmp_path)
     async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role=role))) as peer:
         assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
@@ -102,12 +146,13 @@ async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
             monkeypatch.setitem(n1._parts.mesh._handlers, kind, lambda _, message: reached.append(message))
         messages: list[tuple[str, object]] = [(actor, {"op": op}) for actor, op in CALLS]
         messages += [("$actors", {"op": "relay"}), ("$actors", {"op": "spawn"}), ("$log", {"op": "execute"})]
-        messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group", "deliver")]
+        messages += [("$actors", {"op": op, "node": "n2"}) for op in ("watch", "group")]
+        messages += [(QUEUE, ["take", 1])]  # the member would run it in its own session
         messages += [("$cluster", {"op": "new"}), ("$cluster", {"op": []}), ("$log", 1), ("$new", {"op": "a"})]
         for actor, message in messages:
             answer = await peer.ask(actor, message)
             assert answer["code"] == "NOT_PERMITTED", (actor, message)
-            assert f"'web' has {'the role client' if role else 'no role'}: make one with" in answer["text"]
+            assert f"'web' has {f'the role {role}' if role else 'no role'}: make one with" in answer["text"]
             peer.say(p.ACTOR_MSG, actor, message)
             assert await peer.error() == ("FRAME_NOT_PERMITTED", "HELLO-15")
         for kind in (*RAFT, p.RESPONSES):
@@ -143,7 +188,7 @@ async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
     async with leader(ca) as n1:
         async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
             assert await light.ref("notes", Notes).ask(Lines(), timeout=BOUND) == []
-        async with peer_of(n1, tls=context(web), light=True, requests=2) as peer:
+        async with peer_of(n1, tls=context(web), light=True, requests=3) as peer:
             assert (await peer.ask("$replicas", {"op": "outbox"}))["code"] == "NOT_PERMITTED"
             requests = ["forward", b"", 0, [[1, "notes", b"\xc0", None]]]
             peer.say(p.REQUESTS, "", {"requests": msgpack.packb(requests)})
@@ -151,6 +196,69 @@ async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
                 pass
             [(_, code, text)] = msgpack.unpackb(said.payload["responses"])
             assert (code, b"needs the role member" in text) == ("invalid", True)
+
+
+@pytest.mark.parametrize(
+    ("role", "may_work"),
+    [("", False), ("client", False), ("worker", True), ("administrator", False), ("member", True)],
+)
+async def test_only_workers_and_members_take_and_report(role: str, may_work: bool, tmp_path: Path) -> None:
+    """JOB-1, [ACTOR-80]: every role reads the status, and no role sends what only the queue's actors do."""
+    ca = authority(tmp_path)
+    tls = ca.issue("x", role=role)
+    async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
+        await light.ref("order", Order).ask("pay", timeout=BOUND)
+        raw = RawClient(light)
+        session = await raw.open()
+        taken = await raw.message(session, 1, QUEUE, ["take", 1])
+        reported = await raw.message(session, 2, QUEUE, ["report", bytes(16), 1, "done", NIL])
+        for response in (taken, reported):
+            assert response.status == (OK if may_work else FAILED)
+            assert response.data.startswith(b"$NotPermittedError: ") != may_work
+        internal: list[list[object]] = [
+            ["enqueue", bytes(16), []],
+            ["cancel", bytes(16)],
+            ["due", bytes(16)],
+            ["list"],
+        ]
+        for serial, message in enumerate(internal, 3):
+            assert (await raw.message(session, serial, QUEUE, message)).status == FAILED
+        status = await raw.request("query", QUEUE, msgpack.packb(["status"]), None)
+        assert msgpack.unpackb(status.data)[:2] == ([0, 1] if may_work else [1, 0])
+
+
+async def test_a_light_client_with_the_role_worker_does_a_job(tmp_path: Path) -> None:
+    async def charge(job: Charge, ctx: JobContext) -> str:
+        return "paid"
+
+    ca = authority(tmp_path)
+    tls = ca.issue("x", role="worker")
+    async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
+        light.register_type(Charge, "shop:Charge")
+        light.worker(Charge, charge)
+        order = light.ref("order", Order)
+        async with asyncio.timeout(BOUND):
+            seen = await order.ask("pay")
+            while not seen:
+                seen = await order.ask("look")
+        assert seen == ["paid"]
+
+
+@pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
+async def test_no_role_sends_an_internal_message(role: str, tmp_path: Path) -> None:
+    """REPLICA-1, JOB-5, [ACTOR-79]: not in a session, and not through the session of a member."""
+    ca = authority(tmp_path)
+    tls = ca.issue("x", role=role)
+    async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
+        light.register_type(Charge, "shop:Charge")
+        order = light.ref("order", Order)
+        for message in (Refund(), Done(Charge(), "forged", "id")):
+            with pytest.raises(NotPermittedError, match="only replicated actors send"):
+                await order.ask(message, timeout=BOUND)
+        async with peer_of(n1, tls=context(tls)) as peer:
+            refund = msgpack.ExtType(p.EXT_DATACLASS, msgpack.packb([f"{__name__}:Refund", {}]))
+            assert (await peer.ask("order", refund))["code"] == "NOT_PERMITTED"
+        assert await order.ask("look", timeout=BOUND) == []
 
 
 class Replier(Actor[Any]):
@@ -175,6 +283,8 @@ async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCap
             await web.transfer_leadership()
         with pytest.raises(casty.ActorFailedError, match="no actor @cluster"):
             await web.ref("replier", node="n1").ask([web.ref("$cluster", node="n1"), {"op": "snapshot"}])
+        with pytest.raises(casty.ActorFailedError, match="no actor @jobs"):
+            await web.ref("replier", node="n1").ask([web.ref(QUEUE, node="n1"), ["take", 1]])
         await web.spawn(Echo, name="$cluster")
         with pytest.raises(casty.ActorNotFoundError, match="which is no member"):
             await n1.ref("$cluster", node="web").ask({"op": "status"})
@@ -198,7 +308,7 @@ async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: A
         return await peer.refused()
 
 
-@pytest.mark.parametrize("role", ["client", "administrator"])
+@pytest.mark.parametrize("role", ["client", "worker", "administrator"])
 async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
     ca = authority(tmp_path)
@@ -216,7 +326,7 @@ async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatc
                 monkeypatch.setattr(type(n1._parts.raft_host.peers), "member_ids", ["n1", "away"])
                 hellos: list[tuple[str, dict[str, Any]]] = [
                     ("x", {"member": True}),
-                    ("x", {"member": True, "light": True, "requests": 2}),
+                    ("x", {"member": True, "light": True, "requests": 3}),
                     ("x", {"boot_id": n2.boot_id}),
                     ("n2", {"boot_id": n2.boot_id}),
                     *((name, {}) for name in ("n1", "n2", "away")),
@@ -265,7 +375,7 @@ async def test_connections_end_with_the_trust(tmp_path: Path, monkeypatch: pytes
     short, good = (replace(new.issue("a", until=NOW + days * DAY), ca=old.file) for days in (20, 30))
     async with (
         node(size=1, node_id="n1", tls=mine) as n1,
-        peer_of(n1, "a", tls=context(short), light=True, requests=2) as expiring,
+        peer_of(n1, "a", tls=context(short), light=True, requests=3) as expiring,
         peer_of(n1, "b", tls=context(old.issue("b"))) as outdated,
         peer_of(n1, "c", tls=context(good)) as staying,
     ):

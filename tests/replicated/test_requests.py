@@ -15,6 +15,7 @@ from casty.errors import ProtocolError
 from casty.replicated import callers
 from casty.replicated.requests import (
     FAILED,
+    FEED,
     ITEMS_MAX,
     MESSAGE,
     OBSERVE,
@@ -35,11 +36,12 @@ SESSION = bytes(16)
 ITEMS: dict[str, list[Any]] = {
     "open": [1],
     "close": [1],
-    "message": [1, 1, 1, "a", b"", b""],
+    "message": [1, 1, 1, "a", b"", b"", "a"],
     "renew": [1, "a", 1],
     "query": [1, "a", b"", b""],
     "forward": [1, "a", b"", b""],
     "observe": [1, "a", b"", b"", b""],
+    "changes": [1, "a", b"", b"", b"", True],
 }
 VALUES: list[Any] = [None, True, 1, -1, 1 << 63, 1.0, "a", b"", [], {}]
 
@@ -58,12 +60,12 @@ def is_taken(frame: object) -> bool:
 
 @for_each("kind", ITEMS)
 def test_each_field_of_a_request_has_one_type(kind: str) -> None:
-    """SESSION-8: only the context and the known version may be nil. A token only has to be an integer."""
+    """SESSION-8: only context, key, known and cursor may be nil. A token only has to be an integer."""
     item = ITEMS[kind]
-    first_optional = {"message": 5, "query": 3, "forward": 3, "observe": 3}.get(kind, len(item))
+    optional = {"message": (5, 6), "query": (3,), "forward": (3,), "observe": (3, 4), "changes": (3, 4)}
     for place, right in enumerate(item):
         for value in VALUES:
-            is_right = pack(value) == pack(right) or (value is None and place >= first_optional)
+            is_right = pack(value) == pack(right) or (value is None and place in optional.get(kind, ()))
             is_right |= (kind, place) == ("renew", 2) and type(value) is int
             changed = [*item[:place], value, *item[place + 1 :]]
             assert is_taken(frame_of(kind, item, changed)) == is_right, changed
@@ -120,7 +122,7 @@ def test_a_malformed_frame_is_refused_before_it_becomes_many_objects(items: list
 async def test_wrong_content_ends_only_its_own_request(
     raw: RawClient, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """SESSION-3, REPLICA-1, REPLICA-11, LEASE-4: a wrong address uses no serial."""
+    """SESSION-3, SESSION-10, REPLICA-1, REPLICA-11, CHANGES-2, LEASE-4: a refusal uses no serial."""
     session = await raw.open()
     for address in ("/a", "it/", "it/a\0b", "it/" + "x" * 255):
         with pytest.raises(SerializationError):
@@ -131,11 +133,18 @@ async def test_wrong_content_ends_only_its_own_request(
             await raw.request(OBSERVE, address, pack(1), None, None)
         with pytest.raises(SerializationError):  # it does not wait for a change first
             await asyncio.wait_for(raw.request(OBSERVE, address, pack(1), None, b""), 1)
+    for name in ("", "it/a", "i\0t"):
+        with pytest.raises(SerializationError):
+            await raw.request(FEED, name, pack(1), None, None, False)
+    for key in ("", "é" * 128):
+        with pytest.raises(SerializationError):
+            await raw.request(MESSAGE, 1, 0, "it", pack(1), None, key, session=session)
     for address in ("it/a", "$lease", "$lease/", "$lease/\0"):
         with pytest.raises(SerializationError):
             await raw.request(RENEW, address, 1)
     for serial, (address, message) in enumerate([("it", b"\xc1"), ("it", b""), ("$log", b"\1")], 1):
-        assert (await raw.request(MESSAGE, serial, 0, address, message, b"\xc1", session=session))[0] == FAILED
+        fields = serial, 0, address, message, b"\xc1", "key"
+        assert (await raw.request(MESSAGE, *fields, session=session)).status == FAILED
         assert (await raw.request(QUERY, address, message, b"\xc1")).status == FAILED
     assert await raw.message(session, 4, "it", ADD) == (OK, pack(1))
     assert not [line for line in logged(caplog) if "bug of Casty" in line]

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
 
 import pytest
 
+from casty import DistributedActorSystem, Done, Failed, Job, JobContext, ReplicatedActor, ReplicatedContext
 from casty.cli.node.kv import KeyValue, checked
+from casty.cluster.system import parts_of
 from casty.errors import ProtocolError, SerializationError
 from casty.log.entries import is_batch, value_of
 from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
-from casty.raft.types import Entry, EntryKind, Index, Term
-from casty.replicated import layout
+from casty.raft.types import Entry, EntryKind, Index, Millis, Term
+from casty.replicated import causes, layout
 from casty.replicated.requests import RequestFrame, decode_answers
 from casty.replicated.store import Batch, Store, Writes
 from casty.replicated.table import sort_key
+from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain
 
 VECTORS: list[Vector] = json.loads((SPEC / "vectors" / "replicas.json").read_text())["vectors"]
+BY_ID = {vector["id"]: vector for vector in VECTORS}
 
 
 def having(key: str, result: str) -> list[Vector]:
@@ -78,8 +85,7 @@ def test_each_log_has_its_snapshot(vector: Vector) -> None:
 
 def test_timers_and_stored_messages_have_their_bytes() -> None:
     """REPLICA-6: the library reads them, and writes the same keys again. Cases check the other kinds."""
-    [vector] = [each for each in VECTORS if each["id"] == "STORE-KINDS"]
-    data = Member(bytes.fromhex(vector["snapshot"])).store.data
+    data = Member(bytes.fromhex(BY_ID["STORE-KINDS"]["snapshot"])).store.data
     writes = Writes()
     for key, value in data.with_prefix(layout.TIMERS):
         layout.Timer.decode(key, value).write_to(writes)
@@ -88,6 +94,106 @@ def test_timers_and_stored_messages_have_their_bytes() -> None:
             writes.keys[layout.Channel.of(key).prefix(space) + key[-16:]] = kind.decode(value).encode()
     assert writes.keys == {key: value for space in b"diotx" for key, value in data.with_prefix(bytes([space]))}
     assert len(writes.keys) == 7
+
+
+def test_fingerprints_have_their_bytes() -> None:
+    """JOB-2."""
+    rows = BY_ID["IDS-FINGERPRINTS"]["fingerprints"]
+    found = [(row["value"], causes.fingerprint(bytes.fromhex(row["data"])).hex()) for row in rows]
+    assert found == [(row["value"], row["fingerprint"]) for row in rows]
+
+
+@dataclass(frozen=True)
+class Charge(Job[None]):
+    is_first: bool = False
+
+
+class Order(ReplicatedActor[str | Done[Charge]]):
+    """Makes the ids of the vector IDS-CHAIN."""
+
+    async def receive(self, msg: str | Done[Charge], ctx: ReplicatedContext[str | Done[Charge]]) -> None:
+        if msg == "checkout":
+            ctx.enqueue(Charge(is_first=True))
+            await ctx.ref("order/8").send("ship")
+            ctx.send_after(1, "remind")
+            ctx.send_at(datetime.fromtimestamp(1, UTC), "close")
+        if isinstance(msg, str) or msg.job.is_first:
+            ctx.enqueue(Charge())
+
+
+async def test_jobs_have_the_ids_of_their_causes(cluster: Cluster) -> None:
+    """JOB-2: an idempotency key, a sent message, two kinds of timers, and the outcome of a job."""
+    ids: list[str] = []
+
+    async def charge(job: Charge, ctx: JobContext) -> None:
+        ids.append(ctx.id)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.replicate("order", Order)
+        system.worker(Charge, charge)
+
+    system = await cluster.start(1, setup)
+    await system.ref("order/7", Order).ask("checkout", idempotency_key="k1")
+    await asyncio.sleep(5)
+    rows = BY_ID["IDS-CHAIN"]["ids"]
+    assert sorted(ids) == sorted(row["text"] for row in rows if row["parts"][2:3] == [["job", "Charge"]])
+
+
+def test_each_time_of_a_timer_is_another_cause() -> None:
+    """JOB-2."""
+    row = BY_ID["IDS-CHAIN"]["ids"][-1]
+    id, time = plain(row["parts"])
+    assert layout.Timer("order/7", Millis(time), b"", b"", None, "e", 1, id).cause.hex() == row["id"]
+
+
+@dataclass(frozen=True)
+class Payment(Job[str]):
+    cents: int
+
+
+type Outcome = str | Done[Payment] | Failed[Payment]
+
+
+class Outcomes(ReplicatedActor[Outcome]):
+    def __init__(self) -> None:
+        self.seen: list[list[object]] = []
+
+    async def receive(self, msg: Outcome, ctx: ReplicatedContext[Outcome]) -> None:
+        match msg:
+            case Done():
+                self.seen.append([msg.id, msg.result])
+            case Failed():
+                self.seen.append([msg.id, str(msg.error), msg.may_have_acted])
+            case _:
+                ctx.reply(self.seen)
+
+
+async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> None:
+    """JOB-1, JOB-3, JOB-5, VALUE-9: the job that waits is done, and the actor gets both outcomes."""
+    batch = Batch.decode(bytes.fromhex(BY_ID["STORE-JOBS"]["entries"][0]["data"]))
+
+    async def pay(job: Payment, ctx: JobContext) -> str:
+        return f"{job.cents} for {ctx.actor}"
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(Payment, "shop:Charge")
+        system.replicate("order", Outcomes)
+
+    async def write(leader: DistributedActorSystem) -> None:
+        replicas = parts_of(leader).replicas
+        await replicas.leader.change(lambda pending: pending.add(batch.writes, batch.writes.size()))
+
+    system = await cluster.start(3, setup)
+    order = system.ref("order/7", Outcomes)
+    assert await order.ask("seen") == []
+    await cluster.run_on(leader := await cluster.leader(), write)
+    await cluster.kill(leader)
+    await asyncio.sleep(5)
+    system.register_type(Payment, "shop:Charge")
+    system.worker(Payment, pay)
+    await asyncio.sleep(5)
+    id = BY_ID["IDS-CHAIN"]["ids"][1]["text"]
+    assert await order.ask("seen") == [[id, "tea", False], [id, "250 for order/7"]]
 
 
 @pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)

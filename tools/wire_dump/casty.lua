@@ -128,7 +128,7 @@ local FIELDS = {
   ["data"] = { "bytes", "The chunk; at most chunk_bytes_max" },
   ["done"] = { "bool", "true for the last chunk" },
   ["entries"] = { "string", "From prev_log_index + 1 on" },
-  ["error"] = { "bytes", "With ACTOR_FAILED: an application error, as an encoded value" },
+  ["error"] = { "bytes", "With ACTOR_FAILED: an application error, as an encoded value (VALUE-9)" },
   ["error_type"] = { "string", "With a code: the class name of the exception" },
   ["expected_size"] = { "uint64", "How many members the cluster is to have. members_max + 1 means that the node never forms one, and waits to be added" },
   ["formation"] = { "bool", "true while the candidate has no log" },
@@ -166,7 +166,7 @@ local FIELDS = {
   ["ranges"] = { "string", "The keys in them are deleted first" },
   ["replicated"] = { "bool", "True for a replicated actor (REPLICA-13)" },
   ["request_term"] = { "uint64", "The request's term" },
-  ["requests"] = { "string", "The version of REQUESTS and RESPONSES: 2. From a light client, and in the answer of a node that serves it (CLIENT-3)" },
+  ["requests"] = { "string", "The version of REQUESTS and RESPONSES: 3. From a light client, and in the answer of a node that serves it (CLIENT-3)" },
   ["responses"] = { "bytes", "msgpack of an array of [id, status, data]" },
   ["revision"] = { "uint64", "The revision of the data directory (HELLO-10); absent if there is none" },
   ["room"] = { "uint64", "In a report: the free bytes of the member's disk beyond its reserve (REQUEST-9)" },
@@ -435,7 +435,8 @@ end
 
 local KEYS = {
   a = "actor", r = "row", t = "timer", i = "time of timer", d = "due timer", o = "message", x = "dead letter",
-  h = "hand-over", s = "session", p = "replies of session", k = "last token",
+  h = "hand-over", s = "session", p = "replies of session", k = "last token", j = "job of", y = "idempotency key of",
+  f = "index of", c = "change of", l = "last change of", e = "expiry of",
 }
 
 local function key_text(key)
@@ -444,6 +445,7 @@ local function key_text(key)
   if rest == "" then return KEYS[letter] end
   if (letter == "s" or letter == "p") and #rest >= 16 then return KEYS[letter] .. " " .. id_text(rest) end
   if letter == "d" then return KEYS.d .. " " .. printable(rest:sub(25)) end
+  if letter == "e" then return KEYS.e .. " " .. key_text(rest:sub(9)) end
   return KEYS[letter] .. " " .. printable(rest:match("^[^\0]*"))
 end
 
@@ -468,11 +470,12 @@ end
 local ITEMS = {
   open = { "id" },
   close = { "id" },
-  message = { "id", "serial", "after", "address", "message", "context" },
+  message = { "id", "serial", "after", "address", "message", "context", "key" },
   renew = { "id", "address", "token" },
   query = { "id", "address", "message", "context" },
   forward = { "id", "address", "message", "context" },
   observe = { "id", "address", "message", "context", "known" },
+  changes = { "id", "name", "message", "context", "cursor", "up_to_date" },
 }
 
 local function request_lines(tree, range, data, root)
@@ -487,7 +490,8 @@ local function request_lines(tree, range, data, root)
     for i, name in ipairs(ITEMS[kind.value]) do
       local field = item.children[i]
       if field.kind == "bin" then
-        local text = name == "known" and stamp_text(field.value) or encoded_text(field.value)
+        local is_stamp = name == "cursor" or (name == "known" and #field.value <= 16)
+        local text = is_stamp and stamp_text(field.value:sub(-16)) or encoded_text(field.value)
         parts[#parts + 1] = name .. "=" .. (text or said(data, field, 0))
       elseif field.kind ~= "nil" then
         parts[#parts + 1] = name .. "=" .. said(data, field, 0)

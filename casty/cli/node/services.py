@@ -15,6 +15,7 @@ from casty.base.threads import run_in_thread
 from casty.cli.node.kv import BadRequestError, KeyValue, Scalar, checked
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import (
+    ApplicationError,
     ApplyError,
     CommitUncertainError,
     MessageTooLargeError,
@@ -128,11 +129,14 @@ class Counter(ReplicatedActor[list[Any] | Get]):
             case ["fail"]:
                 self.value += 1
                 raise ValueError("as it was told")
+            case ["reject"]:
+                self.value += 1
+                raise ApplicationError("no")
             case ["large", int(size)] if 0 <= size <= FRAME_BYTES_MAX:
                 self.value += 1
                 ctx.reply(bytes(size))
             case _:
-                raise ValueError(f"a counter takes add, fail and large, not {shown(msg)}")
+                raise ValueError(f"a counter takes add, fail, reject and large, not {shown(msg)}")
 
 
 type Result = tuple[Scalar | BadRequestError, LogPosition]

@@ -62,7 +62,7 @@ HELLO = Group(
             address=text("0.0.0.0:9"),
             member=FALSE,
             light=TRUE,
-            requests=uint(2),
+            requests=uint(3),
         ),
         hello("HELLO-MEMBER-SAID", "member true may be present", "PAYLOAD-7", member=TRUE, canonical=False),
         hello("HELLO-IPV6", "An IPv6 address has brackets", "HELLO-1", address=text("[::1]:8001")),

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from spec.tools.vectors.ids import record
 from spec.tools.vectors.msgpack_encoder import (
+    FALSE,
     NIL,
     TRUE,
     Value,
@@ -19,7 +21,7 @@ from spec.tools.vectors.msgpack_encoder import (
     text,
     uint,
 )
-from spec.tools.vectors.replicas import CALL, SESSION, stamp
+from spec.tools.vectors.replicas import CALL, JOB, KEYED, QUEUE, SESSION, SOLD_OUT, stamp
 from spec.tools.vectors.vector import Group, valid
 
 
@@ -28,13 +30,12 @@ def dataclass(name: str, /, **values: Value) -> Value:
     return extension(1, array(text(f"shop.orders:{name}"), fields(**values)))
 
 
-def requests(
-    kind: str, comment: str, rule: str, *items: Value, session: bytes = b"", first_open: int = 0
-) -> Any:
-    """A REQUESTS frame (SESSION-8)."""
+def requests(id: str, comment: str, rule: str, *items: Value, session: bytes = b"", first_open: int = 0) -> Any:
+    """A REQUESTS frame (SESSION-8). The id begins with the kind."""
+    kind = id.partition("-")[0]
     content = array(text(kind), binary(session), uint(first_open), array(*items))
     return valid(
-        f"REQUESTS-{kind.upper()}", 22, "", fields(requests=binary(content.wire)), comment, "SESSION-8", rule
+        f"REQUESTS-{id.upper()}", 22, "", fields(requests=binary(content.wire)), comment, "SESSION-8", rule
     )
 
 
@@ -47,6 +48,18 @@ def responses(id: str, comment: str, rule: str, *answers: tuple[str, bytes]) -> 
 
 
 GET = (text("$counter/a"), binary(extension(1, array(text("counter:Get"), fields())).wire), NIL)
+CURSOR = bytes.fromhex("feed") * 4 + stamp(6)
+"""Without its position."""
+REJECTED = array(text("SoldOut"), text("tea"), binary(SOLD_OUT.wire)).wire
+TAKE = array(text("take"), uint(100))
+REPORT = array(
+    text("report"), binary(stamp(2)), uint(1), text("done"), binary(record("shop:Receipt", number=uint(5)).wire)
+)
+CHANGES = array(
+    array(binary(CURSOR + stamp(7)), text("a"), text("ok"), binary(uint(5).wire)),
+    array(binary(CURSOR + stamp(8)), text("b"), text("deleted"), binary(b"")),
+    array(binary(CURSOR + stamp(9)), text("c"), text("failed"), binary(b"KeyError: 5")),
+)
 FAILURES = (
     ("ACTOR_NOT_FOUND", "", "no actor is called counter"),
     ("ACTOR_STOPPED", "", "counter stopped before it answered"),
@@ -153,6 +166,20 @@ ASKS = Group(
             "ANSWER-BARE-CODE", 6, "", fields(id=uint(1), code=text("ACTOR_STOPPED")), "Only a code", "MSG-3"
         ),
         valid(
+            "ANSWER-APPLICATION-ERROR",
+            6,
+            "",
+            fields(
+                id=uint(1),
+                code=text("ACTOR_FAILED"),
+                error_type=text("SoldOut"),
+                text=text("tea"),
+                error=binary(SOLD_OUT.wire),
+            ),
+            "An application error with one argument and one attribute. An asker may ignore the last field",
+            "VALUE-9",
+        ),
+        valid(
             "CONTEXT-PLAIN",
             21,
             "",
@@ -166,8 +193,25 @@ ASKS = Group(
             "message",
             "A message, and the empty request after it. The client has given up serial 3",
             "SESSION-9",
-            array(uint(7), uint(2), uint(1), *CALL),
-            array(uint(8), uint(4), uint(2), text(""), binary(b""), NIL),
+            array(uint(7), uint(2), uint(1), *CALL, NIL),
+            array(uint(8), uint(4), uint(2), text(""), binary(b""), NIL, NIL),
+            session=SESSION,
+            first_open=2,
+        ),
+        requests(
+            "message-key",
+            "A message with an idempotency key",
+            "SESSION-10",
+            array(uint(7), uint(1), uint(0), *KEYED),
+            session=SESSION,
+            first_open=1,
+        ),
+        requests(
+            "message-jobs",
+            "A worker reports a result, and takes more jobs",
+            "JOB-1",
+            array(uint(7), uint(2), uint(1), text(QUEUE), binary(REPORT.wire), NIL, NIL),
+            array(uint(8), uint(3), uint(2), text(QUEUE), binary(TAKE.wire), NIL, NIL),
             session=SESSION,
             first_open=2,
         ),
@@ -180,6 +224,13 @@ ASKS = Group(
             "REPLICA-11",
             array(uint(7), *GET, NIL),
             array(uint(8), *GET, binary(stamp(6))),
+        ),
+        requests(
+            "changes",
+            "One reader begins, and the other waits for a change",
+            "CHANGES-2",
+            array(uint(7), text("$counter"), *GET[1:], NIL, FALSE),
+            array(uint(8), text("$counter"), *GET[1:], binary(CURSOR + stamp(9)), TRUE),
         ),
         responses(
             "SESSION",
@@ -203,10 +254,33 @@ ASKS = Group(
         ),
         responses(
             "OBSERVED",
-            "An observer gets a version with the reply, or learns that nothing has changed",
+            "A version with a reply; no change; and an application error with the version of several actors",
             "REPLICA-11",
             ("ok", array(binary(stamp(6)), binary(uint(5).wire)).wire),
             ("unchanged", b""),
+            ("rejected", array(binary(b"#" + bytes(range(16))), binary(REJECTED)).wire),
+        ),
+        responses(
+            "REJECTED",
+            "An application error, and two failures that are not those of the actor",
+            "REPLICA-1",
+            ("rejected", REJECTED),
+            ("failed", b"$IdempotencyKeyReusedError: the key came with another message before"),
+            ("failed", b"$NotPermittedError: only replicated actors send Done"),
+        ),
+        responses(
+            "JOBS",
+            "The replies to a report and to a take",
+            "JOB-1",
+            ("ok", NIL.wire),
+            ("ok", array(array(binary(stamp(2)), uint(1), uint(1), *JOB, uint(60_000))).wire),
+        ),
+        responses(
+            "CHANGES",
+            "The last page, with an answer, a deletion and a failure; and a cursor that has expired",
+            "CHANGES-2",
+            ("ok", array(CHANGES, binary(CURSOR + stamp(9)), TRUE).wire),
+            ("failed", b"$CursorExpiredError: the cursor is from before a restore"),
         ),
     ),
 )

@@ -1,10 +1,12 @@
-"""Vectors of replicated actors: logs with the snapshot after them, table keys, and what is invalid."""
+"""Vectors of replicated actors: logs with the snapshot after them, table keys, ids, and what is invalid."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from spec.tools.vectors.ids import IDS, JOB_ID, JOB_TEXT, record
 from spec.tools.vectors.msgpack_encoder import (
+    FALSE,
     NIL,
     TRUE,
     Value,
@@ -57,6 +59,10 @@ def state(last: bytes, time: int, *keys_and_values: bytes) -> bytes:
     return b"".join(binary(part).wire for part in (last, time.to_bytes(8), *keys_and_values))
 
 
+def state_with(last: bytes, keys: dict[bytes, bytes]) -> bytes:
+    return state(last, 1000, *(part for pair in sorted(keys.items()) for part in pair))
+
+
 def snapshot(store: bytes, callback: bytes | None = None, *, size: int | None = None) -> bytes:
     """REQUEST-5. `size` replaces the right one."""
     head = MARK + (len(store) if size is None else size).to_bytes(8)
@@ -105,6 +111,7 @@ DICTIONARY = array(array(text("a"), uint(1))).wire
 EMPTY = state(stamp(1), 1000)
 ADD = binary(array(text("add"), uint(5)).wire)
 CALL = (text("$counter/a"), ADD, NIL)
+KEYED = (*CALL, text("order-7"))
 DUE = (9000).to_bytes(8)
 SENT = (1000).to_bytes(8)
 LEASE = {
@@ -116,27 +123,71 @@ LEASE = {
     "millis": uint(10_000),
     "renewals": uint(0),
 }
+EXPIRES = 86_401_000
+ID = binary(bytes(range(16)))
 EACH_KIND: dict[bytes, bytes] = {
     b"a$lease/job": stamp(1) + fields(**{name: binary(value.wire) for name, value in LEASE.items()}).wire,
     b"aevent/x": stamp(6) + fields(free=binary(uint(9).wire), holds=uint(0)).wire,
+    b"cevent\0" + stamp(6): b"+x",
+    b"cevent\0" + stamp(8): b"-y",
     b"d" + DUE + stamp(2) + b"event/x": b"",
     b"d" + DUE + stamp(3) + b"event/x": b"",
+    b"e" + EXPIRES.to_bytes(8) + b"yevent/x\0order-7": b"",
+    b"e" + (604_801_000).to_bytes(8) + b"cevent\0" + stamp(8): b"",
+    b"fevent": array(binary(stamp(7)), NIL, binary(b"")).wire,
     b"h\x12\x34\x56\x78": SENT,
     b"ievent/x\0e" + stamp(3): DUE,
     b"k": (7).to_bytes(8),
-    b"opayments\0\0event/x\0" + stamp(4): SENT + array(ADD, NIL, binary(bytes(16))).wire,
+    b"levent": stamp(8),
+    b"opayments\0event/x\0" + stamp(4): SENT + array(ADD, NIL, ID, NIL).wire,
     b"p" + SESSION + (1).to_bytes(8): array(array(uint(1), text("ok"), binary(uint(9).wire))).wire,
     b"revent/x\0\0\0sann\0\0": bins(text("ann").wire, uint(2).wire).wire,
     b"s" + SESSION: array(text("client:web"), uint(1), uint(1000)).wire,
-    b"tevent/x\0" + DUE + stamp(2): array(ADD, NIL, text("o"), uint(0)).wire,
-    b"tevent/x\0" + DUE + stamp(3): array(ADD, NIL, text("e"), uint(8000)).wire,
-    b"xpayments\0\0event/x\0" + stamp(5): SENT + array(ADD, NIL, text("KeyError: 5")).wire,
+    b"tevent/x\0" + DUE + stamp(2): array(ADD, NIL, text("o"), uint(0), ID).wire,
+    b"tevent/x\0" + DUE + stamp(3): array(ADD, NIL, text("e"), uint(8000), ID).wire,
+    b"xpayments\0event/x\0" + stamp(5): SENT + array(ADD, NIL, ID, text("KeyError: 5")).wire,
+    b"yevent/x\0order-7": array(uint(EXPIRES), ADD, text("ok"), binary(uint(9).wire)).wire,
 }
-"""In the order of the keys."""
+
+QUEUE = "$jobs/shop:Charge"
+CHARGE = record("shop:Charge", cents=uint(250))
+SOLD_OUT = record(
+    "casty:Error", value=array(text("shop:SoldOut"), text("tea"), array(text("tea")), fields(left=uint(0)))
+)
+JOB = (binary(JOB_ID), text("order/7"), binary(CHARGE.wire), NIL)
+"""The id, the actor, the job and its context."""
+ENTRY = array(*JOB, TRUE, TRUE, uint(60_000), NIL, uint(1000), uint(300_000))
+PROGRESS = array(
+    uint(1000), uint(1000), text("waiting"), binary(b""), uint(0), uint(0), FALSE, FALSE, text(""), NIL, NIL
+)
+COUNTS = fields(waiting=uint(1), running=uint(0), paused=uint(0), failed=uint(0))
+FAILED = record("casty:Failed", job=CHARGE, error=SOLD_OUT, may_have_acted=FALSE, id=text(JOB_TEXT))
+END = array(
+    binary(stamp(1)), binary(array(text("enqueue"), binary(stamp(1)), ENTRY).wire), text("SoldOut: tea")
+)
+TABLES = {"entries": uint(0), "progress": uint(1), "line": uint(2)}
+
+
+def queue_row(table: int, key: bytes, value: Value) -> dict[bytes, bytes]:
+    """REPLICA-6, REPLICA-7."""
+    place = b"b" + key.replace(b"\0", b"\0\xff") + b"\0\0"
+    return {f"r{QUEUE}\0".encode() + table.to_bytes(2) + place: bins(binary(key).wire, value.wire).wire}
+
+
+JOBS: dict[bytes, bytes] = {
+    f"a{QUEUE}".encode(): stamp(8) + fields(**TABLES, counts=binary(COUNTS.wire), attempts=binary(b"\1")).wire,
+    b"jorder/7\0" + stamp(1): QUEUE.encode(),
+    b"jorder/7\0" + stamp(2): QUEUE.encode(),
+    f"oorder/7\0{QUEUE}\0".encode() + stamp(7): SENT
+    + array(binary(FAILED.wire), NIL, binary(JOB_ID), END).wire,
+    **queue_row(0, stamp(2), ENTRY),
+    **queue_row(1, stamp(2), PROGRESS),
+    **queue_row(2, SENT + stamp(2), NIL),
+}
 
 REPLICAS = Group(
     "replicas.json",
-    "Logs with the snapshot after them, table keys, and what is invalid",
+    "Logs with the snapshot after them, table keys, ids, and what is invalid",
     (
         log(
             "UNUSED",
@@ -197,10 +248,17 @@ REPLICAS = Group(
         ),
         log(
             "KINDS",
-            "One key of each kind, and a lease",
-            batch(b"", stamp(7), {**EACH_KIND}),
-            after=snapshot(state(stamp(7), 1000, *(part for pair in EACH_KIND.items() for part in pair))),
-            rules=("REPLICA-6", "SESSION-5", "LEASE-1"),
+            "One key of each kind but those of jobs, and a lease",
+            batch(b"", stamp(9), {**EACH_KIND}),
+            after=snapshot(state_with(stamp(9), EACH_KIND)),
+            rules=("REPLICA-6", "SESSION-5", "SESSION-10", "CHANGES-1", "LEASE-1"),
+        ),
+        log(
+            "JOBS",
+            "A queue with a job that waits, and the outcome of another job on its way to the actor",
+            batch(b"", stamp(9), {**JOBS}),
+            after=snapshot(state_with(stamp(9), JOBS)),
+            rules=("JOB-3", "JOB-5"),
         ),
         keys(
             "INTEGERS",
@@ -231,6 +289,7 @@ REPLICAS = Group(
             (extension(TUPLE, array(text("a"), uint(1))), "74 73610000 698101 00"),
             (extension(UUID, bytes(range(16))), "75 000102030405060708090a0b0c0d0e0f"),
         ),
+        *IDS,
         bad("COMMAND-MARK", "Nothing follows the mark", "REQUEST-1", command=MARK),
         bad("RECOVERED-INDEX", "The old index is incomplete", "RESTORE-2", command=MARK + MARK + bytes(7)),
         bad("BATCH-NIL", "The batch is no array", "REPLICA-2", command=MARK + NIL.wire),
@@ -269,11 +328,15 @@ REPLICAS = Group(
             requests=array(text("open"), binary(b""), uint(0)).wire,
         ),
         bad_requests("KIND", "There is no such kind", "swap", b"", uint(1)),
-        bad_requests("SESSION", "A message has no session", "message", b"", uint(1), uint(1), uint(0), *CALL),
+        bad_requests("SESSION", "A message has no session", "message", b"", uint(1), uint(1), uint(0), *KEYED),
         bad_requests("ITEM", "A query has no context", "query", b"", uint(1), *CALL[:2]),
         bad_requests("ID", "The id is negative", "open", b"", sint(-1)),
-        bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, uint(1), uint(2**63), uint(0), *CALL),
-        bad_requests("AFTER", "after is true", "message", SESSION, uint(1), uint(1), TRUE, *CALL),
+        bad_requests("SERIAL", "The serial is 2^63", "message", SESSION, uint(1), uint(2**63), uint(0), *KEYED),
+        bad_requests("AFTER", "after is true", "message", SESSION, uint(1), uint(1), TRUE, *KEYED),
+        bad_requests("NO-KEY", "The key is missing", "message", SESSION, uint(1), uint(1), uint(0), *CALL),
+        bad_requests("KEY", "The key is a bin", "message", SESSION, uint(1), uint(1), uint(0), *CALL, ADD),
+        bad_requests("CURSOR", "The cursor is a str", "changes", b"", uint(1), *CALL, text("00"), FALSE),
+        bad_requests("UP-TO-DATE", "up_to_date is nil", "changes", b"", uint(1), *CALL, NIL, NIL),
         bad_requests("ADDRESS", "The address is a bin", "query", b"", uint(1), binary(b"event"), ADD, NIL),
         bad(
             "RESPONSES-DATA",

@@ -13,6 +13,7 @@ from uuid import UUID
 
 import pytest
 
+from casty import ApplicationError, Job, JobContext
 from casty.replicated.store import Store
 from conformance.wire.describe import details
 from conformance.wire.message import Entry, Message, encode, message
@@ -29,6 +30,19 @@ class Hold:
     seats: int = 1
 
 
+@dataclass
+class Mail(Job[int]):
+    to: str
+
+
+async def send_mail(job: Mail, ctx: JobContext) -> int:
+    if job.to != "ann":
+        raise ApplicationError("no such user")
+    if ctx.attempt == 1:
+        raise OSError("busy")
+    return 1
+
+
 def append(batch: bytes) -> Message:
     entry = Entry(1, "command", batch)
     fields = {"prev_log_index": 6, "prev_log_term": 1, "leader_commit": 6}
@@ -41,6 +55,8 @@ async def reserve(self: Scripted, ctx: Context) -> int:
     ctx.send_after(1, do(lambda self, ctx: [self.rows.pop(key) for key in list(self.rows)]))
     ctx.send_every(3600, do(lambda self, ctx: None))
     await ctx.ref("it/b").send(do(lambda self, ctx: 1 / 0))
+    ctx.enqueue(Mail("ann"))
+    ctx.enqueue(Mail("bob"))
     return 7
 
 
@@ -62,12 +78,27 @@ WRITES = {
     "delete it/a table 0['a']",
     "delete it/a table 0[00000000-0000-0000-0000-000000000001]",
     "delete timer STAMP of it/a at TIME",
+    "idempotency key 'k' of it/a until TIME: Do → ok 7",
+    "index of it since STAMP: complete, forgotten none",
+    "change STAMP of it: 'a' changed",
+    "change STAMP of it: 'a' deleted",
+    "delete change STAMP of it",
+    "job STAMP of it/a in $jobs/Mail",
+    "$jobs/Mail table 0[job STAMP]: Mail(to='ann') of it/a id=UUID, timeout 60,000 ms, max_attempts nil",
+    "$jobs/Mail table 1[job STAMP]: paused, serial 1, attempts 1, problem 'OSError: busy'",
+    "$jobs/Mail table 2[job STAMP]: in line",
+    "delete $jobs/Mail table 2[job STAMP]",
+    "timer STAMP of $jobs/Mail at TIME: due job STAMP",
+    "dead letter STAMP from it/a to $jobs/Mail at TIME: enqueue job STAMP Mail(to='bob') of it/a id=UUID, "
+    "error 'no such user'",
+    "delete all jobs of it/a",
     "delete all timers of it/a",
     "delete actor it/a",
     "delete replies of session ID up to serial 1",
 }
 PLACEHOLDERS = {
     "Do": r"[\w.]+:Do\(script=\d+\)",
+    "UUID": r"(?<=id=)[0-9a-f-]{36}",
     "TIME": r"\d{4}-\S+Z",
     "STAMP": r"\d+\.\d+",
     "ID": "[0-9a-f]{8}…",
@@ -76,7 +107,7 @@ PLACEHOLDERS = {
 
 @in_world
 async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14: no key is left undecoded."""
+    """REPLICA-2, REPLICA-6, REPLICA-7, REPLICA-14, SESSION-10, JOB-3, CHANGES-1: no key is left undecoded."""
     batches: list[bytes] = []
     apply = Store.apply
 
@@ -86,11 +117,13 @@ async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: p
 
     def setup(system: Any) -> None:
         system.register_type(Hold, "Hold")
-        system.replicate("it", Scripted)
+        system.register_type(Mail, "Mail")
+        system.replicate("it", Scripted, changes=True)
+        system.worker(Mail, send_mail)
 
     monkeypatch.setattr(Store, "apply", record)
     await world.start(setup)
-    await world.ask("it/a", do(reserve))
+    await world.client.ref("it/a", Scripted).ask(do(reserve), idempotency_key="k")
     await asyncio.sleep(2)
     await world.ask("it/a", do(lambda self, ctx: ctx.stop()))
     text = "\n".join(line for batch in batches for line in batch_lines(append(batch)))
@@ -106,23 +139,27 @@ def shown(frame: Message, capsys: pytest.CaptureFixture[str], *options: str) -> 
     return capsys.readouterr().out
 
 
-def batch_with_each_kind() -> bytes:
+def batch_of(id: str) -> bytes:
     vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text())["vectors"]
-    [vector] = [each for each in vectors if each["id"] == "STORE-KINDS"]
+    [vector] = [each for each in vectors if each["id"] == id]
     return bytes.fromhex(vector["entries"][0]["data"])
 
 
 def test_the_tool_counts_the_writes_and_lists_them_on_request(capsys: pytest.CaptureFixture[str]) -> None:
-    frame = append(batch_with_each_kind())
-    assert "+1 entry 7 batches 7 (2.7 after none, 14 writes) commit=6" in shown(frame, capsys, "-d1")
+    frame = append(batch_of("STORE-KINDS"))
+    assert "+1 entry 7 batches 7 (2.9 after none, 21 writes) commit=6" in shown(frame, capsys, "-d1")
     lines = [line.strip() for line in shown(frame, capsys, "-d2").splitlines()]
     assert "message 2.4 from event/x to payments at 1970-01-01T00:00:01.000Z: ['add', 5]" in lines
     assert "hand-over of the code 12345678 at 1970-01-01T00:00:01.000Z" in lines
     assert "last token = 7" in lines
+    assert "outcome of job 2.1: casty:Failed(job=shop:Charge(cents=250), error=shop:SoldOut('tea', left=0)" in (
+        shown(append(batch_of("STORE-JOBS")), capsys, "-d2")
+    )
 
 
-def test_a_damaged_batch_raises_nothing() -> None:
-    batch, random = batch_with_each_kind(), Random(1)
+@pytest.mark.parametrize("id", ["STORE-KINDS", "STORE-JOBS"])
+def test_a_damaged_batch_raises_nothing(id: str) -> None:
+    batch, random = batch_of(id), Random(1)
     for at in range(len(batch)):
         damaged = append(batch[:at] + random.randbytes(1) + batch[at + 1 :])
         assert all(line.isprintable() for line in (details(damaged), *batch_lines(damaged)))
@@ -132,21 +169,39 @@ def requests(kind: str, *item: object, session: bytes = b"") -> Message:
     return message("REQUESTS", "", requests=pack([kind, session, 3, [[5, *item]]]))
 
 
-def responses(data: bytes) -> Message:
-    return message("RESPONSES", "", responses=pack([[5, "ok", data]]))
+def responses(data: bytes, status: str = "ok") -> Message:
+    return message("RESPONSES", "", responses=pack([[5, status, data]]))
 
 
 PAY = pack(Dataclass("shop:Pay", {"card": "4111"}))
 CALL = ("it/a", PAY, None)
 VERSION = (2).to_bytes(8) + (6).to_bytes(8)
+CURSOR = bytes(24) + VERSION
+ERROR = pack(Dataclass("casty:Error", {"value": ["shop:Refused", "no", [], {"card": "4111"}]}))
+REPORT = pack(["report", VERSION, 1, "done", PAY])
 FRAMES = {
-    "message session=00000000… first_open=3 id=5 serial=4 after=2 it/a ← PAY": requests(
-        "message", 4, 2, *CALL, session=bytes(16)
+    "message session=00000000… first_open=3 id=5 serial=4 after=2 it/a ← PAY key='k'": requests(
+        "message", 4, 2, *CALL, "k", session=bytes(16)
     ),
     "query id=5 it/a ← PAY": requests("query", *CALL),
     "observe id=5 it/a ← PAY known=2.6": requests("observe", *CALL, VERSION),
     "id=5 ok PAY": responses(PAY),
     "id=5 ok PAY version=2.6": responses(pack([VERSION, PAY])),
+    "id=5 ok PAY version=00000000…": responses(pack([b"#" + VERSION, PAY])),
+    "changes id=5 it ← PAY after=2.6 up_to_date": requests("changes", "it", PAY, None, CURSOR, True),
+    "id=5 ok changes ['a': ok PAY, 'b': deleted] after=2.6 up_to_date": responses(
+        pack([[[CURSOR, "a", "ok", PAY], [CURSOR, "b", "deleted", b""]], CURSOR, True])
+    ),
+    "id=5 rejected shop:Refused('no', card='4111')": responses(pack(["Refused", "no", ERROR]), "rejected"),
+    "ACTOR_FAILED error=shop:Refused('no', card='4111')": message(
+        "ASK_RES", "", id=5, code="ACTOR_FAILED", error=ERROR
+    ),
+    "$jobs/shop:Pay ← report job 2.6 serial=1 done PAY": requests(
+        "message", 1, 0, "$jobs/shop:Pay", REPORT, None, None, session=bytes(16)
+    ),
+    "id=5 ok [job 2.6 serial=2 attempt=1 PAY of it/a id=00000000-0000-8000-8000-000000000000]": responses(
+        pack([[VERSION, 2, 1, bytes(16), "it/a", PAY, None, 1000]])
+    ),
 }
 
 
@@ -154,12 +209,12 @@ FRAMES = {
 def test_requests_and_responses_are_decoded_unless_they_are_redacted(
     text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """REPLICA-1, REPLICA-11, SESSION-8."""
+    """REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2."""
     file = tmp_path / "frame"
     file.write_bytes(encode(FRAMES[text]).encode())
     assert main([str(file)]) == 0
     assert text.replace("PAY", "shop:Pay(card='4111')") in capsys.readouterr().out
-    assert main([str(file), "--redact", "it/a.card"]) == 0
+    assert main([str(file), "--redact", "it/a.card", "-d3"]) == 0
     said = capsys.readouterr().out
     assert FRAMES[text].kind in said
     assert "4111" not in said

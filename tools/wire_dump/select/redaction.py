@@ -3,7 +3,7 @@
 The option is ACTOR.FIELD, ACTOR.* for whole messages to an actor, or *.FIELD for every actor. A reply does not
 name the actor, so a field that is hidden for one actor is hidden in all replies. Log entries and snapshots
 contain earlier messages in the application's format, so any --redact hides their data. It also hides the
-encoded messages in asks to `$actors`, and the content of REQUESTS and RESPONSES.
+errors in replies, and the content of REQUESTS and RESPONSES.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ def _without(event: Seen, marks: Sequence[tuple[str, str]]) -> Frame:
     match content.kind:
         case "ACTOR_MSG" | "ASK_REQ":
             hide = {field for actor, field in marks if actor in ("*", content.name)}
-            hide |= {"message", "context"} if content.name == "$actors" else set[str]()
             fields["message"] = _hidden(fields["message"], hide) if hide else fields["message"]
         case "ASK_RES":
             hide = {field for _, field in marks}
             fields |= {name: _hidden(fields[name], hide) for name in ("value",) if name in fields}
             fields |= {name: HIDDEN for name in ("text",) if name in fields}
+            fields |= {name: b"\0" * len(fields[name]) for name in ("error",) if name in fields}
         case "APPEND_ENTRIES_REQ":
             fields["entries"] = [_entry(entry) for entry in fields["entries"]]
         case "INSTALL_SNAPSHOT_REQ":
