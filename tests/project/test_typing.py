@@ -27,7 +27,7 @@ def test_mypy_accepts_the_right_code_and_rejects_the_wrong_code(tmp_path: Path) 
     wrong = 'account.ask("two")'
     assert f"`{wrong}`" in README
     readme = tmp_path / "readme.py"
-    readme.write_text(program.replace("account.ask(Deposit(2))", wrong), encoding="utf-8")
+    readme.write_text(program.replace("account.ask(Add(2))", wrong), encoding="utf-8")
     # Without a cache, for several runs at a time must not share one; silent about all but the programs.
     mypy = (sys.executable, "-m", "mypy", "--cache-dir=/dev/null", "--follow-imports=silent")
     found, *_, total = _check(*mypy, str(PROGRAMS), str(readme)).splitlines()
