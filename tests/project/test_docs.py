@@ -306,6 +306,10 @@ def guide_test_cluster() -> None:
     in_virtual_time("model", "test_cluster", "test_sales_survive_the_leader")
 
 
+def guide_advance() -> None:
+    in_virtual_time("job", "advance", "test_an_invoice_gives_up")
+
+
 def guide_faults() -> None:
     """With one seed instead of a hundred."""
 
@@ -353,6 +357,7 @@ GUIDE_TESTS: dict[str, Callable[[], Awaitable[None]]] = {
 VIRTUAL_TESTS: dict[str, Callable[[], None]] = {
     "virtual_time": guide_virtual_time,
     "test_cluster": guide_test_cluster,
+    "advance": guide_advance,
     "faults": guide_faults,
     "check_backup": guide_check_backup,
 }

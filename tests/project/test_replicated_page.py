@@ -6,10 +6,11 @@ import asyncio
 import sqlite3
 from collections.abc import Callable, Coroutine
 from contextlib import closing
-from datetime import date
+from datetime import UTC, date, datetime
 from itertools import islice
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
+from zoneinfo import ZoneInfo
 
 import pytest
 
@@ -83,11 +84,35 @@ async def timers(cluster: Cluster) -> None:
     cart = (await cluster.start(3, names["setup"])).ref("cart/ann")
     for item in "abc":
         items = await cart.ask(names["Add"](item))
-        await asyncio.sleep(40)
+        await cluster.advance(days=2)
     assert items == ["a", "b", "c"]
     await cluster.kill(await cluster.leader())
-    await asyncio.sleep(25)
+    await cluster.advance(hours=25)
     assert await cart.ask(names["Add"]("d")) == ["d"]
+
+
+@of_block
+async def cron(cluster: Cluster) -> None:
+    """[ACTOR-84] Berlin skips 2:30 on 28 March 2027, and repeats it on 31 October."""
+    names, berlin = code("cron", ZoneInfo=ZoneInfo), ZoneInfo("Europe/Berlin")
+    sent: list[str] = []
+    cluster.worker(names["SendReport"], lambda *_: sent.append(f"{cluster.now.astimezone(berlin):%d %H:%M%z}"))
+    report = (await start(cluster, names, "Report")).ref("report/sales")
+
+    async def reports(begin: datetime, days: int) -> list[str]:
+        sent.clear()
+        await cluster.advance(begin - cluster.now)
+        await report.ask(names["Schedule"]("30 2 * * *", berlin.key))
+        await cluster.advance(days=days)
+        await report.ask(names["Schedule"]("0 0 25 12 *", berlin.key))
+        return sent
+
+    spring, autumn = datetime(2027, 3, 27, tzinfo=UTC), datetime(2027, 10, 30, tzinfo=UTC)
+    assert await reports(spring, 3) == ["27 02:30+0100", "28 03:00+0200", "29 02:30+0200"]
+    assert await reports(autumn, 3) == ["30 02:30+0200", "31 02:30+0200", "01 02:30+0100"]
+    await cluster.advance(days=300)
+    in_the_repeated_hour = datetime(2028, 10, 29, 2, 10, fold=1, tzinfo=berlin)
+    assert await reports(in_the_repeated_hour, 2) == ["30 02:30+0100"]
 
 
 @of_block
