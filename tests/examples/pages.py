@@ -21,15 +21,20 @@ def files_of(name: str) -> list[str]:
     return [file for _, file in FILE.findall((EXAMPLES / f"{name}.md").read_text())]
 
 
+def blocks_of(name: str, language: str) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", (EXAMPLES / f"{name}.md").read_text(), re.DOTALL)
+
+
 def block_of(name: str, language: str) -> str:
     """The only block in this language."""
-    found: list[str] = re.findall(rf"```{language}\n(.*?)```", (EXAMPLES / f"{name}.md").read_text(), re.DOTALL)
-    (block,) = found
+    (block,) = blocks_of(name, language)
     return block
 
 
-def command_of(name: str) -> list[str]:
-    return shlex.split(block_of(name, "sh").replace("\\\n", ""))
+def commands_of(name: str) -> list[list[str]]:
+    """The commands that start the example, with free ports for its web servers."""
+    blocks = (re.sub(r"\b8[01]00\b", "0", block) for block in blocks_of(name, "sh"))
+    return [shlex.split(block.replace("\\\n", "")) for block in blocks]
 
 
 if __name__ == "__main__":

@@ -13,11 +13,14 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from tests.examples.pages import EXAMPLES, command_of, files_of
+from tests.examples.pages import EXAMPLES, commands_of, files_of
 from tests.processes.nodes import BOUND
 
 KILLED = r"^dev \| (n\d) was killed"
 """What `casty dev` says after `kill`."""
+
+FREE_PORTS = "--port=0", "--http=0"
+"""For `casty dev`."""
 
 
 class Terminal:
@@ -48,17 +51,30 @@ class Terminal:
         assert "Traceback" not in self.output
 
 
+def _environment() -> dict[str, str]:
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    return os.environ | {"PATH": path, "GUNICORN_CMD_ARGS": "--no-control-socket"}
+
+
+async def output_of(script: str, folder: Path) -> str:
+    """Runs lines of a shell in another terminal."""
+    shell = await asyncio.create_subprocess_shell(
+        script, cwd=folder, env=_environment(), stdout=PIPE, stderr=STDOUT
+    )
+    output, _ = await shell.communicate()
+    assert shell.returncode == 0, output
+    return output.decode().strip()
+
+
 @asynccontextmanager
 async def started(name: str, folder: Path, command: list[str] | None = None) -> AsyncGenerator[Terminal]:
     """The default is the command of the page, with free ports."""
     for file in files_of(name):
         shutil.copy(EXAMPLES / file, folder)
     if command is None:
-        command = [*(word.replace("8000", "0") for word in command_of(name)), "--port=0", "--http=0"]
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    environment = os.environ | {"PATH": path, "GUNICORN_CMD_ARGS": "--no-control-socket"}
+        command = [*commands_of(name)[0], *FREE_PORTS]
     process = await asyncio.create_subprocess_exec(
-        *command, cwd=folder, env=environment, stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True
+        *command, cwd=folder, env=_environment(), stdin=PIPE, stdout=PIPE, stderr=STDOUT, start_new_session=True
     )
     terminal = Terminal(process)
     try:

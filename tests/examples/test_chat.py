@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.harness import free_port
-from tests.examples.pages import block_of, command_of
+from tests.examples.pages import block_of, commands_of
 from tests.examples.terminal import started
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -21,7 +21,7 @@ def printed(output: str) -> list[str]:
 
 
 async def test_the_command_prints_what_the_page_says(tmp_path: Path) -> None:
-    async with started("chat", tmp_path, [*command_of("chat"), f"--port={free_port()}"]) as both:
+    async with started("chat", tmp_path, [*commands_of("chat")[0], f"--port={free_port()}"]) as both:
         await both.ends()
     assert printed(both.output) == LINES
 

@@ -49,22 +49,20 @@ async def test_each_seat_is_sold_once_while_the_leader_is_killed(tmp_path: Path)
     )
 
 
-def test_a_leader_that_dies_during_a_payment_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_dies_during_a_payment_loses_nothing() -> None:
     """ACTOR-58, ACTOR-60, ACTOR-80, ACTOR-82: the charge is repeated with its key, and the hold expires."""
     keys: list[str] = []
-    charge = tickets.charge
 
     async def slow_charge(job: Charge, ctx: JobContext) -> None:
         keys.append(ctx.id)
         await asyncio.sleep(1)
         if len(keys) == 1:
             raise ConnectionError("the answer is lost")
-        await charge(job, ctx)
-
-    monkeypatch.setattr(tickets, "charge", slow_charge)
+        await tickets.charge(job, ctx)
 
     async def scenario() -> None:
         cluster = Cluster()
+        cluster.worker(Charge, slow_charge)
         system = await cluster.start(3, tickets.setup)
         jazz = system.ref("event/jazz", Event)
         holds = [Hold(0, "ann"), Hold(1, "bob"), Hold(0, "bob"), Hold(96, "bob")]

@@ -112,6 +112,7 @@ _OWN_ENVIRONMENT = "run the tests by ./tools/dev test, which installs it"
 
 NEEDS: Final[dict[str, Need]] = {
     "tshark": Need(partial(_program, "tshark"), _apt("tshark", brew="wireshark"), ("tshark",)),
+    "curl": Need(partial(_program, "curl"), _apt("curl"), ("curl",)),
     "chromium": Need(_browser, _apt("chromium", brew="--cask chromium"), ("chromium",)),
     "strace": Need(
         partial(_tool, "strace"),

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass
-from typing import ClassVar, Literal
+from typing import Literal
 
 from casty import (
     ApplicationError,
@@ -59,7 +59,7 @@ class Seats(Query[list[Booking | None]]):
 class Charge(Job[None]):
     seat: int
     customer: str
-    timeout: ClassVar[float] = 5  # if a worker dies, the next attempt begins after this time
+    timeout = 5  # if a worker dies, the next attempt begins after this time
 
 
 class DeclinedError(ApplicationError):

@@ -1,0 +1,273 @@
+"""The members of a shop. A checkout is one transaction, and each call to a provider is a job."""
+
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Literal
+
+from casty import (
+    ApplicationError,
+    DistributedActorSystem,
+    Done,
+    Failed,
+    Internal,
+    Job,
+    JobHandle,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    Request,
+    Table,
+)
+
+type Product = Literal["tea", "cup", "pot"]
+type Status = Literal["paying", "booking", "shipped", "delivered", "recalling", "refunding", "cancelled"]
+
+PRICES: dict[Product, int] = {"tea": 450, "cup": 900, "pot": 2900}
+DELIVERY_TIME = timedelta(days=3)
+
+# ---- Messages
+
+
+@dataclass(frozen=True)
+class Checkout:
+    customer: str
+    items: dict[Product, int]
+    card: str
+    address: str
+
+
+@dataclass(frozen=True)
+class Cancel:
+    reason: str
+
+
+@dataclass(frozen=True)
+class Delivered:
+    """The carrier's webhook. It may come early, twice or never."""
+
+
+@dataclass(frozen=True)
+class Summary:
+    customer: str
+    status: Status
+    since: float
+    tracking: str
+    problem: str
+
+
+@dataclass(frozen=True)
+class Show(Query[Summary]):
+    pass
+
+
+@dataclass(frozen=True)
+class Take(Request[int], Internal):
+    """The reply is the amount that was taken."""
+
+    amount: int
+
+
+@dataclass(frozen=True)
+class Add:
+    amount: int
+
+
+@dataclass(frozen=True)
+class Amount(Query[int]):
+    pass
+
+
+@dataclass(frozen=True)
+class Track(Internal):
+    order: str
+    is_open: bool
+
+
+@dataclass(frozen=True)
+class OpenOrders(Query[dict[str, Summary]]):
+    pass
+
+
+class SoldOutError(ApplicationError):
+    pass
+
+
+class UnknownOrderError(ApplicationError):
+    pass
+
+
+# ---- Jobs
+
+
+class Call[R](Job[R]):
+    timeout = 5  # longer than a provider works on a request
+
+
+@dataclass(frozen=True)
+class Charge(Call[None]):
+    order: str
+    card: str
+    cents: int
+    max_attempts = 4
+
+
+@dataclass(frozen=True)
+class Ship(Call[str]):
+    """The result is the tracking number."""
+
+    order: str
+    items: dict[Product, int]
+    address: str
+
+
+@dataclass(frozen=True)
+class Recall(Call[bool]):
+    """Stops the parcel of this `Ship` job, if there is one. The result is False if it is delivered already."""
+
+    shipment: str
+
+
+@dataclass(frozen=True)
+class Refund(Call[None]):
+    """Pays back what this `Charge` job has taken, if anything."""
+
+    payment: str
+
+
+type Outcome = Done[Charge | Ship | Recall | Refund] | Failed[Charge | Ship]
+type OrderMessage = Checkout | Cancel | Delivered | Show | Outcome
+
+# ---- Actors
+
+
+class Stock(ReplicatedActor[Take | Add | Amount]):
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+    async def receive(self, msg: Take | Add | Amount, ctx: ReplicatedContext[Take | Add | Amount]) -> None:
+        match msg:
+            case Take(count) if count > self.count:
+                raise SoldOutError(f"{ctx.key}: {count} wanted, {self.count} left")
+            case Take(count):
+                self.count -= count
+                ctx.reply(count)
+            case Add(count):
+                self.count += count
+            case Amount():
+                ctx.reply(self.count)
+
+
+class Wallet(ReplicatedActor[Take | Add | Amount]):
+    """The credit of a customer. `Take` gets less than it asks for if there is no more."""
+
+    def __init__(self, cents: int) -> None:
+        self.cents = cents
+
+    async def receive(self, msg: Take | Add | Amount, ctx: ReplicatedContext[Take | Add | Amount]) -> None:
+        match msg:
+            case Take(cents):
+                taken = min(cents, self.cents)
+                self.cents -= taken
+                ctx.reply(taken)
+            case Add(cents):
+                self.cents += cents
+            case Amount():
+                ctx.reply(self.cents)
+
+
+class Customer(ReplicatedActor[Track | OpenOrders]):
+    def __init__(self) -> None:
+        self.orders = Table[str, None]()
+
+    async def receive(self, msg: Track | OpenOrders, ctx: ReplicatedContext[Track | OpenOrders]) -> None:
+        match msg:
+            case Track(order, is_open=True):
+                self.orders[order] = None
+            case Track(order):
+                del self.orders[order]
+            case OpenOrders():
+                ctx.reply({order: await ctx.ref(f"order/{order}", Order).ask(Show()) for order in self.orders})
+
+
+class Order(ReplicatedActor[OrderMessage]):
+    def __init__(self) -> None:
+        self.cart = Checkout(customer="", items={}, card="", address="")
+        self.credit = 0
+        self.status: Status = "paying"
+        self.since = 0.0
+        self.jobs: dict[Status, JobHandle] = {}
+        self.tracking = ""
+        self.problem = ""
+
+    async def receive(self, msg: OrderMessage, ctx: ReplicatedContext[OrderMessage]) -> None:
+        match msg:
+            case Checkout() if ctx.is_new:
+                await self.check_out(msg)
+            case _ if ctx.is_new:
+                raise UnknownOrderError(f"there is no order {ctx.key}")
+            case Show():
+                ctx.reply(Summary(self.cart.customer, self.status, self.since, self.tracking, self.problem))
+            case Cancel(reason) if self.status in ("paying", "booking"):
+                self.problem = reason
+                self.jobs[self.status].cancel()  # an attempt may still act, so we undo when the job has ended
+            case Cancel(reason) if self.status == "shipped":
+                self.problem = reason
+                self.enter("recalling", Recall(self.jobs["booking"].id))
+            case Delivered() if self.status in ("booking", "shipped", "recalling"):
+                await self.close("delivered")
+            case Done() | Failed() if self.status != "delivered":
+                await self.continue_after(msg)
+            case _:
+                pass  # a repetition, or too late
+
+    async def check_out(self, cart: Checkout) -> None:
+        """All of this takes effect together. If one product is sold out, nothing does."""
+        ctx, self.cart = self.context, cart
+        total = sum(PRICES[product] * count for product, count in cart.items.items())
+        self.credit = await ctx.ref(f"wallet/{cart.customer}", Wallet).ask(Take(total // 2))
+        for product, count in cart.items.items():
+            await ctx.ref(f"stock/{product}", Stock).ask(Take(count))
+        await ctx.ref(f"customer/{cart.customer}", Customer).ask(Track(ctx.key, is_open=True))
+        ctx.send_after(DELIVERY_TIME, Cancel("not delivered in time"))
+        self.enter("paying", Charge(ctx.key, cart.card, total - self.credit))
+
+    async def continue_after(self, outcome: Outcome) -> None:
+        if isinstance(outcome, Failed):
+            self.problem = self.problem or str(outcome.error)
+        match outcome:
+            case Done(Charge()) if not self.problem:
+                self.enter("booking", Ship(self.context.key, self.cart.items, self.cart.address))
+            case Done(Ship() as job) if not self.problem:
+                self.tracking = outcome.result_of(job)
+                self.enter("shipped")
+            case Done(Ship()) | Failed(Ship(), may_have_acted=True):
+                self.enter("recalling", Recall(outcome.id))
+            case Done(Recall() as job) if not outcome.result_of(job):
+                await self.close("delivered")
+            case Done(Refund()) | Failed(Charge(), may_have_acted=False):
+                await self.give_back()
+                await self.close("cancelled")
+            case _:  # the card may be charged, and no parcel is on its way
+                self.enter("refunding", Refund(self.jobs["paying"].id))
+
+    def enter(self, status: Status, job: Charge | Ship | Recall | Refund | None = None) -> None:
+        self.status, self.since = status, self.context.time
+        if job is not None:
+            self.jobs[status] = self.context.enqueue(job)
+
+    async def give_back(self) -> None:
+        await self.context.ref(f"wallet/{self.cart.customer}", Wallet).ask(Add(self.credit))
+        for product, count in self.cart.items.items():
+            await self.context.ref(f"stock/{product}", Stock).ask(Add(count))
+
+    async def close(self, status: Status) -> None:
+        self.enter(status)
+        customer = self.context.ref(f"customer/{self.cart.customer}", Customer)
+        await customer.ask(Track(self.context.key, is_open=False))
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("stock", Stock, count=10)
+    system.replicate("wallet", Wallet, cents=500)
+    system.replicate("customer", Customer)
+    system.replicate("order", Order, changes=True)

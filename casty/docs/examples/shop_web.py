@@ -1,0 +1,87 @@
+"""The web server of the shop. It has no state, so you can run many."""
+
+import asyncio
+import os
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, asynccontextmanager, suppress
+from typing import Annotated
+from uuid import NAMESPACE_URL, uuid5
+
+from fastapi import FastAPI, Header, Path, Request, Response
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field, PositiveInt
+
+import casty
+import shop
+from shop import Cancel, Checkout, Customer, Delivered, OpenOrders, Order, Product, Show, Summary
+
+ASK_SECONDS = 20  # long enough for a failover
+WAIT_SECONDS = 15
+
+client = casty.connect(os.environ["CASTY_SEEDS"].split(","))
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncGenerator[None]:
+    async with client:
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+Name = Annotated[str, Path(pattern=r"^[a-z0-9-]{1,40}$")]
+
+
+class Cart(BaseModel):
+    items: dict[Product, PositiveInt] = Field(min_length=1)
+    card: str
+    address: str
+
+
+@app.post("/customers/{customer}/orders")
+async def check_out(
+    customer: Name,
+    cart: Cart,
+    idempotency_key: Annotated[str, Header(pattern=r"^[!-~]{1,255}$")],
+    response: Response,
+) -> dict[str, Summary]:
+    """Answers when the order is shipped or has ended. After 202 or 503, repeat the request with its key."""
+    key = str(uuid5(NAMESPACE_URL, f"{customer}/{idempotency_key}"))  # a repetition reaches the same actor
+    order = client.ref(f"order/{key}", Order)
+    checkout = Checkout(customer, cart.items, cart.card, cart.address)
+    await order.ask(checkout, idempotency_key=idempotency_key, timeout=ASK_SECONDS)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(WAIT_SECONDS), aclosing(order.observe(Show())) as summaries:
+            async for summary in summaries:
+                if summary.status in ("shipped", "delivered", "cancelled"):
+                    return {key: summary}
+    response.status_code = 202
+    return {key: await order.ask(Show(), timeout=ASK_SECONDS)}
+
+
+@app.get("/customers/{customer}/orders")
+async def open_orders(customer: Name) -> dict[str, Summary]:
+    return await client.ref(f"customer/{customer}", Customer).ask(OpenOrders(), timeout=ASK_SECONDS)
+
+
+@app.post("/orders/{key}/cancel", status_code=202, response_class=Response)
+async def cancel(key: Name) -> None:
+    await client.ref(f"order/{key}", Order).ask(Cancel("cancelled by the customer"), timeout=ASK_SECONDS)
+
+
+@app.post("/orders/{key}/delivered", status_code=204)
+async def delivered(key: Name) -> None:
+    """The carrier's webhook."""
+    await client.ref(f"order/{key}", Order).ask(Delivered(), timeout=ASK_SECONDS)
+
+
+STATUS_CODES: dict[type[Exception], int] = {
+    shop.UnknownOrderError: 404,
+    shop.SoldOutError: 409,
+    casty.IdempotencyKeyReusedError: 422,
+}
+
+
+@app.exception_handler(casty.ApplicationError)
+@app.exception_handler(casty.CastyError)
+async def refuse(request: Request, error: Exception) -> JSONResponse:
+    return JSONResponse({"error": str(error)}, status_code=STATUS_CODES.get(type(error), 503))
