@@ -1,4 +1,4 @@
-"""`python tools/stress`: its plans, its checks, and a short run."""
+"""`python tools/stress`: its plans, its checks, and short runs."""
 
 from __future__ import annotations
 

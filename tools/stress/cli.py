@@ -3,6 +3,7 @@
     tools/dev run python tools/stress transfers               60 seconds; prints its seed
     tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
     tools/dev run python tools/stress transfers --help        what the workload does and checks
+    tools/dev run python tools/stress checkouts               another workload: the example `shop`
 
 The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
 command that repeats the faults. The timing of real processes differs between runs, so you may need several.
@@ -23,9 +24,12 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from casty.cli.console import program
+from stress.checkouts import run as checkouts
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
+
+WORKLOADS = {"transfers": transfers, "checkouts": checkouts}
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -33,18 +37,17 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     raw = argparse.RawDescriptionHelpFormatter
     parser = argparse.ArgumentParser(prog="tools/stress", description=__doc__, formatter_class=raw)
     workloads = parser.add_subparsers(dest="workload", required=True)
-    text = transfers.__doc__ or ""
-    own = workloads.add_parser(
-        "transfers", help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
-    )
-    add = own.add_argument
-    add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
-    add("--rounds", type=int, help="run this many rounds of faults, however long they take")
-    add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
-    add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
-    add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
-    add("--rolling", action="store_true", help="only shut each leader down, and start it again")
-    add("--memory", action="store_true", help="run nodes without disks")
+    for name, workload in WORKLOADS.items():
+        text = workload.__doc__ or ""
+        own = workloads.add_parser(
+            name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
+        )
+        add = own.add_argument
+        add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
+        add("--rounds", type=int, help="run this many rounds of faults, however long they take")
+        add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
+        add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
+        workload.add_options(own)
     options = parser.parse_args(arguments)
     if options.keep is not None and any(options.keep.glob("*")):
         parser.error(f"--keep: expected an empty directory; {options.keep} has files")
@@ -71,7 +74,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print(f"seed {options.seed}, nodes in {folder}", flush=True)
     rounds = Rounds(options.seconds, options.rounds)
     try:
-        asyncio.run(transfers.stress(options, folder, rounds))
+        asyncio.run(WORKLOADS[options.workload].stress(options, folder, rounds))
     except Exception as error:
         cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
         print(cause if isinstance(cause, CheckError) else traceback.format_exc())

@@ -13,7 +13,16 @@ from typing import Any, Final, Self
 from child import Child, start
 
 from casty import DistributedActorSystem
-from casty.errors import ChangeRefusedError, CommitUncertainError
+from casty.errors import (
+    AskTimeoutError,
+    ChangeRefusedError,
+    CommitUncertainError,
+    NotExecutedError,
+    SystemStoppedError,
+)
+
+EXPECTED: Final = (NotExecutedError, AskTimeoutError, CommitUncertainError, SystemStoppedError)
+"""The errors that the faults explain. Any other error of a call is a failure of the test."""
 
 POLL_SECONDS: Final = 0.05
 """Between two checks of a condition."""
@@ -22,7 +31,7 @@ POLLS_MAX: Final = 2000
 """How often a condition is checked that must come true. A count, because all is slower on a busy machine."""
 
 RETRY_SECONDS: Final = 300.0
-"""For all attempts to change the members or the leader."""
+"""For all attempts of one call, such as a change of the members."""
 
 
 class CheckError(Exception):

@@ -6,7 +6,7 @@ import asyncio
 import random
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import Any, Final
 
 from casty import (
     Actor,
@@ -21,13 +21,9 @@ from casty import (
     Request,
     Table,
 )
-from casty.errors import AskTimeoutError, CommitUncertainError, NotExecutedError, SystemStoppedError
 
 ACCOUNTS: Final = 1000
 OPENING_BALANCE: Final = 100
-
-EXPECTED: Final = (NotExecutedError, AskTimeoutError, CommitUncertainError, SystemStoppedError)
-"""The errors that the faults explain. Any other error of a call is a failure of the test."""
 
 FAILING_CHARGES: Final = 0.02
 """The share of attempts that fail, so that a worker must repeat them."""
@@ -68,7 +64,7 @@ class Audit(Query[Statement]):
 @dataclass(frozen=True)
 class Charge(Job[None]):
     number: int
-    timeout: ClassVar[float] = 5.0
+    timeout = 5.0
 
 
 type Message = Transfer | Credit | Ring | Done[Charge] | Audit

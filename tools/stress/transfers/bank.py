@@ -10,8 +10,8 @@ from random import Random
 from typing import Final
 
 from casty import Client, NotSentError
-from stress.nodes import CheckError, polls
-from stress.transfers.accounts import ACCOUNTS, EXPECTED, Statement, Transfer
+from stress.nodes import EXPECTED, CheckError, polls
+from stress.transfers.accounts import ACCOUNTS, Statement, Transfer
 from stress.transfers.books import Books
 from stress.transfers.checks import Lines
 

@@ -21,7 +21,8 @@ from casty import DistributedActorSystem, Query, ReplicatedActor, ReplicatedCont
 from casty.cli.node.kv import KeyValue
 from conformance.history.operation import Operation, request_of, to_line
 from conformance.history.plan import MIXES, Plan
-from stress.transfers.accounts import EXPECTED, Auditor, Charge, account_class, charge
+from stress.nodes import EXPECTED
+from stress.transfers.accounts import Auditor, Charge, account_class, charge
 
 CLIENTS: Final = 2
 """On each node."""

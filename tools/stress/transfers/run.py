@@ -307,6 +307,13 @@ async def _carry_out(
         raise CheckError(f"{OUTSIDER}: {grown}")
 
 
+def add_options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--busy", action="store_true", help="the machine is overloaded: a delay is no failure")
+    add("--rolling", action="store_true", help="only shut each leader down, and start it again")
+    add("--memory", action="store_true", help="run nodes without disks")
+
+
 async def stress(options: argparse.Namespace, folder: Path, rounds: Rounds) -> None:
     """Runs the workload. Raises CheckError."""
     has_disks = not options.memory
