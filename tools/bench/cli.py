@@ -73,7 +73,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         type=positive,
         default=replicated.ACTORS,
         metavar="N",
-        help="how many replicated actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
+        help="how many actors or waiting jobs; a tenth as many rows and timers (default: %(default)s)",
     )
     add(
         "--clients",
