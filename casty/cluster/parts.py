@@ -155,6 +155,8 @@ class Parts:
 
     def end_raft(self, error: StorageError) -> None:
         """Ends Raft after a failure: all open calls get the error."""
+        for job in self.workers.by_class:
+            self.workers.retire(job)
         self.leases.end(error)
         self.leader.end(error)
         self.replica_client.session.end(error)

@@ -365,7 +365,6 @@ class Invocation(ReplicatedContext[Any]):
         if not isinstance(cast("object", job), Job):
             raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
         limits, data = Limits.of(type(job)), self.environment.states.encode(job)
-        self.check_job_size(f"the job {type(job).__qualname__}", data)
         queue = job_messages.PREFIX + self.environment.types.codec_for(type(job)).name
         if not layout.is_address(queue):
             raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
@@ -373,6 +372,7 @@ class Invocation(ReplicatedContext[Any]):
         with self._around("enqueue", self.self_ref, job):
             takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
             entry = Entry(job_id, self.address, data, self._context(), takes_done, takes_failed, *limits)
+            self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
             self._tell_queue(queue, job_messages.enqueue(stamp, entry))
         self.writes.keys[key] = queue.encode()
         return StoredJob(causes.text_of(job_id), key)

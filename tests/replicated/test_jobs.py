@@ -87,7 +87,7 @@ class Owner(ReplicatedActor[Message]):
                 assert self.handles[id].is_over
                 self.ends[len(self.ends)] = id, result
             case Failed(_, error, may_have_acted, id):
-                self.ends[len(self.ends)] = id, (type(error).__name__, str(error), may_have_acted)
+                self.ends[len(self.ends)] = id, (type(error).__name__, str(error)[:200], may_have_acted)
             case Ends():
                 ctx.reply(list(self.ends.values()))
             case "cancel":
@@ -341,6 +341,32 @@ async def test_a_backlog_refuses_no_message(world: World) -> None:
     await world.begin(Pay(7))
     await asyncio.sleep(1)
     assert await world.ends() == [7]
+
+
+async def test_whatever_was_enqueued_fits_each_later_step(cluster: Cluster) -> None:
+    """JOB-3: with the smallest frames, a long name, and the largest jobs and errors."""
+
+    def fail(job: Once | Pay, ctx: JobContext) -> int:
+        if isinstance(job, Once):
+            raise DeclinedError(job.how[:3500])
+        if ctx.attempt == 1:
+            raise OSError("é" * 5000)
+        return 1
+
+    def name(system: DistributedActorSystem) -> None:
+        system.register_type(Pay, "long:" + "Pay" * 70)
+        setup(system)
+
+    world = World(cluster, await cluster.start(3, name, max_frame_size=64 << 10))
+    world.system.register_type(Pay, "long:" + "Pay" * 70)
+    with pytest.raises(ActorFailedError, match="MessageTooLargeError: the job Once has"):
+        await world.begin(Once("x" * 8000))
+    for _ in range(20):
+        await world.begin(Once("x" * 7800), *[Pay(1)] * 5)
+    cluster.worker(Once, fail)
+    cluster.worker(Pay, fail)
+    await asyncio.sleep(5)
+    assert Counter(end if end == 1 else end[0] for end in await world.ends()) == {1: 100, "DeclinedError": 20}
 
 
 async def test_only_a_queue_sends_results(world: World) -> None:

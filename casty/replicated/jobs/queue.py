@@ -40,8 +40,8 @@ from casty.values.application_errors import text_in
 from casty.values.packing import check_msgpack, pack, record_of_packed
 
 TAKE_MAX: Final = 64
-TAKE_BYTES: Final = 16 << 10
-"""One `take` ends at so many jobs or bytes, so it is a short transaction, and its reply fits a frame."""
+TAKE_BYTES: Final = 256 << 10
+"""One `take` ends at so many jobs or bytes, or at half an entry. So it is short, and it always fits."""
 
 LIST_MAX: Final = 100
 PROBLEM_MAX: Final = 1000
@@ -176,12 +176,13 @@ class JobQueue(ReplicatedActor[list[Any]]):
         self._enter(stamp, progress, "waiting")
 
     def _take(self, count: int) -> list[list[Any]]:
-        taken, size = list[list[Any]](), 0
+        taken, room = list[list[Any]](), min(TAKE_BYTES, self._invocation.environment.bytes_max // 2)
+        key_bytes = 8 * (len(self._invocation.actor_key) + 64)  # of the rows and the timer of one job
         for place in list(islice(self.line, count)):
             stamp = place[TIME_BYTES:]
             entry = Entry(*self.entries[stamp])
-            size += len(entry.job) + len(entry.context or b"")
-            if taken and size > TAKE_BYTES:
+            room -= key_bytes + len(pack([entry, self.progress[stamp]]))
+            if taken and room < 0:
                 break
             progress = self._leave(stamp)
             progress.serial += 1
