@@ -82,7 +82,7 @@ class Counter(ReplicatedActor[Message]):
 
 def setup(system: DistributedActorSystem) -> None:
     system.register_type(Fraction, "fraction", encode=str, decode=Fraction)
-    system.replicate("counter", Counter)
+    system.replicate("counter", Counter, changes=True)
 
 
 def seeds_of(cluster: Cluster) -> dict[str, str]:

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import takewhile
 from queue import SimpleQueue
 
 import pytest
@@ -46,10 +47,12 @@ def run_program(name: str, seed: str) -> None:
 
 
 def test_it_has_the_calls_of_the_async_client(client: BlockingClient) -> None:
-    """[ACTOR-68] With their results and errors."""
-    assert {name for name in vars(casty.Client) if not name.startswith("_")} <= set(dir(client))
+    """[ACTOR-68] With their results and errors. Only the async client has workers."""
+    assert {name for name in vars(casty.Client) if not name.startswith("_")} - set(dir(client)) == {"worker"}
     ref = client.ref("counter/calls", Counter)
-    assert ref.ask(Add()) == 1
+    assert [ref.ask(Add(), idempotency_key="once") for _ in range(2)] == [1, 1]
+    changes = takewhile(lambda item: not isinstance(item, casty.UpToDate), client.changes("counter", Get()))
+    assert casty.Changed("calls", 1, "") in changes
     answers = ref.observe(Get())
     assert next(answers) == 1
     ref.send(Add())

@@ -206,6 +206,27 @@ async def test_an_application_error_travels_like_a_reply(
     assert [record for record in caplog.records if "sold out" in record.getMessage()] == []
 
 
+async def test_an_asker_without_the_class_gets_the_base_class(client: Client) -> None:
+    """[ACTOR-77], VALUE-9: the stored response outlives the class. A frozen dataclass cannot be raised."""
+
+    def refuse(self: Scripted, ctx: Context) -> None:
+        kinds.append(type("OldError", (ApplicationError,), {}))
+        raise kinds[0]("no")
+
+    @dataclass(frozen=True)
+    class FrozenError(ApplicationError):
+        pass
+
+    kinds, message = list[type[ApplicationError]](), do(refuse)
+    for name in ("OldError", "ApplicationError"):
+        with pytest.raises(ApplicationError, match=r"^no$") as caught:
+            await client.ref("it").ask(message, idempotency_key="k")
+        assert caught.typename == name
+        kinds[0].__qualname__ = "NewError"
+    with pytest.raises(TypeError, match="must not be frozen"):
+        FrozenError()
+
+
 @dataclass(frozen=True)
 class Secret(Do, Internal):
     pass

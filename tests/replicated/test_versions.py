@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -105,6 +106,23 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
     state = await world.ask("it", STATE)
     assert (state["b"], [each for each in state["notes"] if each != "sent"]) == ({1: 2}, [0, 1])
     assert "sent" in state["notes"]
+
+
+@in_world
+async def test_no_except_hides_a_state_that_cannot_be_read(world: World) -> None:
+    """[ACTOR-76], REPLICA-16: the caller would decide by a fault of the deploy."""
+
+    async def careless(self: Scripted, ctx: Context) -> None:
+        with suppress(BaseException):
+            await ctx.ref("it").ask(TOUCH)
+        self.notes.append("it has nothing")
+
+    await world.start((deploy := Deploy(world, version(a=1))).setup)
+    await world.ask("it", TOUCH)
+    await deploy.roll(version(b=1))
+    with pytest.raises(ActorFailedError, match="the state of it cannot be read"):
+        await world.ask("other", do(careless))
+    assert [key async for key in world.client.keys("other")] == []
 
 
 @in_world
