@@ -34,7 +34,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_dev(commands.add_parser("dev", help="run three local nodes of your application, and kill them"))
     _add_demo(commands.add_parser("demo", help="watch a cluster lose leaders and machines, but no data"))
     _add_operations(commands.add_parser)
-    _add_actors(commands.add_parser("actors", help="look at replicated actors and their outbox"))
+    _add_actors(commands.add_parser("actors", help="look at replicated actors, their outbox and jobs"))
     _add_disaster_recovery(commands.add_parser)
     _add_certificates(commands.add_parser("certificates", help="make or renew certificates with roles"))
     return parser
@@ -165,7 +165,13 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     change = outbox.add_mutually_exclusive_group()
     change.add_argument("--retry", metavar="ID", help="send this dead letter again")
     change.add_argument("--drop", metavar="ID", help="delete this dead letter, waiting message or timer")
-    for parser in (listing, show, outbox):
+    jobs = actions.add_parser("jobs", help="count the jobs of each class, or print the oldest of one class")
+    choice = jobs.add_mutually_exclusive_group()
+    choice.add_argument("name", nargs="?", metavar="CLASS", help="as the table names it, such as shop:Charge")
+    choice.add_argument("--cancel", metavar="ID", help="prevent further attempts; the actor gets Failed")
+    choice.add_argument("--retry", metavar="ID", help="send this dead letter again as a job")
+    choice.add_argument("--drop", metavar="ID", help="delete this dead letter")
+    for parser in (listing, show, outbox, jobs):
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for a leader (10)")
         _add_connection(parser)

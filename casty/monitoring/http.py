@@ -20,7 +20,7 @@ from casty.base.logs import logger_of
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.monitoring.metrics import class_label, measure, of_node
-from casty.monitoring.report import conclusions, rows, several_clusters
+from casty.monitoring.report import conclusions, job_rows, rows, several_clusters
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
 
@@ -191,5 +191,7 @@ class HttpPort:
             "exit_status": report.exit_status,
             "table": rows(report),
             "troubles": sorted(report.troubles),
+            "jobs": job_rows(report.jobs),
+            "troubled_jobs": [name for name, figures in report.jobs.items() if figures["needs_attention"]],
             "conclusions": [several] if several else [text.strip() for text in conclusions(report, "")],
         }

@@ -27,6 +27,7 @@ class Metric(NamedTuple):
 
 
 _CLASS: Final = ("actor_class",)
+_JOB: Final = ("job_class",)
 _OWN_PACKAGES: Final = ("casty.cluster.", "casty.log.", "casty.remote.", "casty.replicated.")
 
 METRICS: Final = {
@@ -56,6 +57,12 @@ METRICS: Final = {
     "outbox_messages": Metric("gauge", "Messages of replicated actors that wait for delivery."),
     "outbox_age_seconds": Metric("gauge", "The age of the oldest of them."),
     "outbox_dead_letters": Metric("gauge", "Messages of the outbox that have failed and wait for an operator."),
+    "jobs": Metric("gauge", "Jobs that are waiting, running, paused, or dead letters.", (*_JOB, "state")),
+    "job_age_seconds": Metric("gauge", "The age of the oldest job that has not ended.", _JOB),
+    "job_unattended_seconds": Metric("gauge", "How long jobs have waited while no attempt has run.", _JOB),
+    "job_failing_seconds": Metric("gauge", "The age of the oldest job whose last attempt has failed.", _JOB),
+    "job_attempts_total": Metric("counter", "Attempts in the whole cluster, since its first start.", _JOB),
+    "job_failures_total": Metric("counter", "Jobs that have ended without success, counted likewise.", _JOB),
     "dead_letters_total": Metric("counter", "Sent messages that no actor has handled."),
     "refusals_total": Metric("counter", "Requests that this node has refused.", ("reason",)),
     "fsync_pending_seconds": Metric("gauge", "How long the present write of the log has taken so far."),
@@ -67,6 +74,7 @@ METRICS: Final = {
     "actor_failures_total": Metric(
         "counter", "Exceptions of receive and of the hooks between messages.", _CLASS
     ),
+    "actor_application_errors_total": Metric("counter", "ApplicationErrors; they are no failures.", _CLASS),
     "actor_restarts_total": Metric("counter", "Restarts by a supervision strategy.", _CLASS),
     "actor_mailbox_messages": Metric("gauge", "Messages that wait in mailboxes.", _CLASS),
     "actor_receive_seconds_total": Metric("counter", "Time in receive, including its awaits.", _CLASS),
@@ -109,6 +117,7 @@ def of_actors(registry: Registry, stored: Mapping[type, int]) -> Sample:
                 "actors": counts[kind],
                 "actor_messages_total": total.messages,
                 "actor_failures_total": total.failures,
+                "actor_application_errors_total": total.application_errors,
                 "actor_restarts_total": total.restarts,
                 "actor_mailbox_messages": queued[kind],
                 "actor_receive_seconds_total": total.seconds,
@@ -133,7 +142,7 @@ def of_node(parts: Parts) -> Sample:
     sample["node_info"] = {labels: 1}
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
-    return sample | _of_member(parts, now) | _of_disk(parts, now)
+    return sample | _of_member(parts, now) | _of_jobs(now.get("jobs", {})) | _of_disk(parts, now)
 
 
 def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
@@ -161,6 +170,19 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "outbox_dead_letters": now["outbox"]["dead"],
         "commit_duration_seconds": host.proposals.durations or Histogram(),
     }
+
+
+def _of_jobs(classes: Mapping[str, Mapping[str, float]]) -> Sample:
+    states: dict[tuple[str, ...], float] = {
+        (name, state): figures[state]
+        for name, figures in classes.items()
+        for state in ("waiting", "running", "paused", "dead")
+    }
+    sample: Sample = {"jobs": states}
+    for metric in METRICS:
+        if metric.startswith("job_"):
+            sample[metric] = {name: figures[metric.split("_")[1]] for name, figures in classes.items()}
+    return sample
 
 
 def _of_disk(parts: Parts, now: Mapping[str, Any]) -> Sample:

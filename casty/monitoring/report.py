@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -23,6 +24,10 @@ SKEW_SECONDS: Final = 2.0
 """A clock that is off by more is reported."""
 OUTBOX_SECONDS: Final = 60.0
 """The outbox needs attention if a message has waited so long."""
+UNATTENDED_SECONDS: Final = 60.0
+"""A class of jobs has no worker if its jobs have waited so long while no attempt has run."""
+FAILING_SECONDS: Final = 900.0
+"""A job needs attention if it is so old, and its last attempt has failed."""
 
 
 class State(StrEnum):
@@ -153,6 +158,12 @@ class Report:
             return None
         return {**outbox, "needs_attention": outbox["dead"] > 0 or outbox["age"] >= OUTBOX_SECONDS}
 
+    @property
+    def jobs(self) -> dict[str, dict[str, Any]]:
+        """The figures of each class of jobs, and whether it needs attention."""
+        classes: dict[str, dict[str, Any]] = (self.newest or {}).get("jobs", {})
+        return {name: {**of, "needs_attention": any(job_findings(name, of))} for name, of in classes.items()}
+
     def duplicates_of(self, node_id: str) -> list[str]:
         """The addresses of the processes that some node has refused, because another one has this node id."""
         seen = chain(self.duplicates, *(status.get("twins", ()) for status in self.nodes.values() if status))
@@ -275,7 +286,8 @@ class Report:
     def summary(self) -> dict[str, Any]:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
-        conclusion = {"leader": self.leader, "spare": self.spare, "troubles": troubles, "outbox": self.outbox}
+        conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
+        conclusion |= {"outbox": self.outbox, "jobs": self.jobs}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -285,6 +297,15 @@ class Report:
 
 NUMBERS = ("TERM", "COMMIT", "APPLIED", "LAG", "SNAPSHOT")
 HEADER = ("NODE", "ROLE", "STATE", *NUMBERS, "DISK", "VERSION", "ADDRESS")
+JOB_NUMBERS = {
+    "WAITING": "waiting",
+    "RUNNING": "running",
+    "PAUSED": "paused",
+    "AGE": "age",
+    "ATTEMPTS": "attempts",
+    "FAILED": "failures",
+    "DEAD": "dead",
+}
 RED, END = "\x1b[31m", "\x1b[0m"
 INDEXES = ("commit", "applied", "snapshot")
 LONG = 10**12
@@ -299,9 +320,7 @@ def rows(report: Report) -> list[tuple[str, ...]]:
 def table(report: Report, *, is_coloured: bool) -> Iterator[str]:
     """A line for each node. Those of members that do not work are red."""
     cells = rows(report)
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    for row in cells:
-        line = _aligned(row, widths)
+    for row, line in zip(cells, aligned(cells), strict=True):
         yield f"{RED}{line}{END}" if is_coloured and row[0] in report.troubles else line
 
 
@@ -341,11 +360,26 @@ def _index(report: Report, index: int | None) -> str:
     return f"…{index % 10**9:011,}"
 
 
-def _aligned(row: Sequence[str], widths: Sequence[int]) -> str:
-    cells = zip(HEADER, row, widths, strict=True)
-    return "  ".join(
-        cell.rjust(width) if name in NUMBERS else cell.ljust(width) for name, cell, width in cells
-    ).rstrip()
+def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
+    """The lines of a table. The first row is its header."""
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    for row in cells:
+        yield "  ".join(
+            cell.rjust(width) if name in NUMBERS or name in JOB_NUMBERS else cell.ljust(width)
+            for name, cell, width in zip(cells[0], row, widths, strict=True)
+        ).rstrip()
+
+
+def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """The header, and the cells of each class of jobs."""
+
+    def cell(figures: Mapping[str, Any], key: str) -> str:
+        if key != "age":
+            return _number(figures[key])
+        return duration(figures[key]) if figures["waiting"] + figures["running"] + figures["paused"] else "-"
+
+    lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
+    return [("CLASS", *JOB_NUMBERS), *lines]
 
 
 # --------------------------------------------------------------------------------------------- what it means
@@ -372,6 +406,9 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
         yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
     elif outbox is not None and outbox["waiting"]:
         yield f"\n{outbox_summary(outbox)}"
+    for name, figures in report.jobs.items():
+        if findings := " ".join(job_findings(name, figures)):
+            yield f"\n{findings}\n  casty actors jobs {shlex.quote(name)}{options}"
     if report.spare >= 0:
         for node_id in others:
             yield f"\n{node_id} is no member. Stop it, or add it:\n  casty members add {node_id}{options}"
@@ -398,6 +435,25 @@ def outbox_summary(outbox: Mapping[str, Any]) -> str:
     age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["waiting"] else ""
     waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
     return f"The outbox has {waiting}{age} and {dead}."
+
+
+def job_findings(name: str, figures: Mapping[str, Any]) -> Iterator[str]:
+    """What needs attention about a class of jobs. A backlog that workers work on does not."""
+    if figures["unattended"] >= UNATTENDED_SECONDS:
+        waiting, time = counted(figures["waiting"], "waiting job"), duration(figures["unattended"])
+        yield f"{name} has {waiting}, and no worker has taken one for {time}. Start a worker."
+    if figures["failing"] >= FAILING_SECONDS:
+        yield f"A job of {name} still fails after {duration(figures['failing'])}."
+    if figures["dead"]:
+        yield f"{name} has {counted(figures['dead'], 'failed job')} among the dead letters."
+
+
+def duration(seconds: float) -> str:
+    """For example "90 s", "5 min" or "3 d", rounded down."""
+    for unit, size in (("d", 86_400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds // size:,.0f} {unit}"
+    return f"{int(seconds)} s"
 
 
 def counted(number: int, thing: str) -> str:

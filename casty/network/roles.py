@@ -69,7 +69,8 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
-    "$replicas": dict.fromkeys(("show", "outbox", "retry", "drop"), ADMINISTRATOR) | {"keys": CLIENT},
+    "$replicas": dict.fromkeys(("show", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
+    | {"keys": CLIENT},
 }
 
 OPEN_ACTORS: Final = frozenset({"$counter", "$echo", "$kv", "$sleep"})

@@ -3,9 +3,9 @@ REPLICA-11, REPLICA-12)."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 from casty.actor import Context
@@ -16,8 +16,9 @@ from casty.log.host import RaftHost
 from casty.log.log_service import refusal_of
 from casty.raft.types import Millis
 from casty.remote.service import Service
-from casty.replicated import layout
-from casty.replicated.jobs.messages import PREFIX as QUEUES
+from casty.replicated import causes, layout
+from casty.replicated.jobs import messages as job_messages
+from casty.replicated.jobs.stored_queue import OpenJob, StoredQueue, figures_of_jobs
 from casty.replicated.layout import DEAD, OUTBOX, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
 from casty.replicated.pending import PendingState
 from casty.replicated.replicas import Replicas
@@ -50,7 +51,7 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     return {
         "waiting": data.count(OUTBOX),
         "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
-        "timers": data.count(TIMERS) - data.count(TIMERS + QUEUES.encode()),
+        "timers": data.count(TIMERS) - data.count(TIMERS + job_messages.PREFIX.encode()),
         "dead": data.count(DEAD),
     }
 
@@ -80,10 +81,16 @@ class ReplicaService(Service):
                 case {"op": "outbox"}:
                     self._host.proposals.require_leading()
                     return await self._read(self._outbox)
+                case {"op": "jobs", "class": str() | None as name}:
+                    return await self._read(partial(self._jobs, name))
+                case {"op": "cancel", "id": str(name)}:
+                    self._host.proposals.require_leading()
+                    await self._replicas.reads.barrier()
+                    return {"found": await self._replicas.leader.change(partial(self._cancel, name))}
                 case {"op": "retry" | "drop" as op, "id": str(name)}:
                     return {"found": await self._change(name, is_retry=op == "retry")}
                 case _:
-                    ops = "keys, show, outbox, retry and drop with their fields"
+                    ops = "keys, show, outbox, jobs, cancel, retry and drop with their fields"
                     raise SerializationError(f"{ACTOR} takes the ops {ops}, not {shown(request)}")
         except CastyError as error:
             return refusal_of(error)
@@ -125,17 +132,24 @@ class ReplicaService(Service):
         }
 
     def _outbox(self) -> Message:
-        dead = [
-            (key, DeadLetter.decode(value)) for key, value in islice(self._data.with_prefix(DEAD), ITEMS_MAX)
-        ]
-        letters = [
-            _item(key, each) | {"id": DEAD_MARK + layout.id_of(key), "error": each.error} for key, each in dead
-        ]
+        """Failed jobs come last, because `_jobs` lists them, too."""
+        data, jobs = self._data, DEAD + job_messages.PREFIX.encode()
+        dead = chain(data.items(DEAD, jobs), data.items(end_of(jobs), end_of(DEAD)), data.with_prefix(jobs))
         waiting = sorted(
             [*self._waiting_timers(), *self._channels()], key=lambda item: (not item["problem"], item["time"])
         )
         status = outbox_status(self._data, self._replicas.clock.now())
-        return status | {"channels": waiting[:ITEMS_MAX], "letters": letters}
+        return status | {"channels": waiting[:ITEMS_MAX], "letters": _letters(dead)}
+
+    def _jobs(self, name: str | None) -> Message:
+        """The figures of all classes, and the first jobs of one."""
+        data, now = self._data, self._replicas.clock.now()
+        answer: Message = {"classes": figures_of_jobs(data, now), "jobs": [], "letters": []}
+        for queue in StoredQueue.all_in(data):
+            if queue.name == name:
+                answer["jobs"] = [_job_item(job, now) for job in queue.oldest()]
+                answer["letters"] = _letters(data.with_prefix(layout.prefix_of(DEAD, queue.address)))
+        return answer
 
     def _waiting_timers(self) -> list[Message]:
         """The timers that cannot run."""
@@ -207,6 +221,18 @@ class ReplicaService(Service):
         self._write(writes, channel)
         return True
 
+    def _cancel(self, name: str, pending: PendingState) -> bool:
+        """Sends the queue what `JobHandle.cancel` would."""
+        stamp = layout.stamp_of(name) or b""
+        for queue in StoredQueue.all_in(pending.data):
+            if (job := queue.find(stamp)) is not None:
+                channel, writes = Channel(queue.address, job.entry.actor), Writes()
+                sent = OutboxMessage(pending.now, job_messages.cancel(stamp), None, job.entry.id)
+                writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
+                self._write(writes, channel)
+                return True
+        return False
+
     def _write(self, writes: Writes, *sent: Channel) -> None:
         leader = self._replicas.leader
         size = leader.pending.complete(writes)
@@ -232,8 +258,32 @@ def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:
 
 
 def _item(key: bytes, stored: OutboxMessage | DeadLetter) -> Message:
-    fields = {"id": layout.id_of(key), "time": stored.time, "message": _short(stored.message)}
-    return fields | Channel.of(key)._asdict()
+    fields: Message = {"id": layout.id_of(key), "time": stored.time, "message": _short(stored.message)}
+    channel = Channel.of(key)
+    if (enqueued := job_messages.enqueue_in(channel.receiver, stored.message)) is not None:
+        _, entry = enqueued
+        fields |= {"message": _short(entry.job), "job_id": causes.text_of(entry.id)}
+    return fields | channel._asdict()
+
+
+def _letters(stored: Iterator[tuple[bytes, bytes]]) -> list[Message]:
+    dead = ((key, DeadLetter.decode(value)) for key, value in islice(stored, ITEMS_MAX))
+    return [_item(key, each) | {"id": DEAD_MARK + layout.id_of(key), "error": each.error} for key, each in dead]
+
+
+def _job_item(job: OpenJob, now: Millis) -> Message:
+    stamp, entry, progress = job
+    return {
+        "id": layout.id_of(stamp),
+        "time": progress.enqueued,
+        "message": _short(entry.job),
+        "job_id": causes.text_of(entry.id),
+        "sender": entry.actor,
+        "phase": progress.phase,
+        "attempts": progress.attempts,
+        "age": max(0, now - progress.enqueued) / 1000,
+        "error": progress.problem,
+    }
 
 
 def _timer_item(timer: Timer) -> Message:

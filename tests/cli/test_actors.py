@@ -35,8 +35,8 @@ from tests.cli.page import COMMAND
 from tests.support import DOCS
 
 EVIL = "\x1b[2J\x9b\x7f\r\u202e"
-VARYING = re.compile(r"\S+Z|\d+ s|\b1\.\d+|(?<=here or on ).*")
-"""Times, stamps, and the nodes that the leader has asked."""
+VARYING = re.compile(r"\S+Z|\d+ s|\d+\.\d+")
+"""Times and stamps."""
 
 
 @dataclass(frozen=True)
@@ -83,7 +83,7 @@ class Event(ReplicatedActor[Message]):
                 self.holds[hold := len(self.holds) + 1] = msg
                 self.last = ctx.send_after(600, Expire(hold))
             case Pay(hold):
-                await ctx.ref("payments").send(Charge(self.holds[hold].who, 2500))
+                await ctx.ref("wallet/ann").send(Charge(self.holds[hold].who, 2500))
             case Expire(hold):
                 self.free += self.holds.pop(hold).seats
             case str():
@@ -92,9 +92,19 @@ class Event(ReplicatedActor[Message]):
                 ctx.send_every(msg, EVIL)
 
 
-def setup(system: DistributedActorSystem) -> None:
-    system.register_type(Charge)
-    system.replicate("event", Event)
+class Wallet(ReplicatedActor[Charge]):
+    def __init__(self) -> None:
+        self.cents = 0
+
+    async def receive(self, msg: Charge, ctx: ReplicatedContext[Charge]) -> None:
+        self.cents -= msg.cents
+
+
+class NewWallet(Wallet):
+    """It cannot read the state of a `Wallet`, so its messages wait."""
+
+    def __init__(self) -> None:
+        self.balance = 0
 
 
 async def casty(system: DistributedActorSystem, line: str) -> str:
@@ -118,8 +128,19 @@ async def tell(system: DistributedActorSystem, name: str, *messages: Message) ->
 
 def with_events(test: Callable[[Cluster, DistributedActorSystem], Awaitable[None]]) -> None:
     async def main() -> None:
-        cluster = Cluster()
-        await test(cluster, await cluster.start(3, setup))
+        cluster, wallet = Cluster(), Wallet
+
+        def setup(system: DistributedActorSystem) -> None:
+            system.replicate("event", Event)
+            system.replicate("wallet", wallet)
+
+        system = await cluster.start(3, setup)
+        await system.ref("wallet/ann", Wallet).ask(Charge("ann", 1))
+        wallet = NewWallet
+        for name in list(cluster.systems):
+            await cluster.restart(name)
+        await cluster.leader()
+        await test(cluster, system)
 
     run(main)
 
@@ -134,8 +155,9 @@ def test_the_commands_print_what_the_page_says() -> None:
         page = (DOCS / "operations" / "outbox.md").read_text()
         commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
         assert len(commands) == 4
+        (letter,) = (await outbox(system))["letters"]
         for _, line, expected in commands:
-            output = await casty(system, line)
+            output = await casty(system, line.replace("d1.2", letter["id"]))
             assert VARYING.sub("", output) == VARYING.sub("", expected)
 
     with_events(test)

@@ -24,6 +24,7 @@ from casty.monitoring import http
 from casty.monitoring.metrics import Sample, of_node
 from casty.network.address import Address, parse_address
 from casty.types import NodeHealth
+from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
 from tests.processes import nodes as processes
 from tests.support.browser import page_at
@@ -130,7 +131,10 @@ async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch:
 @pytest.mark.needs("chromium")
 async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
     async with cluster(each=durable(tmp_path)) as systems:
+        for each in systems:
+            setup(each)
         leader = await leader_of(systems)
+        await enqueue(leader, 1, Ship(), Ship())
         system, release, name = others(systems, leader)[0], asyncio.Event(), "<img src=x onerror=alert(1)>"
         async with page_at(f"http://{await system.serve_http(0)}/") as page:
             await expect(page.locator("#health")).to_have_text("ready")
@@ -145,6 +149,7 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             await expect(page.locator("#events")).to_contain_text(f"connection with {leader.node_id} has ended")
             await expect(page.locator("#mailboxes")).to_contain_text(name)
             await expect(page.locator("#actors")).to_contain_text("Stuck")
+            await expect(page.locator("#jobs")).to_contain_text("shop:Ship200")
             await page.screenshot(path=tmp_path / "page.png", full_page=True)
             await page.set_viewport_size({"width": 380, "height": 700})
             assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")

@@ -58,7 +58,7 @@ ADMINISTRATIVE = {
     "$probes": ("spawn",),
     "$cluster": ("change", "transfer", "snapshot"),
     "$raft": ("log", "digest", "snapshot"),
-    "$replicas": ("show", "outbox", "retry", "drop"),
+    "$replicas": ("show", "outbox", "jobs", "cancel", "retry", "drop"),
 }
 CALLS = [(actor, op) for actor, ops in ADMINISTRATIVE.items() for op in ops]
 RAFT = [kind for kind, name in p.TYPE_NAMES.items() if any(w in name for w in ("VOTE", "APP", "SNAP", "NOW"))]
@@ -219,7 +219,6 @@ async def test_only_workers_and_members_take_and_report(role: str, may_work: boo
             ["enqueue", bytes(16), []],
             ["cancel", bytes(16)],
             ["due", bytes(16)],
-            ["list"],
         ]
         for serial, message in enumerate(internal, 3):
             assert (await raw.message(session, serial, QUEUE, message)).status == FAILED

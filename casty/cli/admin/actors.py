@@ -1,4 +1,4 @@
-"""`casty actors`: lists replicated actors, shows their stored state, and works on the outbox."""
+"""`casty actors`: lists replicated actors, shows their stored state, and works on the outbox and on jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import json
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from casty.base.text import clipped, printable
 from casty.cli.admin.values import value_text
@@ -14,7 +14,7 @@ from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
 from casty.log.log_service import checked
-from casty.monitoring.report import counted, outbox_summary
+from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary
 from casty.replicated.layout import KEPT, address_of
 from casty.replicated.requests import ACTOR
 from casty.replicated.service import Message
@@ -23,26 +23,56 @@ LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. A later time is shown as this one."""
 
 
+class Change(NamedTuple):
+    """The texts of an op that changes something."""
+
+    target: str
+    done: str
+
+
+CHANGES: Final = {
+    "retry": Change("dead letter", "is sent again"),
+    "drop": Change("message, timer or dead letter", "is dropped"),
+    "cancel": Change("open job", "is cancelled; a running attempt may still succeed"),
+}
+
+
 async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Runs one of the commands. Raises ActorNotFoundError, ChangeRefusedError, NotExecutedError if no leader
     answers, and CommitUncertainError."""
-    if arguments.action == "list":
+    if ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
+        op, name = ops[0], getattr(arguments, ops[0])
+        await _change(system, op, name, arguments.timeout)
+        _print({"op": op, "id": name}, lambda _: iter([f"{name} {CHANGES[op].done}"]), arguments)
+    elif arguments.action == "list":
         await _list(system, arguments)
     elif arguments.action == "show":
         actor = await _ask(system, {"op": "show", "actor": arguments.actor}, arguments.timeout)
         if actor["version"] is None:
             raise ActorNotFoundError(f"no replicated actor {arguments.actor!r} is stored")
         _print({"actor": arguments.actor, **_decoded_actor(actor)}, _actor_lines, arguments)
-    elif arguments.retry is None and arguments.drop is None:
+    elif arguments.action == "jobs":
+        await _jobs(system, arguments)
+    else:
         outbox = await _ask(system, {"op": "outbox"}, arguments.timeout)
         lists = {name: list(map(_decoded, outbox[name])) for name in ("channels", "letters")}
         _print(outbox | lists, lambda answer: _outbox_lines(answer, arguments.options), arguments)
-    else:
-        op, name = ("drop", arguments.drop) if arguments.retry is None else ("retry", arguments.retry)
-        await _change(system, op, name, arguments.timeout)
-        done = "is dropped" if op == "drop" else "is in the outbox again"
-        _print({"op": op, "id": name}, lambda _: iter([f"{name} {done}"]), arguments)
     return 0
+
+
+async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    name, options = arguments.name, arguments.options
+    answer = await _ask(system, {"op": "jobs", "class": name}, arguments.timeout)
+    classes = answer["classes"]
+    if name is None:
+        _print({"classes": classes}, lambda _: _class_lines(classes, options), arguments)
+    elif name in classes:
+        lists = {key: list(map(_decoded, answer[key])) for key in ("jobs", "letters")}
+        one = {"classes": {name: classes[name]}, **lists}
+        _print(one, lambda _: _job_lines(one, name, options), arguments)
+    else:
+        known = printable(", ".join(classes)) or "none"
+        raise ActorNotFoundError(f"no job of the class {name!r} was enqueued; the classes are: {known}")
 
 
 def _print(answer: Message, lines: Callable[[Message], Iterator[str]], arguments: argparse.Namespace) -> None:
@@ -86,7 +116,7 @@ async def _change(system: DistributedActorSystem, op: str, name: str, seconds: f
     try:
         if await leader.retry(attempt, seconds):
             return
-        why = f"no {'dead letter' if op == 'retry' else 'message, timer or dead letter'} has the id {name!r}"
+        why = f"no {CHANGES[op].target} has the id {name!r}"
     except NotExecutedError as error:
         why = str(error)
     if unanswered:
@@ -146,18 +176,55 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
         yield f"    {item['problem'] or 'no error so far: it is on its way, or `receive` has not returned'}"
     listed = sum(item["size"] for item in outbox["channels"] if not item["timer"])
     yield from _more("  ", outbox["waiting"] - listed)
-    if outbox["letters"]:
-        yield from ("", "Dead letters:")
-    for item in outbox["letters"]:
+    yield from _letter_lines(outbox["letters"], outbox["dead"], "outbox", options)
+
+
+def _letter_lines(letters: list[Message], count: int, action: str, options: str) -> Iterator[str]:
+    if not letters:
+        return
+    yield from ("", "Dead letters:")
+    for item in letters:
         yield f"  {item['id']}  {_route(item)}, failed {item['time']}"
         yield from (f"    {clipped(item['message'])}", f"    {item['error']}")
-    yield from _more("  ", outbox["dead"] - len(outbox["letters"]))
-    if outbox["letters"]:
-        yield from ("", "Remove the cause, and send a dead letter again. Or drop it:")
-        yield from (f"  casty actors outbox --{op} ID{options}" for op in ("retry", "drop"))
+    yield from _more("  ", count - len(letters))
+    yield from ("", "Remove the cause, and send a dead letter again. Or drop it:")
+    yield from (f"  casty actors {action} --{op} ID{options}" for op in ("retry", "drop"))
+
+
+def _class_lines(classes: Message, options: str) -> Iterator[str]:
+    if not classes:
+        yield "No job was enqueued so far."
+        return
+    yield from _figure_lines(classes)
+    yield from ("", "The oldest jobs of a class, with their errors:", f"  casty actors jobs CLASS{options}")
+
+
+def _figure_lines(classes: Message) -> Iterator[str]:
+    yield from aligned(job_rows(classes))
+    if findings := [text for name, figures in classes.items() for text in job_findings(name, figures)]:
+        yield from ("", *findings)
+
+
+def _job_lines(answer: Message, name: str, options: str) -> Iterator[str]:
+    figures, jobs = answer["classes"][name], answer["jobs"]
+    yield from _figure_lines(answer["classes"])
+    if jobs:
+        yield from ("", "Open jobs, the oldest first:")
+    for item in jobs:
+        progress = f"{item['phase']}, {counted(item['attempts'], 'attempt')}, {duration(item['age'])} old"
+        yield from (f"  {item['id']}  {_route(item)}, {progress}", f"    {clipped(item['message'])}")
+        if item["error"]:
+            yield f"    {item['error']}"
+    yield from _more("  ", figures["waiting"] + figures["running"] + figures["paused"] - len(jobs))
+    if any(item["error"] for item in jobs):
+        yield from ("", "A job is repeated by itself, so remove the cause. Or give it up:")
+        yield f"  casty actors jobs --cancel ID{options}"
+    yield from _letter_lines(answer["letters"], figures["dead"], "jobs", options)
 
 
 def _route(item: Message) -> str:
+    if "job_id" in item:
+        return f"job {item['job_id']} of {item['sender']}"
     return f"from {item['sender']} to {item['receiver']}"
 
 

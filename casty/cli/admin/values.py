@@ -9,7 +9,9 @@ from typing import Any, cast
 
 from casty.base import _protocol as p
 from casty.base.text import printable
+from casty.replicated.jobs.messages import HANDLE_TYPE
 from casty.replicated.layout import TIMER_TYPE, id_of
+from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.extensions import DECODERS
 from casty.values.packing import is_array, is_map, unpack
@@ -67,6 +69,10 @@ def _extension(code: int, body: Any) -> str:
 def _record(name: str, fields: dict[str, Any]) -> str:
     if name == TIMER_TYPE:
         return f"<timer {id_of(fields['key'])}>"
+    if name == HANDLE_TYPE:
+        return f"<job {id_of(fields['key'])}>"
+    if name == ERROR_TYPE:
+        return f"{_class_name(fields['value'][0])}({fields['value'][1]!r})"
     texts = (
         f"{key.removesuffix(OPTIONAL)}={_text(unpack(value) if key.endswith(OPTIONAL) else value)}"
         for key, value in fields.items()

@@ -7,11 +7,11 @@ code lacks the class of the job.
 from __future__ import annotations
 
 import math
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import checked_count, checked_seconds
 from casty.replicated.jobs.job import Job
-from casty.values.packing import pack
+from casty.values.packing import pack, unpack
 
 NAME: Final = "$jobs"
 PREFIX: Final = NAME + "/"
@@ -106,6 +106,12 @@ class Status(NamedTuple):
 
 def enqueue(stamp: bytes, entry: Entry) -> bytes:
     return pack(["enqueue", stamp, entry])
+
+
+def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
+    """The stamp and the job if this is a stored `enqueue`, such as the dead letter of a failed job."""
+    fields = cast("list[Any]", unpack(message)) if receiver.startswith(PREFIX) else [None]
+    return (fields[1], Entry(*fields[2])) if fields[0] == "enqueue" else None
 
 
 def cancel(stamp: bytes) -> bytes:

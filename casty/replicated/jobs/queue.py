@@ -43,9 +43,8 @@ TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
 """One `take` ends at so many jobs or bytes, or at half an entry. So it is short, and it always fits."""
 
-LIST_MAX: Final = 100
 PROBLEM_MAX: Final = 1000
-"""Operators see so many jobs, and so many characters of an error."""
+"""Operators see so many characters of an error."""
 
 GRACE_SECONDS: Final = 10.0
 """A new leader lets no deadline pass for so long, because the workers could not report without a leader."""
@@ -92,6 +91,9 @@ class JobQueue(ReplicatedActor[list[Any]]):
         """The jobs that wait, by the time and the stamp."""
         self.counts: dict[Phase, int] = {"waiting": 0, "running": 0, "paused": 0, "failed": 0}
         self.attempts = 0
+        self.failures = 0
+        self.served = 0
+        """When a worker has last reported an attempt, in milliseconds. `StoredQueue` reads all of these."""
 
     @property
     def _invocation(self) -> Invocation:
@@ -106,10 +108,6 @@ class JobQueue(ReplicatedActor[list[Any]]):
         match msg:
             case ["status"]:
                 ctx.reply(list(self._status()))
-            case ["list"] if sender is None:
-                ctx.reply(
-                    [[each, self.entries[each], self.progress[each]] for each in islice(self.entries, LIST_MAX)]
-                )
             case ["enqueue", bytes(stamp), entry] if sender is None:
                 self._enqueue(stamp, entry)
             case ["cancel", bytes(stamp)] if sender is None:
@@ -212,6 +210,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             seen.error = self._error(text)
         is_current = seen.phase == "running" and serial == seen.serial
         if is_current:
+            self.served = self._now
             seen.problem = text if outcome in ("failed", "unreadable") else seen.problem
             seen.may_have_acted |= outcome in ("failed", "lost")
             seen.attempts -= outcome in ("returned", "unreadable")
@@ -267,6 +266,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
             self._enter(stamp, progress, "paused", pause or _pause(entry, progress.attempts))
 
     def _fail(self, stamp: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
+        self.failures += 1
         fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
         failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(causes.text_of(entry.id))})
         end = JobEnd(stamp, messages.enqueue(stamp, entry), text_in(error)[:PROBLEM_MAX])

@@ -1,0 +1,106 @@
+"""`StoredQueue` reads a `JobQueue` from the store, for operators and backups. No actor runs. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Any, Final, NamedTuple, cast
+
+from casty.base.sorted_map import SortedMap
+from casty.replicated import layout
+from casty.replicated.jobs.messages import PREFIX, Entry
+from casty.replicated.jobs.queue import Progress
+from casty.replicated.layout import ACTORS, DEAD
+from casty.replicated.table import sort_key, split_row
+from casty.values.packing import unpack
+
+OLDEST_MAX: Final = 100
+"""Operators see so many jobs of a class. Workers take the oldest first, so those with attempts are among
+them."""
+
+SEARCH_MAX: Final = 1000
+"""So many rows are searched for them. Failed jobs that wait for a late report lie in between."""
+
+
+class OpenJob(NamedTuple):
+    stamp: bytes
+    entry: Entry
+    progress: Progress
+
+
+class StoredQueue:
+    """The jobs of one class. Only `jobs` costs more with a longer backlog."""
+
+    def __init__(self, data: SortedMap, address: str, record: bytes) -> None:
+        self.address = address
+        self.name = address.removeprefix(PREFIX)
+        """That of the class on the wire."""
+        self._data = data
+        self._attributes = layout.attributes_of(record)
+
+    @classmethod
+    def all_in(cls, data: SortedMap) -> list[StoredQueue]:
+        records = data.with_prefix(layout.actor_key(PREFIX))
+        return [cls(data, key[len(ACTORS) :].decode(), record) for key, record in records]
+
+    def figures(self, now: int) -> dict[str, Any]:
+        """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
+        counts, oldest = self._value("counts"), [progress for _, progress in self._oldest()]
+        first = next(self._rows("line"), None)
+        since = [] if first is None else [layout.time_of(first[0])]
+        unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
+
+        def age(times: list[int]) -> float:
+            return max(0, now - min(times, default=now)) / 1000
+
+        return {
+            **{phase: counts[phase] for phase in ("waiting", "running", "paused")},
+            "dead": self._data.count(layout.prefix_of(DEAD, self.address)),
+            "attempts": self._value("attempts"),
+            "failures": self._value("failures"),
+            "age": age([*since, *(each.enqueued for each in oldest)]),
+            "unattended": age(unattended),
+            "failing": age([each.enqueued for each in oldest if each.problem]),
+        }
+
+    def oldest(self) -> list[OpenJob]:
+        """The first jobs that have not ended, in the order in which they were enqueued."""
+        return [job for stamp, _ in self._oldest() if (job := self.find(stamp))]
+
+    def jobs(self) -> Iterator[OpenJob]:
+        """All jobs that have not ended."""
+        return (job for stamp, _ in self._rows("progress") if (job := self.find(stamp)))
+
+    def find(self, stamp: bytes) -> OpenJob | None:
+        """None if there is no such job, or if it has ended."""
+        entry, progress = (self._data.get(self._prefix(name) + sort_key(stamp)) for name in _TABLES)
+        if entry is None or progress is None:
+            return None
+        job = OpenJob(stamp, Entry(*_decoded(entry)[1]), Progress(*_decoded(progress)[1]))
+        return None if job.progress.phase == "failed" else job
+
+    def _oldest(self) -> Iterator[tuple[bytes, Progress]]:
+        rows = ((stamp, Progress(*row)) for stamp, row in islice(self._rows("progress"), SEARCH_MAX))
+        return islice(((stamp, each) for stamp, each in rows if each.phase != "failed"), OLDEST_MAX)
+
+    def _value(self, name: str) -> Any:
+        return unpack(cast("bytes", self._attributes[name]))
+
+    def _prefix(self, table: str) -> bytes:
+        return layout.table_prefix(self.address, cast("int", self._attributes[table]))
+
+    def _rows(self, table: str) -> Iterator[list[Any]]:
+        return (_decoded(row) for _, row in self._data.with_prefix(self._prefix(table)))
+
+
+_TABLES: Final = ("entries", "progress")
+
+
+def _decoded(row: bytes) -> list[Any]:
+    """The key and the value."""
+    return [unpack(part) for part in split_row(row)]
+
+
+def figures_of_jobs(data: SortedMap, now: int) -> dict[str, dict[str, Any]]:
+    """The figures of each class of jobs, by its name on the wire."""
+    return {queue.name: queue.figures(now) for queue in StoredQueue.all_in(data)}

@@ -1,0 +1,289 @@
+"""What operators see of jobs, and what they can do: whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import pytest
+
+from casty import (
+    ActorNotFoundError,
+    ApplicationError,
+    ChangeRefusedError,
+    Client,
+    DistributedActorSystem,
+    Failed,
+    Job,
+    JobContext,
+    JobHandle,
+    ReplicatedActor,
+    ReplicatedContext,
+)
+from casty.cli.admin.status import look, shown
+from casty.cluster.system import parts_of
+from casty.metrics import Collector
+from casty.monitoring.report import UNATTENDED_SECONDS
+from casty.replicated.jobs import stored_queue
+from casty.replicated.jobs.stored_queue import OLDEST_MAX
+from casty.testing import Cluster
+from tests.cli.page import COMMAND
+from tests.cli.test_actors import EVIL, casty
+from tests.monitoring.test_metrics import scrape
+from tests.support import DOCS
+
+
+@dataclass(frozen=True)
+class Charge(Job[None]):
+    """Its actor takes `Failed`."""
+
+    cents: int
+    pause: ClassVar[float] = 60
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    """It becomes a dead letter."""
+
+    to: str
+    max_attempts: ClassVar[int | None] = 1
+
+
+@dataclass(frozen=True)
+class Ship(Job[None]):
+    seconds: float = 0
+    timeout: ClassVar[float] = 600
+
+
+class RefusedError(ApplicationError):
+    pass
+
+
+type Message = list[Job[None]] | Failed[Charge] | str
+
+
+class Order(ReplicatedActor[Message]):
+    def __init__(self) -> None:
+        self.last: JobHandle | None = None
+        self.error: ApplicationError | None = None
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Failed():
+                self.error = msg.error
+            case str():
+                raise RefusedError(msg)
+            case _:
+                for job in msg:
+                    self.last = ctx.enqueue(job)
+
+
+def name_jobs(process: DistributedActorSystem | Client) -> None:
+    for kind in (Charge, Mail, Ship):
+        process.register_type(kind, f"shop:{kind.__name__}")
+
+
+def setup(system: DistributedActorSystem) -> None:
+    name_jobs(system)
+    system.replicate("order", Order)
+
+
+async def charge(job: Charge, ctx: JobContext) -> None:
+    if job.cents > 1000:
+        raise ConnectionError("the provider answers 503")
+
+
+async def mail(job: Mail, ctx: JobContext) -> None:
+    raise RefusedError(job.to)
+
+
+async def ship(job: Ship, ctx: JobContext) -> None:
+    await asyncio.sleep(job.seconds)
+
+
+async def enqueue(system: DistributedActorSystem, key: object, *jobs: Job[None]) -> None:
+    await system.ref(f"order/{key}", Order).ask(list(jobs))
+
+
+async def jobs(system: DistributedActorSystem, name: str) -> Any:
+    answer = json.loads(await casty(system, f"casty actors jobs shop:{name} --json"))
+    return answer | answer["classes"][f"shop:{name}"]
+
+
+async def findings(system: DistributedActorSystem) -> list[str]:
+    """What `casty status` says about jobs. They never change its exit status, so a deploy can go on."""
+    report = await look(system)
+    found = [line for line in shown(report, "").splitlines() if "shop:" in line and "casty" not in line]
+    assert report.exit_status == 0
+    assert len(found) == sum(each["needs_attention"] for each in report.summary()["jobs"].values())
+    return found
+
+
+async def test_the_commands_print_what_the_page_says(cluster: Cluster) -> None:
+    def settled(text: str) -> str:
+        """Without ids, times, and what depends on the random pauses."""
+        return re.sub(r"[-0-9a-f]{36}|\S+Z|\d+\.\d+|\d+ attempts|(?<=min)  +\d+| ", "", text)
+
+    system = await cluster.start(1, setup)
+    assert await casty(system, "casty actors jobs") == "No job was enqueued so far.\n"
+    name_jobs(system)
+    system.worker(Charge, charge)
+    system.worker(Mail, mail)
+    await enqueue(system, 17, Charge(2500), Charge(900), Mail("ann@example"))
+    await asyncio.sleep(660)
+    await enqueue(system, 18, Ship(), Ship())
+    await asyncio.sleep(310)
+    page = (DOCS / "operations" / "jobs.md").read_text()
+    commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
+    assert len(commands) == 5
+    last = ""
+    for _, line, expected in commands:
+        output = await casty(system, re.sub(r"d?\d+\.\d+", "".join(re.findall(r"d?\d+\.\d+", last)[:1]), line))
+        assert settled(output) == settled(expected)
+        last = output
+    await asyncio.sleep(1)
+    order = await casty(system, "casty actors show order/17")
+    assert re.search(r"last = <job \d+\.\d+>\n  error = ApplicationError\('the job was cancelled'\)", order)
+    with pytest.raises(ActorNotFoundError, match="the classes are: shop:Charge, shop:Mail, shop:Ship"):
+        await casty(system, "casty actors jobs Charge")
+
+
+@pytest.mark.parametrize(("seconds", "count"), [(1, 200), (2 * UNATTENDED_SECONDS, 2)], ids=["short", "long"])
+async def test_a_backlog_needs_attention_only_without_a_worker(
+    cluster: Cluster, seconds: float, count: int
+) -> None:
+    system = await cluster.start(1, setup)
+    await enqueue(system, 1, *[Ship(seconds)] * (count + 1))
+    await asyncio.sleep(UNATTENDED_SECONDS - 1)
+    assert await findings(system) == []
+    await asyncio.sleep(1)
+    assert await findings(system) == [
+        f"shop:Ship has {count + 1} waiting jobs, and no worker has taken one for 60 s. Start a worker."
+    ]
+    async with cluster.connect() as client:
+        name_jobs(client)
+        client.worker(Ship, ship, concurrency=1, stop_timeout=seconds)
+        await asyncio.sleep(1.5 * UNATTENDED_SECONDS)
+        assert await findings(system) == []
+    assert await findings(system) == [], "a worker has just reported"
+    assert (await jobs(system, "Ship"))["age"] > 2 * UNATTENDED_SECONDS
+    await asyncio.sleep(UNATTENDED_SECONDS + 1)
+    assert "no worker has taken one" in "".join(await findings(system))
+
+
+async def test_a_job_that_no_worker_can_read_needs_attention(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("casty.monitoring.report.FAILING_SECONDS", 120)
+
+    @dataclass(frozen=True)
+    class Other(Job[None]):
+        address: str
+
+    system = await cluster.start(1, setup)
+    await enqueue(system, 1, Mail("ann"))
+    async with cluster.connect() as client:
+        client.register_type(Other, "shop:Mail")
+        client.worker(Other, lambda job, ctx: None)
+        await asyncio.sleep(121)
+        assert await findings(system) == ["A job of shop:Mail still fails after 2 min."]
+        (job,) = (await jobs(system, "Mail"))["jobs"]
+        assert "has no field 'to'" in job["error"]
+
+
+async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluster) -> None:
+    ids: list[str] = []
+
+    async def flaky(job: Mail, ctx: JobContext) -> None:
+        ids.append(ctx.id)
+        if len(ids) <= 2:
+            raise RefusedError(EVIL)
+
+    system = await cluster.start(3, setup)
+    name_jobs(system)
+    system.worker(Mail, flaky)
+    await enqueue(system, "\u202e", Mail(EVIL), Mail("bob"))
+    await asyncio.sleep(1)
+    assert await findings(system) == ["shop:Mail has 2 failed jobs among the dead letters."]
+    for command in ("jobs shop:Mail", "outbox"):
+        output = await casty(system, f"casty actors {command}")
+        assert "Mail(to='bob')" in output
+        assert output.replace("\n", "").isprintable()
+    first, second = (await jobs(system, "Mail"))["letters"]
+    await cluster.kill(await cluster.leader())
+    await casty(system, f"casty actors jobs --retry {first['id']}")
+    await casty(system, f"casty actors jobs --drop {second['id']}")
+    await asyncio.sleep(10)
+    assert ids[2:] == [first["job_id"]]
+    after = await jobs(system, "Mail")
+    assert [after[key] for key in ("jobs", "letters", "dead", "attempts", "failures")] == [[], [], 0, 3, 2]
+    assert parts_of(cluster.systems[await cluster.leader()]).replicas.store.data.count(b"j") == 0
+    for name in (first["id"], first["id"][1:], "nonsense"):
+        with pytest.raises(ChangeRefusedError, match="no open job has the id"):
+            await casty(system, f"casty actors jobs --cancel {name}")
+
+
+async def test_a_longer_backlog_is_not_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    rows, decode = list[bytes](), stored_queue._decoded
+
+    def count(row: bytes) -> list[Any]:
+        rows.append(row)
+        return decode(row)
+
+    monkeypatch.setattr(stored_queue, "_decoded", count)
+    system, costs = await cluster.start(1, setup), set[int]()
+    for batch in (1, 2):
+        await enqueue(system, 1, *[Ship()] * (OLDEST_MAX + 1))
+        rows.clear()
+        output = await casty(system, "casty actors jobs shop:Ship")
+        await findings(system)
+        assert output.endswith(f"… and {batch * (OLDEST_MAX + 1) - OLDEST_MAX} more\n")
+        costs.add(len(rows))
+    assert len(costs) == 1
+
+
+async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
+    collectors: dict[object, Collector] = {}
+
+    def with_metrics(system: DistributedActorSystem) -> None:
+        setup(system)
+        collectors[system.node_id] = Collector(system)
+
+    async def scrape_here(system: DistributedActorSystem) -> dict[str, float]:
+        return {key.replace("shop:", ""): value for key, value in scrape(collectors[system.node_id]).items()}
+
+    system = await cluster.start(3, with_metrics)
+    name_jobs(system)
+    system.worker(Charge, charge)
+    system.worker(Mail, mail)
+    await enqueue(system, 1, Charge(2500), Charge(1), Mail("ann"), Ship(), Ship())
+    with pytest.raises(RefusedError):
+        await system.ref("order/1", Order).ask("no")
+    await asyncio.sleep(20)
+    expected = {
+        "jobs Ship waiting": 2,
+        "jobs Ship running": 0,
+        "jobs Charge paused": 1,
+        "jobs Mail dead": 1,
+        "job_age_seconds Ship": 20,
+        "job_age_seconds Charge": 20,
+        "job_age_seconds Mail": 0,
+        "job_unattended_seconds Ship": 20,
+        "job_unattended_seconds Charge": 0,
+        "job_failing_seconds Ship": 0,
+        "job_failing_seconds Charge": 20,
+        "job_attempts_total Charge": 2,
+        "job_failures_total Charge": 0,
+        "job_failures_total Mail": 1,
+    }
+    samples = {name: await cluster.run_on(name, scrape_here) for name in cluster.systems}
+    for sample in samples.values():
+        assert {key: round(sample[key]) for key in expected} == expected
+    leader = samples[await cluster.leader()]
+    assert [leader[f"actor_{each}_total {__name__}.Order"] for each in ("application_errors", "failures")] == [
+        1,
+        0,
+    ]
