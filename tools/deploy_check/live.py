@@ -1,4 +1,4 @@
-"""Prometheus scrapes three node processes. Six faults are caused, one after the other.
+"""Prometheus scrapes three node processes. Seven faults are caused, one after the other.
 
 Each fault must fire its alert and show in `casty status`. After its repair, no alert may be left. The rules are
 those of `alerts.yml` with shorter times; their thresholds are the same.
@@ -28,7 +28,7 @@ from stress.nodes import CheckError, Nodes
 NAMES: Final = ("n1", "n2", "n3")
 
 WAIT_SECONDS: Final = 150.0
-"""For each expected state. The outbox needs a minute."""
+"""For each expected state. The outbox and the jobs need a minute."""
 
 DISK_SIZE: Final = "64m"
 """Of the tmpfs of each node."""
@@ -64,8 +64,8 @@ class Cluster:
         options += [f"--tls-cert={cert}", f"--tls-key={key}", f"--tls-ca={ca}"]
         return await asyncio.to_thread(run, sys.executable, "-m", "casty", *arguments, *options, may_fail=True)
 
-    async def ask(self, key: int, receiver: str = "") -> None:
-        await (await self.client.lookup(f"sender/{key}")).ask(receiver, timeout=WAIT_SECONDS)
+    async def ask(self, key: int, message: str = "") -> None:
+        await (await self.client.lookup(f"sender/{key}")).ask(message, timeout=WAIT_SECONDS)
 
     async def count(self, expression: str) -> int:
         """How many series Prometheus finds."""
@@ -161,11 +161,21 @@ async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def stuck_outbox(cluster: Cluster) -> AsyncIterator[None]:
-    """A message is for an actor that does not exist. The remedy drops it."""
-    await cluster.ask(0, "missing")
+    """A message cannot be read. The remedy drops it."""
+    await cluster.ask(0, "send")
     yield
     waiting = await expect(lambda: cluster.casty("actors", "outbox"), r"\S+(?=  from sender/0)")
     await cluster.casty("actors", "outbox", "--drop", waiting)
+
+
+@asynccontextmanager
+async def no_worker(cluster: Cluster) -> AsyncIterator[None]:
+    """The remedy cancels the job, and drops its dead letter."""
+    await cluster.ask(0, "enqueue")
+    yield
+    for option, pattern in (("--cancel", r"\S+(?=  job .* waiting)"), ("--drop", r"\S+(?=  job .* failed)")):
+        found = await expect(lambda: cluster.casty("actors", "jobs", "Print"), pattern)
+        await cluster.casty("actors", "jobs", option, found)
 
 
 @asynccontextmanager
@@ -197,6 +207,7 @@ FAULTS: Final = (
         "n2 needs a new certificate",
     ),
     Fault(stuck_outbox, "CastyOutboxStuck: .* of n1", "1 waiting message.*It needs attention"),
+    Fault(no_worker, "CastyJobsUnattended: .* Print", "Print has 1 waiting job, and no worker"),
     Fault(no_leader, "CastyNoLeader: n3", "it accepts no commands"),
 )
 

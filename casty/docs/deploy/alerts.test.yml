@@ -43,6 +43,12 @@ tests:
       - {series: 'casty_outbox_age_seconds{instance="good"}', values: 60x40}
       - {series: 'casty_outbox_dead_letters{instance="bad"}', values: 1x40}
       - {series: 'casty_outbox_dead_letters{instance="good"}', values: 0x40}
+      - {series: 'casty_job_unattended_seconds{instance="bad",job_class="shop:Ship"}', values: 0+30x40}
+      - {series: 'casty_job_unattended_seconds{instance="good",job_class="shop:Ship"}', values: 60x40}
+      - {series: 'casty_jobs{instance="good",job_class="shop:Ship",state="waiting"}', values: 1000000x40}
+      - {series: 'casty_job_age_seconds{instance="good",job_class="shop:Ship"}', values: 86400+30x40} # a backlog
+      - {series: 'casty_job_failing_seconds{instance="bad",job_class="shop:Ship"}', values: 901x40}
+      - {series: 'casty_job_failing_seconds{instance="good",job_class="shop:Ship"}', values: 900x40}
     promql_expr_test:
       - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
@@ -62,3 +68,5 @@ tests:
           - {labels: '{alertname="CastyCertificateExpires",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOutboxStuck",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}

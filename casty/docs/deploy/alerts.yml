@@ -134,9 +134,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A message in the outbox of {{ $labels.instance }} is not delivered"
-          reason: Its receiver is missing or fails. Later messages from the same sender to that receiver wait, too.
+          reason: >-
+            No member can read the message or its receiver, or the disks are full. Later messages from the same
+            sender to that receiver wait, too.
           remedy: >-
-            `casty actors outbox` shows the message and the error. Start or repair the receiver, or drop the message.
+            `casty actors outbox` shows the message and the error. Deploy a version that can read it, or drop it.
 
       - alert: CastyDeadLetters
         expr: casty_outbox_dead_letters > 0
@@ -144,6 +146,27 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The outbox of {{ $labels.instance }} has dead letters"
-          reason: A replicated actor has raised an error for a message or a timer. That work is not done.
+          reason: >-
+            A replicated actor has raised an error for a message or a timer, or a job has failed and its actor was
+            not told. That work is not done.
           remedy: >-
             `casty actors outbox` shows the error. Remove its cause. Then use `--retry ID`, or `--drop ID`.
+
+      - alert: CastyJobsUnattended
+        expr: casty_job_unattended_seconds > 60
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "No worker takes the jobs {{ $labels.job_class }}"
+          reason: Jobs of this class wait, and no attempt runs. A backlog that workers work on does not raise this.
+          remedy: Start a worker for the class. If one runs, read its log, or restart it.
+
+      - alert: CastyJobKeepsFailing
+        expr: casty_job_failing_seconds > 900
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A job {{ $labels.job_class }} still fails after 15 minutes"
+          reason: Its handler raises an error or takes too long, or the workers cannot read the job.
+          remedy: >-
+            `casty actors jobs CLASS` shows the error. Remove its cause, or give the job up with `--cancel ID`.

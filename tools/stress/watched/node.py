@@ -1,30 +1,55 @@
-"""What runs in each node: the HTTP port, and a replicated actor that sends to whichever actor it is told."""
+"""What runs in each node: the HTTP port, and a replicated actor that causes faults when it is told to."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
 from typing import Any
 
-from casty import DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty import DistributedActorSystem, Job, ReplicatedActor, ReplicatedContext
 
 
-class Sender(ReplicatedActor[str]):
-    """Each message adds an entry to the log. Unless it is empty, it names an actor that gets a message."""
+@dataclass(frozen=True)
+class Print(Job[None]):
+    """It has no worker."""
+
+
+class Unreadable:
+    """Only its sender can read it, as after a wrong deploy."""
+
+
+_is_sender = ContextVar("is_sender", default=False)
+
+
+def _decode(stored: object) -> Unreadable:
+    if not _is_sender.get():
+        raise ValueError("this version cannot read it")
+    return Unreadable()
+
+
+class Sender(ReplicatedActor[str | Unreadable]):
+    """Each message adds an entry to the log. "send" and "enqueue" also leave something that waits."""
 
     def __init__(self) -> None:
         self.count = 0
 
-    async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+    async def receive(self, msg: str | Unreadable, ctx: ReplicatedContext[str | Unreadable]) -> None:
         self.count += 1
-        if msg:
-            await ctx.ref(msg).send("hello")
+        if msg == "send":
+            _is_sender.set(True)
+            await ctx.self_ref.send(Unreadable())
+        elif msg == "enqueue":
+            ctx.enqueue(Print())
         ctx.reply(self.count)
 
 
 @asynccontextmanager
 async def serve(system: DistributedActorSystem, http: str) -> AsyncIterator[Callable[[], dict[str, Any]]]:
     """Runs the node, with its metrics at the address `http`."""
+    system.register_type(Unreadable, encode=lambda value: None, decode=_decode)
+    system.register_type(Print, "Print")
     system.replicate("sender", Sender)
     async with system:
         await system.serve_http(http)
