@@ -14,13 +14,17 @@ from casty.replicated.transaction import Owner
 from casty.values.packing import pack, unpack
 
 
-class _First(NamedTuple):
+class First(NamedTuple):
     """The first message with a key, and its response."""
 
     expires: int
     message: bytes
     status: str
     data: bytes
+
+    @classmethod
+    def decode(cls, value: bytes) -> First:
+        return cls(*cast("list[Any]", unpack(value)))
 
 
 def run_once(
@@ -29,7 +33,7 @@ def run_once(
     """Like `Executor.run`. The writes also store the response, also that of an ApplicationError."""
     place = layout.idempotency_key(address, key)
     stored = view.data.get(place)
-    first = None if stored is None else _First(*cast("list[Any]", unpack(stored)))
+    first = None if stored is None else First.decode(stored)
     if first is not None and first.expires > view.now:
         if first.message == message or executor.are_equal(view, address, first.message, message):
             return Result(first.status, first.data, Writes())
@@ -40,6 +44,6 @@ def run_once(
         expires = view.now + math.ceil(1000 * executor.classes[address.partition("/")[0]].idempotency_seconds)
         if first is not None:
             result.writes.keys[layout.expiry_key(first.expires, place)] = None
-        result.writes.keys[place] = pack(_First(expires, message, result.status, result.data))
+        result.writes.keys[place] = pack(First(expires, message, result.status, result.data))
         result.writes.keys[layout.expiry_key(expires, place)] = b""
     return result

@@ -221,6 +221,7 @@ def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.Capture
         "replicated actors 'cart': 2",
         "replicated actors 'stock': 1",
         "outbox: 0 waiting messages, 0 dead letters, 0 timers",
+        "idempotency keys: 0",
         "leases: 1, sessions: 2",
     ]
 
@@ -228,7 +229,8 @@ def test_verify_shows_what_a_backup_holds(tmp_path: Path, capsys: pytest.Capture
 def test_verify_refuses_every_other_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = tmp_path / "backup"
     good = backup_of(path, None, b"state")
-    invalid = [iter([b"\xc1"]), store_with({b"oletter": b"\x01"})]
+    keys = (b"oletter", b"ycart\0key", b"a$jobs/Mail")
+    invalid = [iter([b"\xc1"]), *(store_with({key: b"\x01"}) for key in keys)]
     for content, text in [
         (good[:-1], "the file is cut short"),
         (b"a letter\n" * 100, "no backup"),

@@ -10,16 +10,32 @@ from typing import Any
 
 import pytest
 
-from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext, Table
+from casty import (
+    ApplicationError,
+    DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+)
 from casty.cli.admin.backup import back_up
+from casty.cli.admin.verify import verify
+from casty.cluster.system import parts_of
 from casty.testing import Cluster, check_backup, run
 from casty.testing.backups import EXAMPLES_MAX
 from casty.testing.cluster import Setup
 
 
-class Idle(Actor[object]):
-    async def receive(self, msg: object, ctx: Context[object]) -> None:
-        pytest.exit("a message was delivered")
+class Fair(ReplicatedActor[Any]):
+    """The first version has no class that reads this state, so its messages wait."""
+
+    def __init__(self) -> None:
+        self.stands = 0
+
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        assert msg == "begin"
 
 
 def keep_notes(system: DistributedActorSystem) -> None:
@@ -41,7 +57,6 @@ def version(attributes: str = "free holds me", rows: str = "who", notes: str = "
         ctx.send_after(3600, note("later"))
         await ctx.self_ref.send(note("dead"))
         await ctx.ref("fair/1").send(note("waits"))
-        await ctx.ref("payments").send(note("ordinary"))
 
     def init(self: Any) -> None:
         for name in attributes.split():
@@ -54,21 +69,22 @@ def version(attributes: str = "free holds me", rows: str = "who", notes: str = "
         system.register_type(note)
         system.replicate("event", event)
         keep_notes(system)
-        if not more.get("is_first"):
-            system.replicate("fair", event)
+        system.replicate("fair", event if more.get("is_first") else Fair)
 
     return setup
 
 
 def make_backup(file: Path) -> Path:
-    """Five events. Each has a timer, a dead letter, and messages for a later class and an ordinary actor."""
+    """Five events. Each has a timer, a dead letter, an idempotency key, and a message that waits."""
 
     async def main() -> None:
-        cluster = Cluster()
-        system = await cluster.start(1, version(is_first=True))
+        cluster, versions = Cluster(), [version(is_first=True), version()]
+        system = await cluster.start(1, lambda member: versions.pop()(member))
+        await system.ref("fair/1").ask("begin")
+        await cluster.restart("n1")
         assert await cluster.run_on("n1", lambda member: member.append_command("note"))
         for number in range(5):
-            await (await system.lookup(f"event/{number}")).ask("begin")
+            await (await system.lookup(f"event/{number}")).ask("begin", idempotency_key="once")
         await asyncio.sleep(1)
         assert await back_up(system, Namespace(file=str(file))) == 0
 
@@ -102,7 +118,9 @@ def unsavable(stored: dict[str, Any]) -> dict[str, Any]:
     ],
 )
 def test_a_version_that_reads_everything_passes(backup: Path, setup: Setup) -> None:
-    assert check_backup(backup, setup) == {"actors": 5, "timers": 5, "waiting messages": 5, "dead letters": 5}
+    assert check_backup(backup, setup) == {"actors": 6, "jobs": 0} | dict.fromkeys(
+        ("timers", "waiting messages", "dead letters", "idempotency keys"), 5
+    )
 
 
 @pytest.mark.parametrize(
@@ -135,8 +153,8 @@ def test_the_summary_counts_what_cannot_be_read(
 
 def test_each_stored_name_must_be_declared_or_retired(backup: Path) -> None:
     async def retire(system: DistributedActorSystem) -> None:
-        await system.spawn(Idle, name="payments")
         system.retire("event")
+        system.retire("fair")
         keep_notes(system)
 
     with pytest.raises(
@@ -144,6 +162,92 @@ def test_each_stored_name_must_be_declared_or_retired(backup: Path) -> None:
     ):
         check_backup(backup, lambda system: None)
     assert not any(check_backup(backup, retire).values())
+
+
+def shop(fields: str = "cents", *, is_job: bool = True, takes_done: bool = True) -> tuple[Setup, Any]:
+    """A program whose orders enqueue their message, and its class of jobs."""
+    charge: Any = make_dataclass("Charge", fields.split(), bases=(Job,) * is_job)
+    messages: Any = charge | Done[charge] if takes_done else charge
+
+    class Order(ReplicatedActor[messages]):
+        async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+            ctx.enqueue(msg)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(charge, "Charge")
+        system.replicate("order", Order, changes=True)
+
+    return setup, charge
+
+
+async def start_shop(cluster: Cluster, versions: list[Setup]) -> DistributedActorSystem:
+    """One job is a dead letter, and two are repeated. Each restart takes the first of the `versions`."""
+
+    async def refuse(job: Any, ctx: JobContext) -> None:
+        raise OSError if job.cents else ApplicationError
+
+    setup, charge = shop()
+    versions.insert(0, setup)
+    system = await cluster.start(1, lambda member: versions.pop(0)(member))
+    system.register_type(charge, "Charge")
+    system.worker(charge, refuse)
+    for cents in range(3):
+        await system.ref(f"order/{cents}").ask(charge(cents), idempotency_key="once")
+    await asyncio.sleep(1)
+    return system
+
+
+@pytest.fixture(scope="module")
+def backup_of_jobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    async def main() -> None:
+        assert await back_up(await start_shop(Cluster(), []), Namespace(file=str(file))) == 0
+
+    file = tmp_path_factory.mktemp("backup") / "file"
+    run(main)
+    return file
+
+
+def test_jobs_and_idempotency_keys_are_counted(
+    backup_of_jobs: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    counts = check_backup(backup_of_jobs, shop()[0])
+    assert (counts["jobs"], counts["idempotency keys"]) == (3, 3)
+    assert verify(backup_of_jobs) == 0
+    assert capsys.readouterr().out.splitlines()[-5:-1] == [
+        "replicated actors 'order': 3, with a feed of changes",
+        "open jobs 'Charge': 2",
+        "outbox: 0 waiting messages, 1 dead letter, 0 timers",
+        "idempotency keys: 3",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("setup", "why"),
+    [
+        (shop("amount")[0], "(?s)has no field 'cents'.*'order': 3 of 3 idempotency keys cannot be read"),
+        (shop(is_job=False)[0], "order/1: Charge is no Job"),
+        (shop(takes_done=False)[0], r"Order takes no Done\[Charge\]"),
+        (lambda system: system.retire("order"), "order/1: .*Charge"),  # its jobs still run
+    ],
+    ids=["field", "base", "result", "class"],
+)
+def test_a_job_that_cannot_end_is_reported(backup_of_jobs: Path, setup: Setup, why: str) -> None:
+    with pytest.raises(AssertionError, match=why) as raised:
+        check_backup(backup_of_jobs, setup)
+    assert "'Charge': 3 of 3 jobs cannot be read" in str(raised.value)
+
+
+async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
+    await start_shop(cluster, [lambda system: system.retire("order")])
+    data = parts_of(cluster.systems["n1"]).replicas.store.data
+    assert {key[:1] for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")} == set(
+        map(str.encode, "acfjly")
+    )
+    await cluster.restart("n1")
+    await asyncio.sleep(5)
+    data = parts_of(cluster.systems["n1"]).replicas.store.data
+    assert [key for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")] == []
+    assert data.count(b"a$jobs/Charge") == 1
 
 
 def test_a_damaged_file_is_no_backup(backup: Path, tmp_path: Path) -> None:

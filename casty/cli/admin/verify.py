@@ -12,9 +12,15 @@ from casty.base.text import in_units, printable
 from casty.errors import UnusableStorageError
 from casty.log.snapshot_data import read_chunks, read_contents
 from casty.monitoring.report import counted
+from casty.raft.types import Millis
+from casty.replicated.changes.index import Switch
+from casty.replicated.idempotency import First
+from casty.replicated.jobs import messages as job_messages
+from casty.replicated.jobs.stored_queue import StoredQueue
 from casty.replicated.layout import (
     ACTORS,
     DEAD,
+    IDEMPOTENCY,
     OUTBOX,
     SESSIONS,
     TIMERS,
@@ -24,6 +30,7 @@ from casty.replicated.layout import (
     actor_key,
 )
 from casty.replicated.lease_actor import PREFIX
+from casty.replicated.service import outbox_status
 from casty.replicated.store import Store
 from casty.storage import snapshots
 
@@ -37,7 +44,7 @@ def verify(path: Path) -> int:
         store.load(read_chunks(read, *contents.store))()
         stored = list(_actor_lines(store.data))
         last = _date(store.time / 1000) if store.time else "none"
-    except (ValueError, TypeError, OverflowError) as error:
+    except (ValueError, TypeError, LookupError, OverflowError) as error:
         raise UnusableStorageError(
             f"{path}: its checksums are right, but its content is not: {error}"
         ) from None
@@ -56,17 +63,27 @@ def verify(path: Path) -> int:
 
 
 def _actor_lines(data: SortedMap) -> Iterator[str]:
+    """Raises ValueError, TypeError or LookupError for a value of another form."""
     names = Counter(key[1:].decode().partition("/")[0] for key, _ in data.with_prefix(ACTORS))
-    yield from (
-        f"replicated actors {name!r}: {count:,}" for name, count in names.items() if name + "/" != PREFIX
-    )
-    kinds = {OUTBOX: "waiting message", DEAD: "dead letter", TIMERS: "timer"}
-    for key, value in data.with_prefix(TIMERS):  # these raise for a value of another form
+    for name, count in names.items():
+        if name + "/" not in (PREFIX, job_messages.PREFIX):
+            feed = "" if Switch.find(data, name) is None else ", with a feed of changes"
+            yield f"replicated actors {name!r}: {count:,}{feed}"
+    for queue in StoredQueue.all_in(data):
+        yield f"open jobs {queue.name!r}: {sum(1 for _ in queue.jobs()):,}"
+    for key, value in data.with_prefix(TIMERS):
         Timer.decode(key, value)
-    for space, decode in ((OUTBOX, OutboxMessage.decode), (DEAD, DeadLetter.decode)):
+    for space, decode in (
+        (OUTBOX, OutboxMessage.decode),
+        (DEAD, DeadLetter.decode),
+        (IDEMPOTENCY, First.decode),
+    ):
         for _, value in data.with_prefix(space):
             decode(value)
-    yield f"outbox: {', '.join(counted(data.count(space), kind) for space, kind in kinds.items())}"
+    outbox = outbox_status(data, Millis(0))
+    kinds = {"waiting": "waiting message", "dead": "dead letter", "timers": "timer"}
+    yield f"outbox: {', '.join(counted(outbox[key], kind) for key, kind in kinds.items())}"
+    yield f"idempotency keys: {data.count(IDEMPOTENCY):,}"
 
 
 def _date(seconds: float) -> str:
