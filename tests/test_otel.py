@@ -23,6 +23,9 @@ from casty import (
     ActorSystem,
     Context,
     DistributedActorSystem,
+    Done,
+    Job,
+    JobContext,
     Query,
     ReplicatedActor,
     ReplicatedContext,
@@ -42,8 +45,11 @@ class Traces:
         self.spans = Spans(self.provider)
         self.span = self.provider.get_tracer("test").start_as_current_span
 
+    def all_named(self, name: str) -> list[ReadableSpan]:
+        return [span for span in self._exporter.get_finished_spans() if span.name == name]
+
     def named(self, name: str) -> ReadableSpan:
-        (span,) = (span for span in self._exporter.get_finished_spans() if span.name == name)
+        (span,) = self.all_named(name)
         return span
 
     def paths(self) -> list[str]:
@@ -65,7 +71,8 @@ def traces(caplog: pytest.LogCaptureFixture) -> Iterator[Traces]:
 
 @dataclass(frozen=True)
 class Pay(Request[None]):
-    notify: str
+    other: str = ""
+    """This account is asked, and gets a sent message. That enqueues a job."""
 
 
 @dataclass(frozen=True)
@@ -73,16 +80,31 @@ class Count(Query[int]):
     pass
 
 
-class Account(ReplicatedActor[Pay | Count]):
+@dataclass(frozen=True)
+class Receipt(Job[None]):
+    pass
+
+
+type Message = Pay | Count | Done[Receipt]
+
+
+class Account(ReplicatedActor[Message]):
     def __init__(self) -> None:
         self.count = 0
 
-    async def receive(self, msg: Pay | Count, ctx: ReplicatedContext[Pay | Count]) -> None:
-        if isinstance(msg, Count):
-            ctx.reply(self.count)
-        else:
-            self.count += 1
-            await ctx.ref(msg.notify).send("paid" if msg.notify == "mail" else Pay("mail"))
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Count():
+                ctx.reply(self.count)
+            case Pay(""):
+                self.count += 1
+                ctx.enqueue(Receipt())
+            case Pay(other):
+                self.count += 1
+                await ctx.ref(other, Account).ask(Count())
+                await ctx.ref(other, Account).send(Pay())
+            case Done():
+                pass
 
 
 class Mail(Actor[str]):
@@ -100,7 +122,25 @@ async def spawn_mail(system: DistributedActorSystem) -> None:
     await system.spawn(Mail, name="mail")
 
 
-PAYMENT = "account/{key} > process account/{key} > process account/{key} > process mail"
+async def print_receipt(job: Receipt, ctx: JobContext) -> None:
+    if ctx.actor == "account/flaky" and ctx.attempt == 1:
+        raise OSError("no paper")
+
+
+async def work(system: DistributedActorSystem) -> None:
+    system.worker(Receipt, print_receipt)
+
+
+def payment(start: str) -> list[str]:
+    """The paths of a `Pay` for another account: the nested ask, the attempt, and `Done`."""
+    process = "process account/{key}"
+    first = f"{start} account/{{key}} > {process}"
+    enqueue = f"{first} > {process} > enqueue Receipt"
+    return [
+        f"{first} > ask account/{{key}} > {process}",
+        f"{enqueue} > process Receipt",
+        f"{enqueue} > {process}",
+    ]
 
 
 @pytest.mark.parametrize("caller", ["leader", "follower", "client"])
@@ -110,6 +150,7 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
     leader = await cluster.leader()
     follower, host = sorted(cluster.systems.keys() - {leader})
     await cluster.run_on(host, spawn_mail)
+    await cluster.run_on(host, work)
 
     async def request(system: Any) -> None:
         account = system.ref("account/1", Account)
@@ -134,35 +175,41 @@ async def test_one_trace_covers_every_way_of_a_request(cluster: Cluster, traces:
     await cluster.restart(follower)
     expected = [
         "request > ask account/{key} > process account/{key}",
-        f"request > ask {PAYMENT}",
-        f"request > send {PAYMENT}",
+        *payment("request > ask"),
+        *payment("request > send"),
     ]
     if caller != "client":
         expected += ["request > ask mail > process mail", "request > send mail > process mail"]
     assert traces.paths() == sorted(expected)
 
 
-async def test_the_outbox_keeps_the_trace_for_the_next_leader(cluster: Cluster, traces: Traces) -> None:
+async def test_each_attempt_continues_the_trace_under_the_next_leader(cluster: Cluster, traces: Traces) -> None:
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
-        await client.ref("account/1", Account).ask(Pay("account/2"))
+        await client.ref("account/1", Account).ask(Pay("account/flaky"))
     await asyncio.sleep(2)
     await cluster.kill(await cluster.leader())
-    await cluster.run_on(min(cluster.systems), spawn_mail)
-    await asyncio.sleep(30)
-    assert traces.paths() == [f"ask {PAYMENT}"]
+    async with cluster.connect(interceptor=traces.spans) as client:
+        with traces.span("start"):
+            client.worker(Receipt, print_receipt)
+        await asyncio.sleep(30)
+    _, attempt, _ = paths = payment("ask")
+    assert traces.paths() == sorted([*paths, attempt, "start"])
+    first, second = traces.all_named("process Receipt")
+    assert (first.status.is_ok, second.status.is_ok) == (False, True)
+    assert (second.attributes or {})["messaging.destination.name"] == "account/flaky"
 
 
 async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, traces: Traces) -> None:
-    """The outbox holds contexts, which a member without `Spans` stores like any other."""
+    """The jobs hold contexts, which a member without `Spans` stores like any other."""
     await cluster.start(3, setup, interceptor=traces.spans)
     async with cluster.connect(interceptor=traces.spans) as client:
         account = client.ref("account/1", Account)
-        await account.ask(Pay("mail"))
+        await account.ask(Pay())
         del cluster.computers._options["interceptor"]  # for the next starts
         for name in ("n1", "n2", "n3"):
             await cluster.restart(name)
-            await account.ask(Pay("mail"))
+            await account.ask(Pay())
             await asyncio.sleep(1)
             stores = [parts_of(each).replicas.store for each in cluster.systems.values()]
             first, second, third = (list(store.data.items(b"", b"\xff")) for store in stores)
@@ -170,7 +217,7 @@ async def test_members_with_and_without_spans_have_one_state(cluster: Cluster, t
             assert any(b"traceparent" in value for _, value in first)
         assert await account.ask(Count()) == 4
     assert "ask account/{key}" in traces.paths()
-    assert "ask account/{key} > process account/{key}" in traces.paths()
+    assert "ask account/{key} > process account/{key} > enqueue Receipt" in traces.paths()
 
 
 def test_a_call_may_be_destroyed_in_another_context(traces: Traces) -> None:
