@@ -32,6 +32,7 @@ def test_a_signature_shows_values_and_keywords_instead_of_private_names() -> Non
     assert "connect(seeds: Iterable[str], *, tls: TLS | None = ..., " in text
     assert "when_full: Literal['wait', " in text
     assert "{py:method} singleton[T](name: str, " in text
+    assert "field(" not in api.describe(["casty.Changed"])
 
 
 def test_the_glossary_is_sorted_and_each_term_is_used_where_it_points() -> None:

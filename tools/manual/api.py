@@ -126,6 +126,10 @@ class _Plain(ast.NodeTransformer):
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
         return self._replaced(node, getattr(self._names.get(ast.unparse(node.value)), node.attr, None))
 
+    def visit_AnnAssign(self, node: ast.AnnAssign) -> ast.AST:
+        node.value = _default(node)
+        return self.generic_visit(node)
+
     def _replaced(self, node: ast.AST, value: object) -> ast.AST:
         if isinstance(value, int | float | str):
             return ast.Constant(value)
@@ -135,6 +139,15 @@ class _Plain(ast.NodeTransformer):
             alias = _definition(value)
             return ast.Name(_code(alias.module, cast("ast.TypeAlias", alias.statements[0]).value))
         return node
+
+
+def _default(attribute: ast.AnnAssign) -> ast.expr | None:
+    """A `field(...)` of a dataclass has one only if it says so."""
+    match attribute.value:
+        case ast.Call(func=ast.Name("field"), keywords=keywords):
+            return attribute.value if any(str(each.arg).startswith("default") for each in keywords) else None
+        case _:
+            return attribute.value
 
 
 def _code(module: str, node: ast.AST) -> str:
@@ -189,7 +202,8 @@ def _headers(name: str, found: Definition, cls: type | None, *, is_member: bool)
                 signature = f"({_parameters(found.module, statement)}) -> {_code(found.module, result)}"
                 flags += "\n:async:" * isinstance(statement, ast.AsyncFunctionDef)
                 yield f"{{py:{'method' if is_member else 'function'}}} {name}{generic}{signature}{flags}"
-            case ast.AnnAssign(annotation=annotation, value=value):
+            case ast.AnnAssign(annotation=annotation):
+                value = _default(statement)
                 default = f"\n:value: {_code(found.module, value)!r}" if value else ""
                 yield f"{{py:attribute}} {name}\n:type: {_code(found.module, annotation)!r}{default}"
             case ast.TypeAlias(value=value):
