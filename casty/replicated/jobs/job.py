@@ -111,7 +111,7 @@ class Done[J](Internal):
 
 @dataclass(frozen=True)
 class Failed[J](Internal):
-    """A job of this actor has ended without success, and no attempt runs any more."""
+    """A job of this actor has ended without success. Each attempt has ended, or has passed its deadline."""
 
     job: J
     error: ApplicationError

@@ -1,8 +1,8 @@
 """`JobQueue`, the built-in replicated actor that has all open jobs of one class (spec JOB-1 to JOB-5).
 
     enqueue ──▶ waiting ── take ──▶ running ── report, or its deadline ──▶ Done or Failed
-                   ▲                   │
-                   └───── paused ◀─────┘
+                   │                   │
+                   └──←── paused ──←───┘
 
 A running job has a timer for its deadline, and a paused one for its next attempt. A waiting job is only two
 rows.
