@@ -5,7 +5,8 @@ computer, and `work` its users. `events` is what the operator does or suffers, a
 after each event. `run` does all of this for one seed.
 
 - Replicated actors: `accounts` has them, `tellers` their users, `books` the truth about them, and `bank` their
-  events and final checks. `engine` tells the books what the leader of a node has run.
+  events and final checks. `engine` tells the books what the leader of a node has run. `jobs` has their workers
+  and the truth about their jobs, and `readers` reads their changes.
 - Progress: `load` has floods, full disks and leases whose holder is gone.
 - `application` has the apply callback, a singleton and ordinary actors.
 
@@ -15,4 +16,7 @@ for `run_with_faults`.
 Three losses are no violations: a restore loses what came after its backup, also the leases of light clients; a
 cluster without disks loses everything when all members end, and its tokens begin again; and a client that never
 met its cluster may meet another one first. The host of a restore has a right clock.
+
+A restored queue does not know the attempts after its backup, and a jump of most clocks ends the deadlines of
+attempts early. So the checks of attempts leave out the jobs that have met one of these.
 """

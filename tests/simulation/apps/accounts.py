@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
+import re
 from collections.abc import Callable
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass, replace
+from datetime import datetime, timedelta, timezone
 from functools import cache
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 from uuid import UUID
 
 from casty import (
-    Actor,
+    ApplicationError,
+    CastyError,
     Client,
-    Context,
     DistributedActorSystem,
+    Done,
+    Failed,
+    Internal,
+    Job,
+    JobHandle,
     Query,
     ReplicatedActor,
     ReplicatedContext,
     Table,
+    Timer,
 )
 from casty.base import platform
 
@@ -27,31 +34,74 @@ if TYPE_CHECKING:
 ACCOUNTS = ("account/main", "account/b", "account/c", "account/brief")
 MAIN, BRIEF = ACCOUNTS[0], ACCOUNTS[-1]
 """The first gets the money of an account that closes. The last closes around each credit."""
-PAYMENTS = "payments"
 
 CHANGES = ("visits", "funds", "memo", "cents")
 """What a new version may change (ACTOR-61): it adds an attribute, renames one, adds a field with a default to
 the rows, or renames a field of the rows."""
 
+RUN_ID = re.compile(r"run-[0-9a-f]{32}")
+
 OVERDRAFT = 40
 UNLUCKY = 13
 """A credit of this amount fails, and becomes a dead letter."""
+KEY_SECONDS = 20.0
+"""So idempotency keys also expire during a seed."""
+ZONE = timezone(timedelta(hours=-3))
 
 
 @dataclass(frozen=True)
 class Order:
     kind: str
     source: int | str
-    """The number of a client's call, or the id of the run that has sent it."""
+    """The number of a client's call, its idempotency key, or the id of the run that has caused it."""
     amount: int = 0
     to: str = ""
     seconds: float = 0.0
     """How long a hold lasts."""
+    is_dated: bool = False
+    """Whether its end is a time of the calendar."""
     interval: float = 0.0
     """Between the ticks of a hold; 0 for none."""
     padding: int = 0
     """So many bytes make the reply large."""
     wants_receipt: bool = False
+    asks: tuple[Ask, ...] = ()
+    """The run makes them after its own work. So do its credit and the end of its hold."""
+    error: str = ""
+    """The run raises "Declined" or "Refused" at its end."""
+    jobs: int = 0
+    """Unless it is 0, the run enqueues a job. Its result, its credit and its timers have one less."""
+
+
+@dataclass(frozen=True)
+class Notice(Order, Internal):
+    """The order of a timer, or of another account."""
+
+
+@dataclass(frozen=True)
+class Ask:
+    account: str
+    order: Order | None
+    """None asks for the `Statement`."""
+    catches: bool
+
+
+@dataclass(frozen=True)
+class Charge(Job[float]):
+    """Its result is the time at which the attempt has begun."""
+
+    run: str
+    jobs: int
+    """For the order that its result becomes."""
+    timeout: ClassVar[float] = 0.9
+    max_attempts: ClassVar[int | None] = 2
+    pause: ClassVar[float] = 0.2
+    pause_max: ClassVar[float] = 0.5
+
+
+@dataclass(frozen=True)
+class Shipment(Charge):
+    max_attempts: ClassVar[int | None] = None
 
 
 @dataclass(frozen=True)
@@ -62,22 +112,38 @@ class Receipt:
 
 
 @dataclass(frozen=True)
-class Statement(Query[str]):
-    """Asks for `State.run`."""
+class Statement(Query[list[str]]):
+    """Asks for `State.run` of the account, and of these others."""
+
+    others: tuple[str, ...] = ()
+
+
+type Message = Order | Statement | Done[Charge] | Failed[Charge]
 
 
 class State(NamedTuple):
-    """What all versions have of an account."""
+    """An account, in the same shape for all versions."""
 
     run: str = ""
     """The id of the last run that has changed it; empty if it does not exist."""
     balance: int = 0
     holds: tuple[tuple[str, int, str], ...] = ()
     """The key, the amount and the memo of each row."""
+    visits: int | None = 0
+    """None in a version without this attribute."""
+
+
+class Answer(NamedTuple):
+    """What an asker has got."""
+
+    error: str
+    """The name of its class; empty for a reply."""
+    run: str
+    """The id in it, if there is one."""
 
 
 @dataclass
-class Attempt:
+class Run:
     """One run of `receive`. It may never take effect."""
 
     id: str
@@ -85,17 +151,35 @@ class Attempt:
     order: Order
     time: float
     before: State
-    visits: int | None
-    """None in a version without this attribute."""
+    result: Done[Charge] | Failed[Charge] | None
+    """The message, if it is not the order."""
     after: State | None = None
     """None if it has raised."""
+    error: str = ""
+    """Then the class of the error that its asker must get."""
+    asked: list[tuple[Run | None, Answer]] = field(default_factory=list[tuple["Run | None", Answer]])
+    """For each `Ask` that it has made: the run of the other account, and the answer."""
     sent: list[tuple[str, Order]] = field(default_factory=list[tuple[str, Order]])
+    job: tuple[Charge, str] | None = None
+    """With its id."""
+    cancelled: str = ""
+    """The run whose job it has cancelled."""
     position: int = 0
-    """That of the state of its account after it has taken effect; see `Books.states`."""
+    """Among `Books.moments`, after its transaction has taken effect."""
 
 
 class Refused(Exception):
     """Its text is the id of the run."""
+
+
+class Declined(ApplicationError):
+    """Its text is the id of the run."""
+
+
+def answer_in(outcome: object) -> Answer:
+    """That of a reply or an error."""
+    found = RUN_ID.search(str(outcome))
+    return Answer(type(outcome).__name__ if isinstance(outcome, Exception) else "", found[0] if found else "")
 
 
 def _renaming(old: str, new: str) -> Callable[[dict[str, Any]], dict[str, Any]]:
@@ -116,8 +200,8 @@ def _hold_class(*, has_memo: bool, has_cents: bool) -> type:
 
 def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
     """Declares the version of this node."""
-    system.register_type(Order)
-    system.register_type(Statement)
+    for kind in (Order, Notice, Ask, Statement, Charge, Shipment):
+        system.register_type(kind)
     if isinstance(system, Client) or not node.is_member:
         return
     hold = _hold_class(has_memo="memo" in node.features, has_cents="cents" in node.features)
@@ -126,12 +210,13 @@ def add_accounts(system: DistributedActorSystem | Client, node: Node) -> None:
         members |= {"money": "funds", "migrate": _renaming("balance", "funds")}
     system.register_type(Receipt)
     system.register_type(hold, "Hold")
-    system.replicate("account", type("Account", (Account,), members))
+    system.replicate("account", type("Account", (Account,), members), changes="changes" in node.world.plan.work)
 
 
-class Account(ReplicatedActor[Order | Statement]):
+class Account(ReplicatedActor[Message]):
     """`add_accounts` derives each version from it."""
 
+    idempotency_seconds = KEY_SECONDS
     node: Node
     Hold: Any
     money = "balance"
@@ -140,69 +225,112 @@ class Account(ReplicatedActor[Order | Statement]):
     def __init__(self) -> None:
         self.run = ""
         self.holds = Table[str, Any]()
+        self.jobs: dict[str, JobHandle] = {}
         setattr(self, self.money, 0)
         if "visits" in self.node.features:
             self.visits = 0
 
     def _state(self) -> State:
         holds = ((key, _amount_of(hold), getattr(hold, "memo", "")) for key, hold in self.holds.items())
-        return State(self.run, getattr(self, self.money), tuple(holds))
+        return State(self.run, getattr(self, self.money), tuple(holds), getattr(self, "visits", None))
 
-    async def receive(self, msg: Order | Statement, ctx: ReplicatedContext[Order | Statement]) -> None:
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
         if isinstance(msg, Statement):
-            ctx.reply(self.run)
+            answers = [await ctx.ref(other).ask(Statement()) for other in msg.others]
+            ctx.reply([self.run, *(run for [run] in answers)])
             return
-        run = f"run-{UUID(bytes=platform.current().random.randbytes(16)).hex}"  # `uuid4` would not replay
-        attempt = Attempt(
-            run, f"account/{ctx.key}", msg, ctx.time, self._state(), getattr(self, "visits", None)
-        )
-        self.node.world.books.attempts[run] = attempt
-        self.node.engine.last_run = attempt
-        ctx.reply(Receipt(run) if msg.wants_receipt else run + " " * msg.padding)
-        if msg.kind != "look" or ctx.is_new:
-            self.run = run
-            if attempt.visits is not None:
+        result = None if isinstance(msg, Order) else msg
+        order = msg if isinstance(msg, Order) else Order(type(msg).__name__, msg.job.run, jobs=msg.job.jobs)
+        name = f"run-{UUID(bytes=platform.current().random.randbytes(16)).hex}"  # `uuid4` would not replay
+        run = Run(name, f"account/{ctx.key}", order, ctx.time, self._state(), result)
+        with self.node.engine.running(run):
+            try:
+                await self._run(run)
+            except (Refused, CastyError, ApplicationError) as error:
+                run.error = "Declined" if isinstance(error, Declined) else "ActorFailedError"
+                error.args = (run.id,)  # also if it comes from another account
+                raise
+        run.after = State() if order.kind == "close" else self._state()
+
+    async def _run(self, run: Run) -> None:
+        ctx, order = self.context, run.order
+        ctx.reply(Receipt(run.id) if order.wants_receipt else run.id + " " * order.padding)
+        if order.kind != "look" or order.jobs or ctx.is_new:
+            self.run = run.id
+            if run.before.visits is not None:
                 self.visits += 1
-        attempt.sent += self._handle(msg)
-        for receiver, order in attempt.sent:
-            await ctx.ref(receiver).send(order)
-        if (msg.kind, msg.amount) == ("credit", UNLUCKY) or (
-            msg.kind == "transfer" and self._state().balance < -OVERDRAFT
-        ):
-            raise Refused(run)
-        attempt.after = State() if msg.kind == "close" else self._state()
+        self._handle(run)
+        for receiver, notice in run.sent:
+            await ctx.ref(receiver).send(notice)
+        if order.jobs:
+            job = (Charge if order.jobs % 2 else Shipment)(run.id, order.jobs - 1)
+            handle = self.jobs[run.id] = ctx.enqueue(job)
+            run.job = job, handle.id
+        for ask in order.asks:
+            await self._ask(run, ask)
+        if order.error == "Declined" or (order.kind == "transfer" and self._state().balance < -OVERDRAFT):
+            raise Declined
+        if order.error == "Refused" or (order.kind, order.amount) == ("credit", UNLUCKY):
+            raise Refused
+
+    async def _ask(self, run: Run, ask: Ask) -> None:
+        """It also catches what must end the whole transaction."""
+        engine = self.node.engine
+        engine.last_asked = None
+        try:
+            reply = await self.context.ref(ask.account).ask(ask.order or Statement())
+        except Exception as error:
+            run.asked.append((engine.last_asked, answer_in(error)))
+            if not ask.catches:
+                raise
+        else:
+            run.asked.append((engine.last_asked, answer_in(reply)))
 
     def _add(self, amount: int) -> None:
         setattr(self, self.money, getattr(self, self.money) + amount)
 
-    def _handle(self, order: Order) -> list[tuple[str, Order]]:
-        """Changes the state, and returns what must be sent."""
+    def _handle(self, run: Run) -> None:
+        """Changes the state, and notes what must be sent."""
+        order = run.order
         match order.kind:
             case "credit":
                 self._add(order.amount)
-            case "transfer" | "charge":
+            case "transfer":
                 self._add(-order.amount)
-                credit, close = Order("credit", self.run, order.amount), Order("close", self.run)
-                orders = (close, credit, close) if order.to.startswith(BRIEF) else (credit,)
-                return [(order.to, each) for each in orders]
+                credit = Notice("credit", run.id, order.amount, asks=order.asks, jobs=max(0, order.jobs - 1))
+                close = Notice("close", run.id)
+                notices = (close, credit, close) if order.to.startswith(BRIEF) else (credit,)
+                run.sent += [(order.to, each) for each in notices]
             case "hold":
                 self._hold(order)
             case "release" if self.holds:
                 self._release(next(iter(self.holds)))
             case "expire":
                 self._release(str(order.source))
+            case "cancel" if self.jobs:
+                run.cancelled = next(reversed(self.jobs))
+                self.jobs.pop(run.cancelled).cancel()
+            case "Done" | "Failed":
+                self.jobs.pop(str(order.source), None)
             case "close":
                 self.context.stop()
-                return [(MAIN, Order("credit", self.run, worth(self._state())))]
+                run.sent.append((MAIN, Notice("credit", run.id, worth(self._state()))))
             case _:
                 pass
-        return []
 
     def _hold(self, order: Order) -> None:
+        ctx, jobs = self.context, max(0, order.jobs - 1)
         self._add(-order.amount)
-        timers = [self.context.send_after(order.seconds, Order("expire", self.run))]
+        asks = tuple(replace(ask, catches=True) for ask in order.asks)  # else the ticks might never end
+        expire = Notice("expire", self.run, asks=asks, jobs=jobs)
+        timers: list[Timer] = []
+        if order.is_dated:
+            now = datetime.fromtimestamp(0, ZONE) + timedelta(milliseconds=round(ctx.time * 1000))
+            timers.append(ctx.send_at(now + timedelta(seconds=order.seconds), expire))
+        else:
+            timers.append(ctx.send_after(timedelta(seconds=order.seconds), expire))
         if order.interval:
-            timers.append(self.context.send_every(order.interval, Order("tick", self.run)))
+            timers.append(ctx.send_every(order.interval, Notice("tick", self.run, jobs=jobs)))
         hold = self.holds[self.run] = self.Hold(order.amount, timers)
         if "memo" in self.node.features & self.node.world.used_features:
             hold.memo = "new"
@@ -222,18 +350,3 @@ def _amount_of(hold: Any) -> int:
 def worth(state: State) -> int:
     """All money of an account."""
     return state.balance + sum(amount for _, amount, _ in state.holds)
-
-
-class Payments(Actor[Order]):
-    """The ordinary actor that gets the charges. It is slow, and often fails."""
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-
-    async def receive(self, msg: Order, ctx: Context[Order]) -> None:
-        random = platform.current().random
-        await asyncio.sleep(random.choice((0.0, 0.0, 0.1)))
-        has_failed = random.random() < 0.2
-        self._node.world.books.note_charge(msg, ctx.delivery_id, has_failed=has_failed)
-        if has_failed:
-            raise ConnectionError("the bank does not answer")

@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
+from typing import cast
 
 from casty.cluster.system import parts_of
 from casty.replicated import layout
+from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX
 from casty.replicated.store import Store
+from casty.values.packing import unpack
 from tests.simulation.apps import health, tellers
-from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, Statement
+from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Charge, Order, Statement
 from tests.simulation.apps.engine import REFUSAL_SECONDS
 from tests.simulation.apps.node import ENOUGH_SECONDS, Node
-from tests.simulation.apps.world import World
+from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
 BUSY = ("account/x", "account/y")
 """Only the events use them, so no random order closes them."""
@@ -60,15 +64,17 @@ def conflicts(world: World) -> None:
 
 
 async def _reopen(node: Node) -> None:
-    """An account closes and opens again in one batch. Its observer must notice that."""
+    """An account closes and opens again in one batch. Its observer must notice that, also through another
+    one."""
     books, account = node.world.books, f"{BRIEF}-{len(node.world.history.calls)}"
     order = partial(tellers.order, node, account, timeout=ENOUGH_SECONDS)
+    accounts = (f"{account}-first", account)[node.world.rng.randrange(2) :]
     await order("look")
-    async with aclosing(node.caller.ref(account).observe(Statement())) as answers:
-        run = await anext(answers)
+    async with aclosing(node.caller.ref(accounts[0]).observe(Statement(accounts[1:]))) as answers:
+        runs = await anext(answers)
         await asyncio.gather(order("look"), order("close"), order("look"))
-        while run != books.states[account][-1].run:
-            run = await node.in_time("an observer", anext(answers), ENOUGH_SECONDS)
+        while runs != books.runs_of(accounts):
+            runs = await node.in_time("an observer", anext(answers), ENOUGH_SECONDS)
 
 
 def rush(world: World) -> None:
@@ -89,11 +95,11 @@ def rush(world: World) -> None:
         leader.engine.refuse_next_batch()
     world.until("timers fire", lambda: world.counts["batches refused"] > refusals, "the leader has no batch")
     world.wait(2 * REFUSAL_SECONDS)
-    first = len(books.attempts)
+    first = len(books.runs)
     world.wait(10 * commit_seconds)
-    runs = list(books.attempts)[first:]
+    runs = list(books.runs)[first:]
     world.wait(1.0)
-    lost = set(runs) - {attempt.id for attempt in books.effects.values()}
+    lost = set(runs) - {run.id for run in books.effects.values()}
     if lost or not runs:
         world.fail("the leader recovers under load", f"{len(lost)} of {len(runs)} later runs have no effect")
 
@@ -128,6 +134,61 @@ def upgrade(world: World) -> None:
     world.unreadable_until = min(world.unreadable_until, world.clock.now)
 
 
+def lost_workers(world: World) -> None:
+    """A worker has just taken jobs, or works on them. Then it ends, or is away until after their deadlines."""
+    rng, seconds = world.rng, Charge.timeout + MARGIN_SECONDS + 0.5
+
+    async def order_thrice(node: Node, kind: str) -> None:
+        jobs = (0, 0, 0) if kind == "cancel" else (1, 1, 2)
+        await asyncio.gather(*(tellers.order(node, BUSY[1], kind, 5.0, jobs=each) for each in jobs))
+
+    for node in world.running(world.members[-1:]):
+        node.do(order_thrice(node, "look"))
+    takes = len(world.takers)
+    world.wait(3.0, lambda: len(world.takers) > takes)
+    host = (world.takers or world.worker_hosts)[-1]
+    world.wait(rng.choice((world.plan.latency[0], 2 * world.commit_seconds + 0.1)))
+    if host.process is None:
+        return
+    fate = rng.choice(("pause", "cut", "kill", "restart"))
+    ways = [(other.address, host.address) for other in world.members if other is not host]
+    ways += [(target, source) for source, target in ways]
+    world.note(f"lost worker: {fate}", host)
+    if fate == "cut":
+        for way in ways:
+            world.network.cut(*way)
+    elif fate == "pause" or (host in world.members and not world.plan.has_disks):
+        host.process.pause(seconds)
+    elif fate == "restart":
+        world.restart(host)
+    else:
+        world.kill(host, power=False)
+    for node in world.running([each for each in world.hosts if each is not host][-1:]):
+        if rng.random() < 0.7:
+            node.do(order_thrice(node, "cancel"))
+    world.wait(seconds if fate in ("cut", "pause") else 0.5)
+    for way in ways if fate == "cut" else ():
+        world.network.heal(*way)
+
+
+def start_causes(world: World) -> Callable[[], None]:
+    """Before a backup: starts timers and jobs that will enqueue jobs. Returns a function for after the backup
+    and after the restore. It sends the same orders with keys each time."""
+    jobs, key = 2 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
+    fields = {"seconds": 1.5, "interval": 1.0, "jobs": 2 * jobs}
+    world.attempt(world.clients[-1], lambda node: tellers.order(node, BUSY[0], "hold", 5.0, **fields))
+    orders = Order("transfer", key, to=BUSY[1], jobs=jobs), Order("hold", key, seconds=0.01, jobs=jobs)
+
+    async def repeat(node: Node) -> None:
+        for account, order in zip(BUSY, orders, strict=True):
+            await tellers.order_once(node, account, order, 5.0)
+
+    def on_any_node() -> None:
+        world.attempt(world.rng.choice(world.hosts), repeat)
+
+    return on_any_node
+
+
 def require_service(world: World) -> None:
     """Ends the faults. Then each account must take an order."""
     health.require_service(world)
@@ -139,33 +200,65 @@ def require_service(world: World) -> None:
 
 
 def require_settled(world: World) -> None:
-    """After the last call, all messages arrive, all timers fire, and all nodes see the same accounts."""
+    """After the last call, all messages arrive, all timers fire, all jobs end, and all nodes see the same
+    accounts."""
     books = world.books
-    world.until("sent messages and timers arrive", lambda: not books.waiting, books.waiting)
+    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
+    _until_done(world, "sent messages, timers and results arrive", lambda: books.waiting)
+    _until_done(world, "the outbox and the queues empty", lambda: [*filter(None, map(_work_in, stores))])
     if books.total:
         world.fail("the total is constant", f"it has changed by {books.total}")
     for node in world.running(world.hosts):
-        latest = {account: books.states[account][-1].run for account in node.observed}
+        latest = {accounts: books.runs_of(accounts) for accounts in node.observed}
         world.until("an observer gets the latest answer", partial(node.observed.__eq__, latest), node.name)
+        if node.copied is not None:
+            world.until("a reader misses no change", partial(_has_latest_copy, node), node.name)
         for account in ACCOUNTS:
             world.insist(
                 "a healthy cluster serves", node.host, partial(tellers.query, account=account, timeout=2.0)
             )
-    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
-    world.until("the outbox empties", lambda: not any(map(_has_work, stores)), "messages or timers are stored")
     world.until(
         "members apply all batches", lambda: len({each.stamp for each in stores}) == 1, "some are behind"
     )
     if len({b"".join(store.snapshot() or ()) for store in stores}) > 1:
         world.fail("members have equal states", "their snapshots of the replicated actors differ")
-    if (count := stores[0].data.count(layout.DEAD)) != len(books.dead_letters):
-        world.fail(
-            "a message that fails is a dead letter", f"{count} are stored; expected {books.dead_letters}"
-        )
+    _check_dead_letters(world, stores[0])
     world.counts["runs with effect"] = len(books.effects)
-    world.counts["runs without effect"] = len(books.attempts) - len(books.effects)
-    world.counts.update(f"run: {attempt.order.kind}" for attempt in books.effects.values())
+    world.counts["runs without effect"] = len(books.runs) - len(books.effects)
+    world.counts.update(f"run: {run.order.kind}" for run in books.effects.values())
+    world.counts.update(books.counts + books.jobs.repeated)
 
 
-def _has_work(store: Store) -> bool:
-    return any(store.data.first(space) for space in (layout.OUTBOX, layout.TIMERS, layout.DUE))
+def _until_done(world: World, guarantee: str, find_work: Callable[[], object]) -> None:
+    """Like `World.until`, for a condition that is too slow for each step of the clock."""
+    deadline = world.clock.now + PATIENCE_SECONDS
+    while work := find_work():
+        if world.clock.now > deadline:
+            world.fail(guarantee, f"not within {PATIENCE_SECONDS:g} s: {work}")
+        world.wait(0.5)
+
+
+def _has_latest_copy(node: Node) -> bool:
+    latest = {account: state.run for account, state in node.world.books.moments[-1].items() if state.run}
+    return {account: run for account, run in (node.copied or {}).items() if run != ""} == latest
+
+
+def _work_in(store: Store) -> list[object]:
+    """A job that has failed may keep a timer for a late report."""
+    data, queues = store.data, store.data.with_prefix(layout.actor_key(PREFIX))
+    counts = [
+        cast("dict[str, int]", unpack(cast("bytes", layout.attributes_of(row)["counts"]))) for _, row in queues
+    ]
+    failed = sum(each.pop("failed") for each in counts)
+    expected = {layout.OUTBOX: 0, layout.JOBS: 0, layout.TIMERS: failed, layout.DUE: failed}
+    left = [(space, data.count(space)) for space, count in expected.items() if data.count(space) != count]
+    return [*left, *(each for each in counts if any(each.values()))]
+
+
+def _check_dead_letters(world: World, store: Store) -> None:
+    letters = dict(store.data.with_prefix(layout.DEAD))
+    of_jobs = [letter for key, letter in letters.items() if PREFIX.encode() in key]
+    if (count := len(letters) - len(of_jobs)) != len(expected := world.books.dead_letters):
+        world.fail("a message that fails is a dead letter", f"{count} are stored; expected {expected}")
+    world.books.jobs.check_dead_letters({name for letter in of_jobs for name in RUN_ID.findall(str(letter))})
+    world.counts["dead letters of jobs"] = len(of_jobs)

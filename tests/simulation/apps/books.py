@@ -1,32 +1,54 @@
-"""`Books`: the true state of the accounts. It checks each run at the moment at which the run takes effect.
+"""`Books`: the true state of the accounts. It is a serial model of their transactions.
 
-`engine` says which runs each batch has. So the books know what `receive` saw and did, and compare that with
-their own accounts, outbox and timers.
+`engine` says which transactions each batch has, and each `Run` says what `receive` saw and did. When a batch
+takes effect, the books go through its runs one after the other. They compare each with their own accounts,
+outbox, timers, idempotency keys and jobs.
 """
 
 from __future__ import annotations
 
 import math
-import re
 from bisect import bisect_left
 from collections import Counter, defaultdict, deque
-from uuid import UUID
+from collections.abc import Hashable, Mapping, Sequence
+from datetime import timedelta
+from typing import NamedTuple
 
 from casty.replicated.layout import LAST_TOKEN, SESSIONS
 from casty.replicated.store import Writes
 from casty.testing.history import History
-from tests.simulation.apps.accounts import PAYMENTS, Attempt, Order, State, worth
+from tests.simulation.apps.accounts import KEY_SECONDS, Answer, Notice, Order, Run, State, worth
+from tests.simulation.apps.jobs import Jobs
 
-RUN_ID = re.compile(r"run-[0-9a-f]{32}")
+type Moment = dict[str, State]
+"""All accounts between two transactions."""
+
+type Cause = tuple[Hashable, ...]
+"""All that an id may depend on (ACTOR-82). It begins with its kind."""
+
+NEW = State()
+
+
+class Alarm(NamedTuple):
+    """A timer."""
+
+    due: int
+    """In milliseconds."""
+    cause: Cause
+    may_wait: bool
+    """Whether it asks other accounts, which this version may be unable to read."""
 
 
 class Books:
     def __init__(self, history: History) -> None:
-        self.attempts: dict[str, Attempt] = {}
-        """All runs, by id."""
-        self.effects: dict[tuple[int, int], Attempt] = {}
+        self.runs: dict[str, Run] = {}
+        """All that have begun a transaction, by id."""
+        self.effects: dict[tuple[int, int], Run] = {}
         """Those that took effect, by the stamp of their batch and their place in it."""
-        self.proposed: dict[bytes, list[Attempt]] = {}
+        self.keyed: dict[tuple[str, int | str], list[Run]] = defaultdict(list)
+        """Those with an idempotency key, by account and key. A restore takes none back."""
+        self.jobs = Jobs(history)
+        self.proposed: dict[bytes, list[Run]] = {}
         """The runs of each batch that a leader has made, by its stamp."""
         self.stamps: list[bytes] = [b""]
         """Of the batches that took effect, in order."""
@@ -37,23 +59,26 @@ class Books:
         self.timers_may_wait = False
         """Whether disks were full. A timer that waits for room holds up no other."""
         self.restores = 0
-        self.charged: set[int | str] = set()
-        """The charges whose `receive` has returned, by their source."""
+        self.counts: Counter[str] = Counter()
         self._history = history
-        self._delivery_ids: dict[int | str, UUID | None] = {}
-        """The charges that were ever committed, by their source. None until the first delivery."""
         self._clear()
 
     def _clear(self) -> None:
-        self.states: dict[str, list[State]] = defaultdict(lambda: [State()])
-        """All states of each account, in order."""
-        self.outbox: dict[tuple[str, str], deque[Order]] = defaultdict(deque)
-        """By sender and receiver. Charges stay in it."""
-        self.timers: dict[str, dict[tuple[str, str], int]] = defaultdict(dict)
-        """For each account: when each is due in milliseconds, by its hold and its kind."""
+        self.moments: list[Moment] = [{}]
+        """All states of the accounts, in order."""
+        self.outbox: dict[tuple[str, str], deque[tuple[Order, Cause]]] = defaultdict(deque)
+        """By sender and receiver."""
+        self.timers: dict[str, dict[tuple[str, str], Alarm]] = defaultdict(dict)
+        """For each account, by their holds and their kinds."""
         self.dead_letters: list[Order] = []
-        self._visits: Counter[str] = Counter()
-        self._time = 0.0
+        self.time = 0.0
+        """Of the last transaction."""
+        self._kept: dict[str, Run] = {}
+        """The runs whose changes have taken effect, by id."""
+        self._job_causes: dict[str, Cause] = {}
+        self._answers: dict[tuple[str, int | str], Run] = {}
+        """The runs whose answers are stored, by account and idempotency key."""
+        self.jobs.clear()
 
     def note_batch(self, stamp: bytes, writes: Writes, member: str) -> None:
         """Each member reports each batch that takes effect, also again after a restart."""
@@ -68,118 +93,192 @@ class Books:
         if (token := writes.keys.get(LAST_TOKEN)) is not None:
             self._tokens[stamp] = int.from_bytes(token)
         index = int.from_bytes(stamp)
-        for place, attempt in enumerate(self.proposed[stamp]):
-            if isinstance(attempt.order.source, int):
-                self._history.apply(self._history.calls[attempt.order.source], index, member, place)
-            self.effects[index, place] = attempt
-            self._enter(attempt)
+        for place, run in enumerate(self.proposed[stamp]):
+            if isinstance(source := run.order.source, int):
+                self._history.apply(self._history.calls[source], index, member, place)
+            elif source.startswith("key"):
+                self.keyed[run.account, source].append(run)
+            self.effects[index, place] = run
+            self._enter(run)
 
     def go_back(self, stamp: bytes) -> None:
         """Takes back the effects after this batch."""
         index = int.from_bytes(stamp)
         self._history.go_back(index)
-        self.effects = {at: attempt for at, attempt in self.effects.items() if at[0] <= index}
+        self.effects = {at: run for at, run in self.effects.items() if at[0] <= index}
         self.stamps = [each for each in self.stamps if each <= stamp]
         self._tokens = {at: token for at, token in self._tokens.items() if at <= stamp}
         self.sessions.clear()
         self.restores += 1
         self._clear()
-        for attempt in self.effects.values():
-            self._enter(attempt)
+        for run in self.effects.values():
+            self._enter(run)
 
     @property
     def last_token(self) -> int:
         """The store has granted no lease with a higher one."""
         return max(self._tokens.values(), default=0)
 
-    def _enter(self, attempt: Attempt) -> None:
-        account, order, after = attempt.account, attempt.order, attempt.after
-        state, visits = self.states[account][-1], self._visits[account]
-        if attempt.before != state or attempt.visits not in (None, visits):
-            self._history.violate("a run has read the true state", f"{attempt}; expected {state}, {visits=}")
-        if attempt.time < self._time:
-            self._history.violate("the time of the store never decreases", f"{attempt} follows {self._time}")
-        self._time = attempt.time
-        if order.kind in ("expire", "tick"):
-            self._fire(attempt)
-        elif isinstance(order.source, str):
-            self._consume(attempt)
-        attempt.position = len(self.states[account]) - (after is None or after == state)
-        if after is None or after == state:
-            self._send(attempt)
-            return
-        self.states[account].append(after)
-        self._visits[account] = visits + (attempt.visits is not None) if after.run else 0
-        timers, holds = self.timers[account], {key for key, _, _ in after.holds}
+    # --------------------------------------------------------------------------------------------- transactions
+
+    def _enter(self, first: Run) -> None:
+        """Checks the transaction that this run has begun, and lets it take effect."""
+        if first.time < self.time:
+            self._history.violate("the time of the store never decreases", f"{first} follows {self.time}")
+        self.time = first.time
+        cause, numbers = self._consume(first), Counter[Hashable]()
+        moment, kept = self._replay(first, self.moments[-1], ())
+        if moment != self.moments[-1]:
+            self.moments.append(moment)
+        first.position = len(self.moments) - 1
+        for run in kept:
+            self._keep(run, cause, numbers)
+
+    def _replay(self, run: Run, before: Moment, chain: tuple[str, ...]) -> tuple[Moment, list[Run]]:
+        """The accounts after this run, and the runs whose changes stay. `chain` has the accounts that wait."""
+        state, moment, kept = before.get(run.account, NEW), before, list[Run]()
+        if run.before not in (state, state._replace(visits=None)):
+            self._history.violate("a run has read the true state", f"{run}; expected {state}")
+        chain = (*chain, run.account)
+        for ask, (other, answer) in zip(run.order.asks, run.asked, strict=False):  # an error ends them
+            expected: Answer | None = None
+            if ask.account in chain:
+                expected = Answer("ReentrancyError", "")
+            elif ask.order is None:
+                expected = Answer("", moment.get(ask.account, NEW).run)
+            elif other is not None and (other.account, other.order) == (ask.account, ask.order):
+                expected = Answer(other.error, other.id)
+                moment, runs = self._replay(other, moment, chain)
+                kept += runs
+            if answer != expected:
+                self._history.violate("an ask gets its answer", f"{ask} got {answer}; expected {expected}")
+            self.counts[f"ask in receive: {answer.error or 'done'}"] += 1
+        if run.after is None:
+            self.counts["asks undone"] += len(kept)
+            return before, []
+        after = run.after._replace(visits=state.visits) if run.after.visits is None else run.after
+        return moment | {run.account: after}, [*kept, run]
+
+    def _keep(self, run: Run, cause: Cause, numbers: Counter[Hashable]) -> None:
+        """Notes the messages, the timers and the jobs of a run. `numbers` counts those of its transaction."""
+
+        def derive(kind: str, detail: Hashable) -> Cause:
+            numbers[run.account, kind, detail] += 1
+            return kind, cause, run.account, detail, numbers[run.account, kind, detail]
+
+        assert run.after is not None, "it has not raised"
+        self._kept[run.id] = run
+        order, timers, now = run.order, self.timers[run.account], _millis(run.time)
+        for receiver, notice in run.sent:
+            self.outbox[run.account, receiver].append((notice, derive("send", receiver)))
         if order.kind == "hold":
-            for kind, seconds in (("expire", order.seconds), ("tick", order.interval)):
-                if seconds:
-                    timers[attempt.id, kind] = _millis(attempt.time) + math.ceil(seconds * 1000)
-        self.timers[account] = {timer: due for timer, due in timers.items() if timer[0] in holds}
-        self._send(attempt)
+            due = now + math.ceil(timedelta(seconds=order.seconds).total_seconds() * 1000)
+            timer = derive("timer", due if order.is_dated else None)
+            timers[run.id, "expire"] = Alarm(max(now, due), timer, may_wait=bool(order.asks))
+            if order.interval:
+                due = now + math.ceil(order.interval * 1000)
+                timers[run.id, "tick"] = Alarm(due, derive("timer", None), may_wait=False)
+        holds = {key for key, _, _ in run.after.holds}
+        self.timers[run.account] = {key: timer for key, timer in timers.items() if key[0] in holds}
+        if run.cancelled:
+            self.jobs.cancel(run.cancelled)
+        if run.job is not None:
+            self._job_causes[run.id] = derive("job", type(run.job[0]).__name__)
+            self.jobs.enqueue(run, *run.job, self._job_causes[run.id])
+        if order.kind == "close":
+            self.jobs.close(run.account)
 
-    def _send(self, attempt: Attempt) -> None:
-        for receiver, order in attempt.sent if attempt.after is not None else ():
-            self.outbox[attempt.account, receiver].append(order)
-            if receiver == PAYMENTS:
-                self._delivery_ids.setdefault(order.source, None)
+    # -------------------------------------------------------------------------------- what begins a transaction
 
-    def _consume(self, attempt: Attempt) -> None:
-        order = attempt.order
-        waiting = self.outbox[self.attempts[str(order.source)].account, attempt.account]
-        if order not in waiting:
-            self._history.violate("a sent message takes effect once, after its sender", str(attempt))
-        elif (first := waiting.popleft()) != order:
-            self._history.violate("sent messages keep their order", f"{attempt} overtakes {first}")
-        elif attempt.after is None:
-            self.dead_letters.append(order)
+    def _consume(self, run: Run) -> Cause:
+        """Checks that this message may come now, and returns its id."""
+        order = run.order
+        if run.result is not None:
+            self.jobs.end(run.account, run.result)
+            return self._job_causes.get(run.result.job.run, ())
+        if not isinstance(order, Notice):
+            return ("call", run.id) if isinstance(order.source, int) else self._use_key(run)
+        if isinstance(order.source, int):
+            self._history.violate("clients send no internal messages", str(run))
+            return ()
+        return self._fire(run) if order.kind in ("expire", "tick") else self._deliver(run)
 
-    def _fire(self, attempt: Attempt) -> None:
-        timers, hold = self.timers[attempt.account], str(attempt.order.source)
-        due, now = timers.pop((hold, attempt.order.kind), None), _millis(attempt.time)
-        if due is None:
-            self._history.violate("a timer fires once, and not after its end", str(attempt))
-        elif now < due or (due > min(timers.values(), default=due) and not self.timers_may_wait):
-            self._history.violate("timers fire at their times, in order", f"{attempt}, {due=}, before {timers}")
-        elif attempt.order.kind == "tick":
-            interval = math.ceil(self.attempts[hold].order.interval * 1000)
-            timers[hold, "tick"] = now + interval - (now - due) % interval
+    def _use_key(self, run: Run) -> Cause:
+        place = run.account, run.order.source
+        if (first := self._answers.get(place)) is not None and not has_expired(first, run.time):
+            self._history.violate("a key takes effect once", f"{run} follows {first}")
+        if run.error != "ActorFailedError":
+            self._answers[place] = run
+        return "key", run.account, run.order
 
-    def note_charge(self, charge: Order, delivery_id: UUID | None, *, has_failed: bool) -> None:
-        """The ordinary actor has got a charge."""
-        if charge.source not in self._delivery_ids:
-            self._history.violate("a message is sent only after the commit", str(charge))
-        elif delivery_id is None or self._delivery_ids[charge.source] not in (None, delivery_id):
-            self._history.violate("a repetition has the same delivery id", f"{charge} has {delivery_id}")
-        self._delivery_ids[charge.source] = delivery_id
-        channel = list(self.outbox[self.attempts[str(charge.source)].account, PAYMENTS])
-        earlier = channel[: channel.index(charge)] if charge in channel else []
-        if missing := [each for each in earlier if each.source not in self.charged]:
-            self._history.violate("sent messages keep their order", f"{charge} overtakes {missing[0]}")
-        if not has_failed:
-            self.charged.add(charge.source)
+    def _deliver(self, run: Run) -> Cause:
+        sender = self._kept.get(str(run.order.source))
+        waiting = self.outbox[sender.account if sender else "", run.account]
+        if not any(order == run.order for order, _ in waiting):
+            self._history.violate("a sent message takes effect once, after its sender", str(run))
+            return ()
+        first, cause = waiting.popleft()
+        if first != run.order:
+            self._history.violate("sent messages keep their order", f"{run} overtakes {first}")
+        elif run.after is None:
+            self.dead_letters.append(first)
+        return cause
+
+    def _fire(self, run: Run) -> Cause:
+        timers, hold, now = self.timers[run.account], str(run.order.source), _millis(run.time)
+        if (timer := timers.pop((hold, run.order.kind), None)) is None:
+            self._history.violate("a timer fires once, and not after its end", str(run))
+            return ()
+        overtakes = any(other.due < timer.due and not other.may_wait for other in timers.values())
+        if now < timer.due or (overtakes and not self.timers_may_wait):
+            self._history.violate("timers fire at their times, in order", f"{run}, {timer}, before {timers}")
+        if run.order.kind == "expire":
+            return timer.cause
+        interval = math.ceil(self._kept[hold].order.interval * 1000)
+        timers[hold, "tick"] = timer._replace(due=now + interval - (now - timer.due) % interval)
+        return *timer.cause, timer.due
+
+    # ------------------------------------------------------------------------------------------------ questions
 
     @property
     def waiting(self) -> list[object]:
-        """The messages and timers that must still be handled."""
-        found: list[object] = [timer for timers in self.timers.values() for timer in timers]
-        for (_, receiver), orders in self.outbox.items():
-            found += [order for order in orders if receiver != PAYMENTS or order.source not in self.charged]
-        return found
+        """The messages, timers and jobs that must still be handled."""
+        timers = [timer for timers in self.timers.values() for timer in timers]
+        return [*timers, *self._on_their_way] or [*self.jobs.waiting]
+
+    @property
+    def _on_their_way(self) -> list[Order]:
+        return [order for orders in self.outbox.values() for order, _ in orders]
 
     @property
     def total(self) -> int:
-        """The money in accounts, on its way, charged, and in dead letters. It begins at 0."""
-        orders = [*self.dead_letters, *(order for orders in self.outbox.values() for order in orders)]
-        return sum(order.amount for order in orders) + sum(worth(states[-1]) for states in self.states.values())
+        """The money in accounts, on its way, and in dead letters. It begins at 0."""
+        orders = [*self.dead_letters, *self._on_their_way]
+        return sum(order.amount for order in orders) + sum(map(worth, self.moments[-1].values()))
 
-    def position(self, account: str, run: str, least: int, guarantee: str) -> int:
-        """Which state of the account an answer shows. It must be that at `least`, or a later one."""
-        runs = [state.run for state in self.states[account]]
-        if run in runs[least:]:
-            return runs.index(run, least)
-        self._history.violate(guarantee, f"{account} has answered {run!r}; expected one of {runs[least:]}")
+    def runs_of(self, accounts: Sequence[str], position: int = -1) -> list[str]:
+        """The true answer to a `Statement` about these accounts."""
+        return [self.moments[position].get(account, NEW).run for account in accounts]
+
+    def position(self, accounts: Sequence[str], runs: list[str], least: int, guarantee: str) -> int:
+        """Which moment an answer shows. It must be that at `least`, or a later one."""
+        for position in range(least, len(self.moments)):
+            if self.runs_of(accounts, position) == runs:
+                return position
+        true = [self.runs_of(accounts, position) for position in range(least, len(self.moments))]
+        self._history.violate(guarantee, f"{accounts} have answered {runs}; expected one of {true}")
         return least
+
+    def position_of_all(self, runs: Mapping[str, str | None], least: int) -> int:
+        """The same for a copy of all accounts. None stands for any answer."""
+        copy = {account: runs.get(account, "") for account in self.moments[-1] | dict(runs)}
+        known = {account: run for account, run in copy.items() if run is not None}
+        return self.position(list(known), list(known.values()), least, "UpToDate shows one committed state")
+
+
+def has_expired(first: Run, time: float) -> bool:
+    """Whether the idempotency key of this run is new again at that time of the store."""
+    return _millis(time) >= _millis(first.time) + _millis(KEY_SECONDS)
 
 
 def _millis(seconds: float) -> int:

@@ -4,7 +4,8 @@ faults that real ones cause too rarely."""
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -12,6 +13,7 @@ from casty import CastyError, CommitUncertainError, OverloadedError
 from casty.cluster.parts import Parts
 from casty.log.proposals import Done as Applied
 from casty.raft.types import ClusterId
+from casty.replicated.jobs.messages import take
 from casty.replicated.layout import SESSIONS
 from casty.replicated.leader import OPEN_BATCHES_MAX, LeaderObserver
 from casty.replicated.pending import PendingState
@@ -21,7 +23,7 @@ from casty.replicated.sender import Request
 from casty.replicated.sessions import SESSIONS_MAX, Session
 from casty.replicated.store import Batch, Writes
 from casty.testing.recorder import wrap
-from tests.simulation.apps.accounts import Attempt
+from tests.simulation.apps.accounts import Run
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
@@ -29,19 +31,25 @@ if TYPE_CHECKING:
 FUTILE_MAX = 100
 """No faults explain more batches in a row without an effect."""
 
+TAKE = take(0)[:-1]
+"""So begins the message by which a worker takes jobs."""
+
 REFUSAL_SECONDS = 0.0004
 """Until the leader learns that the core has refused a batch. It is less than any commit takes."""
 
 
 class Engine(LeaderObserver):
     def __init__(self, node: Node, parts: Parts) -> None:
-        self.last_run: Attempt | None = None
-        """The latest run of an account here, until the pending state has it."""
+        self.last_asked: Run | None = None
+        """The run that has ended last inside another one."""
+        self._last_run: Run | None = None
+        """The first run of the latest transaction, until the pending state has it."""
+        self._depth = 0
         self._node = node
         self._world = node.world
         self._leader = parts.replicas.leader
         self._store = parts.replicas.store
-        self._runs: list[Attempt] = []
+        self._runs: list[Run] = []
         """Those of the next batch."""
         self._open: deque[bytes] = deque()
         """The stamps of the batches with runs that are not applied yet."""
@@ -71,6 +79,18 @@ class Engine(LeaderObserver):
 
     # ----------------------------------------------------------------------------------------- on the leader
 
+    @contextmanager
+    def running(self, run: Run) -> Generator[None]:
+        """Around each run of an account."""
+        if self._depth == 0:
+            self._last_run = self._world.books.runs[run.id] = run
+        self._depth += 1
+        try:
+            yield
+        finally:
+            self._depth -= 1
+            self.last_asked = run
+
     def _write(self, write: Callable[..., None], writes: Writes, *others: object) -> None:
         self._take_run(b"".join(filter(None, writes.keys.values())))
         write(writes, *others)
@@ -83,9 +103,9 @@ class Engine(LeaderObserver):
 
     def _take_run(self, written: bytes) -> None:
         """A run has its id in its state, its messages, its dead letter or its reply."""
-        if self.last_run is not None and self.last_run.id.encode() in written:
-            self._runs.append(self.last_run)
-            self.last_run = None
+        if self._last_run is not None and self._last_run.id.encode() in written:
+            self._runs.append(self._last_run)
+            self._last_run = None
 
     def _propose(
         self, propose: Callable[..., None], data: bytes, done: Applied, batch: Batch | None = None
@@ -159,6 +179,8 @@ def watch_requests(node: Node, route: Route) -> None:
     def send(send: Callable[[Request, Done], None], request: Request, done: Done) -> None:
         if request.kind == MESSAGE and homes.setdefault(request.session, route.home) != route.home:
             world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
+        if any(isinstance(each, bytes) and each.startswith(TAKE) for each in request.fields):
+            world.takers.append(node.host)
         if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
             world.counts["answers lost"] += 1
             send(request, lambda outcome: None)

@@ -66,6 +66,9 @@ def clock(world: World) -> None:
     hosts = world.rng.choice(([_leader_or_any(world)], [_leader_or_any(world)], world.members))
     _start_burst(world, world.hosts)
     jump = world.rng.choice((-1, 1, 1)) * world.rng.choice((30.0, 7200.0, YEAR_SECONDS))
+    if is_of_most := 2 * len(hosts) > world.plan.size:
+        world.jumps_until = math.inf
+        world.books.jobs.note_jump(is_over=False)
     for host in hosts:
         host.wall_clock_offset += jump
     world.note(f"the clocks of {[world.name_of(host) for host in hosts]} jump by {jump:g} s")
@@ -73,11 +76,14 @@ def clock(world: World) -> None:
     if is_calm:
         health.require_time_passes(world)
         error = health.log_time(world) - world.clock.now - EPOCH
-        if 2 * len(hosts) < world.plan.size and not -1.0 < error < ahead + 1.0:
+        if not is_of_most and not -1.0 < error < ahead + 1.0:
             world.fail("the time of the log follows the majority", f"it is wrong by {error:.1f} s")
     for host in hosts:
         host.wall_clock_offset = EPOCH
     world.wait(2.0)
+    if is_of_most:
+        world.jumps_until = world.clock.now
+        world.books.jobs.note_jump(is_over=True)
 
 
 def evict(world: World) -> None:
@@ -462,6 +468,6 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
         *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
-        *(bank.conflicts, bank.rush, bank.upgrade),
+        *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers),
     )
 }

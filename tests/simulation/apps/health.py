@@ -31,9 +31,13 @@ TABLES = (dict, list, set, deque, OpenRequests, OrderedSet, WeakValueDictionary)
 
 
 EXPECTED_ERRORS = (
-    *("failed in receive of Order", "the apply callback raised", "cannot be applied on this node"),
+    *(
+        "failed in receive of Order",
+        "failed in receive of Notice",
+        "the apply callback raised",
+        "cannot be applied on this node",
+    ),
     *("applies nothing more", "wait, see `casty actors outbox`", "is full", "cannot be decoded on this node"),
-    "actor payments",
     "no space left",
     "it was cancelled from outside",
 )
@@ -189,7 +193,7 @@ def _parts_with_tables(node: Node) -> list[object]:
     parts = parts_of(node.started)
     host, replicas, handler = parts.raft_host, parts.replicas, parts.replicas.handler
     calls = parts.replica_client.session, parts.barriers, parts.node.deadlines, parts.leader, parts.leases
-    of_leader = replicas.leader, replicas.timers, replicas.outbox, replicas.deliveries, replicas.leases
+    of_leader = replicas.leader, replicas.timers, replicas.outbox, replicas.leases
     for_others = (
         replicas.reads,
         replicas.reads._observers,

@@ -16,6 +16,7 @@ from casty.raft.types import Entry, NodeId, Snapshot, Term, base_after
 from casty.replicated.store import Batch, Store
 from casty.storage.files import FileStorage
 from casty.testing.sim.process import Host
+from tests.simulation.apps import bank
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service
 from tests.simulation.apps.work import burst
 from tests.simulation.apps.world import World
@@ -28,6 +29,7 @@ type Remains = tuple[Term, Snapshot | None, bytes, list[Entry]]
 
 def restore(world: World) -> None:
     """Takes a backup, loses all members a little later, and restores it. Sometimes it does so twice."""
+    repeat_orders = bank.start_causes(world)
     needed, needed_batch = world.last_command, world.history.last_index
     if (backup := world.operate(_back_up)) is None:
         require_service(world)
@@ -41,6 +43,7 @@ def restore(world: World) -> None:
     world.history.read(needed_batch, int.from_bytes(stamp), "the backup")
     world.restart(world.clients[0])  # so that it has a session that the backup lacks
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
+        repeat_orders()
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
         world.go_back(snapshot.last_included_index, stamp)
@@ -49,6 +52,7 @@ def restore(world: World) -> None:
             world.wait(1.0)
             world.restart(client)  # the new cluster does not descend from the one that it knows
         require_service(world)
+    repeat_orders()
 
 
 def _stamp_in(data: bytes) -> bytes:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
@@ -20,6 +20,7 @@ from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
 from tests.simulation.apps.crowd import add_crowd
 from tests.simulation.apps.engine import Engine, watch_requests
+from tests.simulation.apps.jobs import add_workers
 
 if TYPE_CHECKING:
     from tests.simulation.apps.world import World
@@ -54,8 +55,10 @@ class Node(Program):
         self.users: list[asyncio.Task[None]] = []
         self.observers: list[asyncio.Task[None]] = []
         """Those users that never end."""
-        self.observed: dict[str, str] = {}
-        """Their latest answers, by account."""
+        self.observed: dict[tuple[str, ...], list[str]] = {}
+        """Their latest answers, by the accounts of their queries."""
+        self.copied: Mapping[str, str | None] | None = None
+        """What its reader of changes had at the last `UpToDate`."""
         self.orders: dict[str, list[Call]] = {}
         """Its calls to each account since its last query there."""
         self.dead_orders: set[int | str] = set()
@@ -74,6 +77,8 @@ class Node(Program):
             else:
                 await started.spawn(Echo, name=f"echo-{self.name}", node=self)
                 self.system = started
+            if self.host in self.world.worker_hosts and not self.is_stranger:
+                add_workers(started, self)
             if self.world.is_working:
                 self.start_users()
             try:

@@ -10,10 +10,12 @@ from typing import NamedTuple
 from casty.testing.sim.faults import FAULTS
 from casty.testing.sim.network import Quality
 
-USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes")
+USERS = ("accounts", "commands", "reads", "leases", "lease races", "singleton", "groups", "echoes", "changes")
 """Each is a function in `work`."""
-CALLS = ("cancels", "large results", "unreadable results", "refusals")
+CALLS = ("cancels", "large results", "unreadable results", "refusals", "transactions", "keys", "jobs")
 """What users do besides calls with small results."""
+FREQUENT = ("changes", "transactions", "keys", "jobs")
+"""Most seeds have each of these."""
 
 HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan")
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
@@ -43,7 +45,15 @@ OF_LIGHTS = ("cut off", "silent leader")
 KEEP_MEMORY = ("pause", "pause the leader", "split", "isolate the leader", "one way", "reset", "half open")
 """The faults that end no process. Others could take the data of a cluster without disks."""
 
-EVENTS = (*ANY_CLUSTER, *WITH_DISKS, *WITHOUT_DISKS, *OF_ENGINE, *OF_ENGINE_WITH_DISKS, *OF_LIGHTS)
+EVENTS = (
+    *ANY_CLUSTER,
+    *WITH_DISKS,
+    *WITHOUT_DISKS,
+    *OF_ENGINE,
+    *OF_ENGINE_WITH_DISKS,
+    *OF_LIGHTS,
+    "lost workers",
+)
 PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, "light clients", "walls", "late callback")))
 """What `--without` can leave out, and `--only-with` can ask for."""
 
@@ -113,6 +123,7 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
     rng.shuffle(rounds)
     events = {each.event for each in rounds}
     latency = rng.choice(((0.0001, 0.0005), (0.0005, 0.005), (0.005, 0.02)))
+    rare = [name for name in USERS[2:] + CALLS if name not in FREQUENT]
     plan = Plan(
         seed,
         size=rng.choice((1, 3, 3, 3, 3, 3, 3, 5)),
@@ -130,10 +141,14 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
         ),
         has_walls=bool(some(("walls",), 0.15)),
         pause_seconds=rng.choice((1.0, 2.0)),
-        work=some(USERS[:1], 1.0) + some(USERS[1:2], 0.9) + some(USERS[2:] + CALLS, 0.4),
+        work=some(USERS[:1], 1.0) + some(USERS[1:2], 0.9) + some(rare, 0.4),
         rounds=(),
     )
     if seed % 2 == 0 and "light clients" not in without:
         plan = replace(plan, lights=tuple(rng.choices((0.82, 1.0, 1.2), k=rng.choice((1, 2)))))
         rounds.insert(rng.randint(0, len(rounds)), draw_round(OF_LIGHTS))
+    plan = replace(plan, work=plan.work + some(FREQUENT, 0.6))
+    place, lost_workers = rng.randint(0, len(rounds)), draw_round(("lost workers",))
+    if rng.random() < 0.4 and "jobs" in plan.work:
+        rounds.insert(place, lost_workers)
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))

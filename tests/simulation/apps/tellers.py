@@ -4,20 +4,32 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Collection
+from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any
 
-from casty import ActorFailedError, CastyError, ResultLostError
+from casty import ActorFailedError, CastyError, IdempotencyKeyReusedError, NotPermittedError, ResultLostError
 from casty.testing.history import Call
 from casty.types import DeadLetter
-from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, PAYMENTS, UNLUCKY, Order, Receipt, Statement
-from tests.simulation.apps.books import RUN_ID
+from tests.simulation.apps.accounts import (
+    ACCOUNTS,
+    BRIEF,
+    UNLUCKY,
+    Answer,
+    Ask,
+    Declined,
+    Notice,
+    Order,
+    Statement,
+    answer_in,
+)
+from tests.simulation.apps.books import has_expired
 
 if TYPE_CHECKING:
     from tests.simulation.apps.node import Node
 
-KINDS = ("transfer", "transfer", "transfer", "charge", "hold", "release", "look", "look", "close")
-
+KINDS = ("transfer", "transfer", "hold", "hold", "release", "cancel", "look", "close")
 
 LARGE_BYTES = 70_000
 
@@ -30,27 +42,71 @@ def _begin(node: Node, account: str, kind: str) -> Call:
     return call
 
 
-async def order(node: Node, account: str, kind: str, timeout: float, **fields: Any) -> None:
-    """Asks an account."""
-    world, began, call = node.world, node.world.clock.now, _begin(node, account, kind)
-    message = Order(kind, call.number, **fields)
+async def _ask(node: Node, name: str, account: str, sent: Order, timeout: float, key: str | None) -> Answer:
+    """Raises only if the caller gets no answer of a run."""
+    world, began = node.world, node.world.clock.now
     try:
-        answer = await node.in_time(str(call), node.caller.ref(account).ask(message, timeout=timeout), timeout)
-    except CastyError as error:
+        ask = node.caller.ref(account).ask(sent, timeout=timeout, idempotency_key=key)
+        answer = answer_in(await node.in_time(name, ask, timeout))
+    except (CastyError, Declined) as error:
         world.counts[f"order: {type(error).__name__}"] += 1
-        if not isinstance(error, ActorFailedError) or (refusal := RUN_ID.search(str(error))) is None:
-            world.history.end(call, error)
-            if not (message.wants_receipt and isinstance(error, ResultLostError)):
-                _inspect_error(node, str(call), error, began, timeout)
+        answer = answer_in(error)
+        if isinstance(error, CastyError) and not (isinstance(error, ActorFailedError) and answer.run):
+            if not _is_provoked(node, account, sent, error):
+                _inspect_error(node, name, error, began, timeout)
             raise
-        answer = refusal[0]  # the books count such a run as an effect that changes nothing
     else:
         world.counts["order: done"] += 1
-    world.history.end(call, None)
     node.is_served = True
-    run = answer.run if isinstance(answer, Receipt) else answer.rstrip()
-    if call.index is not None and (effect := world.books.effects[call.index, call.place]).id != run:
-        world.violate("a reply is that of the run that took effect", f"{call} got {run}, not that of {effect}")
+    return answer
+
+
+def _is_provoked(node: Node, account: str, sent: Order, error: CastyError) -> bool:
+    match error:
+        case ResultLostError():
+            return sent.wants_receipt
+        case NotPermittedError():
+            return isinstance(sent, Notice)
+        case IdempotencyKeyReusedError():
+            if all(run.order == sent for run in node.world.books.keyed[account, sent.source]):
+                node.world.violate("only another message is refused for its key", f"{sent} got {error!r}")
+            return True
+        case _:
+            return False
+
+
+async def order(
+    node: Node, account: str, kind: str, timeout: float, *, is_forged: bool = False, **fields: Any
+) -> None:
+    """Asks an account. The books count a run that raises as an effect that changes nothing."""
+    world, call = node.world, _begin(node, account, kind)
+    message = (Notice if is_forged else Order)(kind, call.number, **fields)
+    try:
+        answer = await _ask(node, str(call), account, message, timeout, None)
+    except CastyError as error:
+        world.history.end(call, error)
+        raise
+    world.history.end(call, None)
+    if call.index is not None and answer != (
+        (run := world.books.effects[call.index, call.place]).error,
+        run.id,
+    ):
+        world.violate("a reply is that of the run that took effect", f"{call} got {answer}, not that of {run}")
+
+
+async def order_once(node: Node, account: str, message: Order, timeout: float) -> None:
+    """Asks with the source of the order as the idempotency key. Other nodes may do the same."""
+    books, name = node.world.books, f"{message} from {node.name} to {account}"
+    runs = books.keyed[account, message.source]
+    earlier, time, restores = runs.copy(), books.time, books.restores
+    answer = await _ask(node, name, account, message, timeout, str(message.source))
+    run = next((run for run in runs if (run.error, run.id) == answer and run.order == message), None)
+    if run is None:
+        node.world.violate("a repetition gets the first answer", f"{name} got {answer}; its runs: {runs}")
+    elif run in earlier and restores == books.restores:
+        node.world.counts["answers repeated"] += 1
+        if run.error == "ActorFailedError" or has_expired(run, time):
+            node.world.violate("a key keeps no failure, and expires", f"{name} got that of {run} at {time}")
 
 
 def _inspect_error(node: Node, call: str, error: CastyError, began: float, timeout: float) -> None:
@@ -60,13 +116,13 @@ def _inspect_error(node: Node, call: str, error: CastyError, began: float, timeo
         node.world.violate("some version runs each message", f"{call} has raised {error!r}")
 
 
-async def query(node: Node, account: str, timeout: float) -> None:
-    """The answer shows each earlier order of this node that ever takes effect."""
+async def query(node: Node, account: str, timeout: float, others: tuple[str, ...] = ()) -> None:
+    """The answer shows one moment, with each earlier order of this node that ever takes effect."""
     world, books, began = node.world, node.world.books, node.world.clock.now
-    restores, needed = books.restores, len(books.states[account]) - 1
+    restores, needed = books.restores, len(books.moments) - 1
     earlier, count = node.orders.pop(account, []), len(world.history.calls)
     try:
-        run = await node.caller.ref(account).ask(Statement(), timeout=timeout)
+        runs = await node.caller.ref(account).ask(Statement(others), timeout=timeout)
     except CastyError as error:
         _inspect_error(node, f"a query of {node.name} to {account}", error, began, timeout)
         raise
@@ -75,9 +131,10 @@ async def query(node: Node, account: str, timeout: float) -> None:
     if restores != books.restores:
         return
     world.history.settle(node.process, count)
-    books.position(account, run, needed, "a query is not stale")
+    accounts = account, *others
+    books.position(accounts, runs, needed, "a query shows one moment, and is not stale")
     own = [books.effects[call.index, call.place] for call in earlier if call.index is not None]
-    books.position(account, run, max((each.position for each in own), default=0), "a query shows own orders")
+    books.position(accounts, runs, max((each.position for each in own), default=0), "a query shows own orders")
 
 
 async def send_and_query(node: Node, rng: Random) -> None:
@@ -111,7 +168,7 @@ def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
 async def list_keys(node: Node, rng: Random) -> None:
     """Each account is listed, or is not, as it was at some moment of the call."""
     books = node.world.books
-    restores, before = books.restores, {account: len(books.states[account]) - 1 for account in ACCOUNTS}
+    restores, least = books.restores, len(books.moments) - 1
     timeout = rng.choice((0.05, 5.0))
 
     async def read() -> list[str]:
@@ -119,45 +176,85 @@ async def list_keys(node: Node, rng: Random) -> None:
 
     found = await node.in_time("keys", read(), 3 * timeout)  # the earlier orders, a page, and an empty one
     node.world.counts["keys: done"] += 1
-    for account, least in before.items() if restores == books.restores else ():
-        if found.count(account) not in {bool(state.run) for state in books.states[account][least:]}:
+    for account in ACCOUNTS if restores == books.restores else ():
+        exists = {books.runs_of([account], each) != [""] for each in range(least, len(books.moments))}
+        if found.count(account) not in exists:
             node.world.violate("the keys are not stale", f"{node.name} has got {found}; wrong: {account}")
+
+
+def draw_accounts(rng: Random) -> tuple[str, ...]:
+    """For a query."""
+    return tuple(rng.sample(ACCOUNTS, rng.choice((1, 2, 3))))
+
+
+def _draw_fields(work: Collection[str], rng: Random, chain: tuple[str, ...]) -> dict[str, Any]:
+    """Those of a random order for the last account of the chain. Its asks often meet an account again, and
+    sometimes one that waits."""
+    asks, free = list[Ask](), [each for each in ACCOUNTS if each not in chain]
+    for _ in range(rng.choice((0, 0, 0, 1, 2, 3)[: 7 - len(chain)]) if "transactions" in work and free else 0):
+        account = rng.choice(free if rng.random() < 0.9 else chain)
+        fields = _draw_fields(work, rng, (*chain, account) if account in free else ACCOUNTS)
+        asked = Order(rng.choice(KINDS), "ask", **fields) if rng.random() < 0.8 else None
+        asks.append(Ask(account, asked, catches=rng.random() < 0.8))
+    return {
+        "amount": rng.choice((1, 5, 20, UNLUCKY)),
+        "to": rng.choice((*ACCOUNTS, BRIEF)),
+        "seconds": rng.choice((-1.0, 0.0105, 0.5, 4.0)),
+        "is_dated": rng.random() < 0.5,
+        "interval": rng.choice((0.0, 0.0, 1.5)),
+        "asks": tuple(asks),
+        "error": rng.choice(("Declined", "Refused")) if rng.random() < (0.3 if asks else 0.1) else "",
+        "jobs": rng.choice((1, 2)) if "jobs" in work and rng.random() < 0.15 else 0,
+    }
+
+
+def _draw_keyed(node: Node, rng: Random) -> tuple[str, Order]:
+    """A new order with a key, or one that some node has sent. It may have a wrong amount then."""
+    known = node.world.keyed_orders
+    if not known or rng.random() < 0.4:
+        account = rng.choice(ACCOUNTS)
+        fields = _draw_fields(node.world.plan.work, rng, (account,))
+        known.append((account, Order(rng.choice(KINDS), f"key-{len(known)}", **fields)))
+        return known[-1]
+    account, message = rng.choice(rng.choice((known[-2:], known)))
+    return account, replace(message, amount=2) if rng.random() < 0.2 else message
 
 
 def start_calls(node: Node, rng: Random) -> None:
     """Begins some calls in one loop iteration."""
     work = node.world.plan.work
+    kinds = (*KINDS, "give up", "query", *("once", "once") * ("keys" in work))
     for _ in range(rng.choice((1, 1, 3, 6))):
-        kind, timeout = rng.choice((*KINDS, "give up", "query")), rng.choice((0.05, 5.0, 5.0, 10.0))
-        account, other = rng.choices((*ACCOUNTS, BRIEF), k=2)
+        kind, timeout = rng.choice(kinds), rng.choice((0.05, 5.0, 5.0, 10.0))
         if kind == "give up":
             call = give_up_and_query(node, rng)
         elif kind == "query":
-            call = query(node, account, timeout)
+            account, *others = draw_accounts(rng)
+            call = query(node, account, timeout, tuple(others))
+        elif kind == "once":
+            call = order_once(node, *_draw_keyed(node, rng), timeout)
         else:
-            fields = {
-                "amount": rng.choice((1, 5, 20, UNLUCKY)),
-                "to": PAYMENTS if kind == "charge" else other,
-                "seconds": rng.choice((0.01, 0.5, 4.0)),
-                "interval": rng.choice((0.0, 0.0, 1.5)),
+            account = rng.choice((*ACCOUNTS, BRIEF))
+            fields = _draw_fields(work, rng, (account,)) | {
                 "padding": LARGE_BYTES if "large results" in work and rng.random() < 0.05 else 0,
                 "wants_receipt": "unreadable results" in work and rng.random() < 0.1,
+                "is_forged": rng.random() < 0.02,
             }
             call = order(node, account, kind, timeout, **fields)
         node.maybe_cancel(node.do(call), rng)
 
 
-async def observe(node: Node, account: str) -> None:
+async def observe(node: Node, accounts: tuple[str, ...]) -> None:
     """Notes the latest answer in the node. A restore may take it back."""
     world, books = node.world, node.world.books
     while True:
-        restores, least, began = books.restores, len(books.states[account]) - 1, world.clock.now
+        restores, least, began = books.restores, len(books.moments) - 1, world.clock.now
         try:
-            async for run in node.caller.ref(account).observe(Statement()):
-                node.is_served, node.observed[account] = True, run
+            async for runs in node.caller.ref(accounts[0]).observe(Statement(accounts[1:])):
+                node.is_served, node.observed[accounts] = True, runs
                 world.counts["answers observed"] += 1
                 if restores == books.restores:
-                    least = books.position(account, run, least, "an observer never goes back")
+                    least = books.position(accounts, runs, least, "an observer never goes back")
                 else:
                     restores, least = books.restores, 0
                 began = world.clock.now

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from casty import ActorRef, CastyError, LeaseLostError
 from casty.testing.sim.process import Host
-from tests.simulation.apps import tellers
-from tests.simulation.apps.accounts import ACCOUNTS, PAYMENTS, Payments
+from tests.simulation.apps import readers, tellers
+from tests.simulation.apps.accounts import ACCOUNTS
 from tests.simulation.apps.application import LEASE_SECONDS, Scheduler, Worker
 
 if TYPE_CHECKING:
@@ -157,12 +157,11 @@ async def _ask_and_watch(node: Node, ref: ActorRef[Any]) -> None:
 
 
 async def accounts(node: Node, rng: Random) -> None:
-    """Uses all accounts and observes one. The observer stays, for the last checks."""
-    if node.host is node.world.clients[-1]:
-        await node.started.spawn(Payments, name=PAYMENTS, node=node)
-    node.observers.append(node.do(tellers.observe(node, rng.choice(ACCOUNTS))))
+    """Uses all accounts, and may observe some. The observer stays, for the last checks."""
+    if rng.random() < 0.4:
+        node.observers.append(node.do(tellers.observe(node, tellers.draw_accounts(rng))))
     while await _goes_on(node, rng):
-        if rng.randrange(len(node.world.hosts)) < 2:  # the load does not grow with the cluster
+        if rng.random() * len(node.world.hosts) < 1.2:  # the load does not grow with the cluster
             tellers.start_calls(node, rng)
         if node.is_light:
             node.do(rng.choice((tellers.send_and_query, tellers.list_keys))(node, rng))
@@ -179,4 +178,5 @@ USERS = {
     "groups": groups,
     "accounts": accounts,
     "echoes": echoes,
+    "changes": readers.changes,
 }

@@ -22,9 +22,11 @@ from casty.testing.sim.faults import RESTART_SECONDS, Faults
 from casty.testing.sim.network import Network
 from casty.testing.sim.process import Host, Process
 from casty.types import Lease, LogPosition
+from tests.simulation.apps.accounts import Order
 from tests.simulation.apps.books import Books
 from tests.simulation.apps.node import PORT, Node
 from tests.simulation.apps.plan import Plan
+from tests.simulation.apps.readers import Copy
 
 EPOCH = 1.8e9
 """What a right wall clock shows at the start."""
@@ -72,6 +74,7 @@ class World(Computers[Node]):
         self.skips: list[str] = []
         self.stranger: Host | None = None
         self.kept_down: list[Host] = []
+        self.worker_hosts = [self.members[0], self.clients[0]] if "jobs" in plan.work else []
 
         # What the application does.
         self.is_working = False
@@ -80,6 +83,12 @@ class World(Computers[Node]):
         """Until then, the apply callback does not return."""
         self.snapshot_seconds = 0.0
         self.loses_answers = False
+        self.keyed_orders: list[tuple[str, Order]] = []
+        """With their accounts. Any node may repeat them."""
+        self.copy: Copy | None = None
+        """Any reader of changes may continue it."""
+        self.takers: list[Host] = []
+        """Where workers have asked for jobs, in order."""
 
         # The excuses for a call that fails.
         self.healthy_since = math.inf
@@ -87,6 +96,8 @@ class World(Computers[Node]):
         """Until then, the callback may be too slow for a timeout, or the disks full."""
         self.forgets_until = 0.0
         """Until then, sessions may end."""
+        self.jumps_until = 0.0
+        """Until then, the time of the store may jump."""
         self.may_lack_types = False
         self.is_quiet = False
         """Nothing has happened for a while, so no node has a reason to warn of others."""

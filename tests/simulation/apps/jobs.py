@@ -1,0 +1,215 @@
+"""`Jobs`: the truth about the jobs of the accounts. Also their workers, whose handlers have all outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection, Hashable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+from casty import Client, DistributedActorSystem, Done, Failed, JobContext
+from casty.testing.history import History
+from tests.simulation.apps.accounts import Charge, Declined, Run, Shipment
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.node import Node
+
+type Outcome = Literal["done", "declined", "unsendable", "error", "no end"]
+
+FINAL: tuple[Outcome, ...] = ("done", "declined", "unsendable")
+"""These end the job."""
+OUTCOMES: tuple[Outcome, ...] = (*FINAL, "done", "done", "declined", "error", "error", "no end")
+STEP_SECONDS = 0.25
+"""Between two acts of a handler."""
+
+
+@dataclass
+class Attempt:
+    """One call of a handler."""
+
+    number: int
+    began: float
+    outcome: Outcome = "no end"
+
+
+@dataclass
+class Record:
+    """A job whose transaction has taken effect."""
+
+    job: Charge
+    id: str
+    account: str
+    is_exact: bool
+    """Whether its queue knows all attempts, and their deadlines hold. A restore ends that, and so does a jump
+    of most clocks."""
+    attempts_max: float = math.inf
+    """A cancellation lowers it."""
+    result: Done[Charge] | Failed[Charge] | None = None
+    is_orphan: bool = False
+    """Its account has closed before the result came."""
+
+
+class Jobs:
+    """It names each job by the run that has enqueued it, because the id of a job may repeat."""
+
+    def __init__(self, history: History) -> None:
+        self.records: dict[str, Record] = {}
+        """Without the jobs that a restore has taken back."""
+        self.attempts: dict[str, list[Attempt]] = defaultdict(list)
+        self.repeated: Counter[str] = Counter()
+        """How many jobs were enqueued again after a restore, by the kind of their cause."""
+        self._violate = history.violate
+        self._committed: dict[str, Record] = {}
+        """All records that have ever existed."""
+        self._ids: dict[Hashable, str] = {}
+        """By cause, also from before a restore."""
+        self._causes: dict[str, Hashable] = {}
+        """By id, for `records`."""
+        self._open: dict[str, list[Record]] = defaultdict(list)
+        """By account: those that it has enqueued since it has last closed."""
+        self._clocks_jump = False
+
+    def clear(self) -> None:
+        """A restore begins. The books then report the runs that remain."""
+        self.records.clear()
+        self._causes.clear()
+        self._open.clear()
+
+    def note_jump(self, *, is_over: bool) -> None:
+        """The time of the store may pass any deadline at once, until this is over."""
+        self._clocks_jump = not is_over
+        for record in self.records.values():
+            record.is_exact = False
+
+    # ------------------------------------------------------------------------------------ what the accounts do
+
+    def enqueue(self, run: Run, job: Charge, job_id: str, cause: tuple[Any, ...]) -> None:
+        is_new = run.id not in self._committed
+        if is_new and cause in self._ids and job_id not in self._causes:
+            self.repeated[f"id after a restore: {cause[1][0]}"] += 1
+        if (first := self._ids.setdefault(cause, job_id)) != job_id:
+            self._violate("the same cause gives the same id", f"{cause} gave {first}, and now {job_id}")
+        if (other := self._causes.setdefault(job_id, cause)) != cause:
+            self._violate("other causes give other ids", f"{job_id} comes from {other} and from {cause}")
+        is_exact = is_new and not self._clocks_jump
+        record = Record(job, job_id, run.account, is_exact, job.max_attempts or math.inf)
+        self.records[run.id] = self._committed[run.id] = record
+        self._open[run.account].append(record)
+
+    def cancel(self, name: str) -> None:
+        """A worker may have taken one more attempt, and not begun it yet."""
+        record = self.records[name]
+        record.attempts_max = min(record.attempts_max, len(self.attempts[name]) + 1)
+
+    def close(self, account: str) -> None:
+        for record in self._open.pop(account, ()):
+            record.is_orphan = record.result is None
+
+    def end(self, account: str, result: Done[Charge] | Failed[Charge]) -> None:
+        record, attempts = self.records.get(result.job.run), self.attempts[result.job.run]
+        evidence = f"{account} has got {result} for {record}, after {attempts}"
+        if record is None or record.result is not None or record.is_orphan or record.account != account:
+            self._violate("an actor gets one result for each of its jobs", evidence)
+            return
+        record.result = result
+        may_have_acted = any(each.outcome != "declined" for each in attempts)
+        if (result.job, result.id) != (record.job, record.id):
+            self._violate("a result has its job and its id", evidence)
+        elif not _has_reason(record, result, attempts):
+            self._violate("a result is true", evidence)
+        elif record.is_exact and isinstance(result, Failed) and may_have_acted > result.may_have_acted:
+            self._violate("Failed says whether an attempt may have acted", evidence)
+
+    # ------------------------------------------------------------------------------------- what the workers do
+
+    def begin(self, node: Node, job: Charge, ctx: JobContext) -> Attempt:
+        now, attempts = node.world.clock.now, self.attempts[job.run]
+        attempts.append(attempt := Attempt(ctx.attempt, now))
+        record = self._committed.get(job.run)
+        evidence = f"{node.name} has begun {ctx} for {record}; all attempts: {attempts}"
+        if record is None:
+            self._violate("only committed jobs run", evidence)
+        elif (job, ctx.id, ctx.actor) != (record.job, record.id, record.account):
+            self._violate("each attempt has the job and its id", evidence)
+        elif job.run in self.records and record.is_exact:
+            if len(attempts) > record.attempts_max:
+                self._violate("max_attempts and a cancellation limit the attempts", evidence)
+            if any(each.number >= attempt.number for each in attempts[:-1]):
+                self._violate("each attempt counts", evidence)
+            for earlier in attempts[:-1]:
+                if earlier.outcome in FINAL and earlier.began > node.world.slow_until:
+                    node.require_unhealthy("repeats no job that has ended", evidence, now - earlier.began)
+        return attempt
+
+    def act(self, node: Node, job: Charge) -> None:
+        """A handler acts on the outside."""
+        record = self.records.get(job.run)
+        if record is not None and record.is_exact and record.result is not None:
+            self._violate("no attempt acts after the result", f"{node.name} works on {record}")
+
+    # ------------------------------------------------------------------------------------------------- the end
+
+    @property
+    def waiting(self) -> list[Record]:
+        """The jobs that must still run, or whose account must still get the result."""
+        return [
+            record
+            for name, record in self.records.items()
+            if record.result is None
+            and not (record.is_orphan and (record.attempts_max < math.inf or self._had(name, *FINAL)))
+        ]
+
+    def check_dead_letters(self, names: Collection[str]) -> None:
+        """Gets the jobs that have one, when all have ended."""
+        for name, record in self.records.items():
+            if record.is_orphan and not self._had(name, "done") and name not in names:
+                self._violate("a failure without an actor is a dead letter", f"{record} has none")
+            is_late = isinstance(record.result, Failed) and self._had(name, "done")
+            if name in names and not record.is_orphan and not is_late:
+                self._violate("a result that arrives is no dead letter", f"{record} has one")
+
+    def _had(self, name: str, *outcomes: Outcome) -> bool:
+        return any(each.outcome in outcomes for each in self.attempts[name])
+
+
+def _has_reason(record: Record, result: Done[Charge] | Failed[Charge], attempts: list[Attempt]) -> bool:
+    if isinstance(result, Done):
+        return any(each.outcome == "done" and each.began == result.result for each in attempts)
+    if isinstance(result.error, Declined):
+        return any(each.outcome == "declined" for each in attempts)
+    return record.attempts_max < math.inf or any(each.outcome == "unsendable" for each in attempts)
+
+
+def add_workers(system: DistributedActorSystem | Client, node: Node) -> None:
+    """A shutdown may wait for the attempts, or cancel them."""
+    stop_timeout = node.process.random.choice((0.0, 5.0))
+    for kind in (Charge, Shipment):
+        system.worker(kind, partial(_work, node), concurrency=4, stop_timeout=stop_timeout)
+
+
+async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
+    """An error comes after the acts, as if the answer of a provider was lost."""
+    world, random, jobs = node.world, node.process.random, node.world.books.jobs
+    attempt, outcome = jobs.begin(node, job, ctx), random.choice(OUTCOMES)
+    world.counts[f"attempt: {outcome}"] += 1
+    world.counts["attempts on light clients"] += node.is_light
+    if not node.process.paused_since(attempt.began - STEP_SECONDS):  # no worker can prevent that
+        jobs.act(node, job)
+    steps = math.inf if outcome == "no end" else random.choice((0, 0, 1, 2))
+    while steps > 0:
+        await asyncio.sleep(STEP_SECONDS)
+        jobs.act(node, job)
+        steps -= 1
+    attempt.outcome = outcome
+    match outcome:
+        case "declined":
+            raise Declined(job.run)
+        case "error":
+            raise ConnectionError("the provider does not answer")
+        case "unsendable":
+            return cast("float", object())
+        case _:
+            return attempt.began

@@ -1,0 +1,96 @@
+"""The readers of changes. They share one copy of the accounts, as if it was in a database."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from contextlib import aclosing
+from dataclasses import dataclass, field, replace
+from random import Random
+from typing import TYPE_CHECKING
+
+from casty import Changed, CursorExpiredError, Deleted, QueryFailed, UpToDate
+from tests.simulation.apps.accounts import Statement
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.node import Node
+
+
+@dataclass(frozen=True)
+class Copy:
+    """What a reader has after one item."""
+
+    restores: int
+    """How many there had been when its first reader began."""
+    began: float
+    runs: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
+    """`State.run` by account; None if the query has failed."""
+    cursor: str | None = None
+
+
+async def changes(node: Node, rng: Random) -> None:
+    """Reads for a while, again and again. The last reading goes on, for the last checks."""
+    world = node.world
+    if node.host not in (world.members[-1], world.clients[0]):
+        return
+    while world.is_working:
+        if rng.random() < 0.1:
+            world.copy = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(rng.choice((0.05, 0.5, 2.0))):
+                await _read(node, items=rng.choice((1, 3, 100)))
+        await asyncio.sleep(rng.uniform(0, 3 * world.plan.pause_seconds))
+    node.observers.append(node.do(_follow(node)))
+
+
+async def _follow(node: Node) -> None:
+    while True:
+        await _read(node, items=None)
+
+
+async def _read(node: Node, items: int | None) -> None:
+    """Continues the shared copy, and saves it after each item. A restore ends the checks of a reading."""
+    world, books, began = node.world, node.world.books, node.world.clock.now
+    restores, least = books.restores, len(books.moments) - 1
+    copy = world.copy or Copy(restores, began)
+    world.counts["changes: resumed"] += copy.cursor is not None
+    try:
+        async with aclosing(node.caller.changes("account", Statement(), after=copy.cursor)) as feed:
+            async for item in feed:
+                node.is_served = True
+                world.counts[f"changes: {type(item).__name__}"] += 1
+                if copy.restores < restores:
+                    world.violate("a restore ends all cursors", f"{node.name} has got {item} after {copy}")
+                if restores < books.restores:
+                    return
+                if isinstance(item, UpToDate):
+                    least = books.position_of_all(copy.runs, least)
+                    node.copied = copy.runs
+                else:
+                    copy = replace(copy, runs=_with(node, copy.runs, item, least, began))
+                world.copy = copy = replace(copy, cursor=item.cursor)
+                if items is not None and (items := items - 1) == 0:
+                    return
+    except CursorExpiredError as error:
+        world.counts["changes: CursorExpiredError"] += 1
+        if copy.restores == books.restores and copy.began > world.jumps_until:
+            world.violate("a cursor expires only for a reason", f"{node.name} has got {error!r} after {copy}")
+        world.copy = None
+
+
+def _with(
+    node: Node,
+    runs: Mapping[str, str | None],
+    item: Changed[list[str]] | Deleted | QueryFailed,
+    least: int,
+    began: float,
+) -> Mapping[str, str | None]:
+    account = f"account/{item.key}"
+    if isinstance(item, QueryFailed):
+        if began > node.world.unreadable_until or "UnreadableState" not in str(item.error):
+            node.world.violate("some version runs each query", f"{node.name} has got {item}")
+        return {**runs, account: None}
+    [run] = item.value if isinstance(item, Changed) else [""]
+    node.world.books.position([account], [run], least, "a change is not stale")
+    return {**runs, account: run}
