@@ -76,7 +76,7 @@ async def _status(client: Client) -> list[Any]:
 
 async def _expect_status(client: Client, *wanted: int | None) -> None:
     if (status := await _status(client)) != [*wanted]:
-        raise ExpectationFailed(f"the status {said([*wanted])} (JOB-1)", said(status))
+        raise ExpectationFailed(f"the status {said([*wanted])} (JOB-1, JOB-4)", said(status))
 
 
 async def _dead_letters(client: Client) -> list[Any]:
@@ -143,7 +143,7 @@ async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
         ):
             (await client.ask("$replicas", {"op": "retry", "id": id})).expect(value={"found": True})
         case _:
-            raise ExpectationFailed(f"one dead letter from {COUNTER} to {QUEUE} (JOB-5)", said(letters))
+            raise ExpectationFailed(f"one dead letter from {COUNTER} to {QUEUE} (JOB-4, JOB-5)", said(letters))
     await worker.take(1, 1)
     await worker.report(1, "done", pack("receipt"))
     if letters := await _dead_letters(client):
