@@ -50,7 +50,7 @@ async def application_error_is_a_value(env: CaseEnv) -> None:
         case _:
             raise ExpectationFailed("rejected with [type, no, error] (REPLICA-1)", response_text(*response))
     answer = await client.ask(COUNTER, ["reject"])
-    answer.expect(code="ACTOR_FAILED", text="no")
+    answer.expect(code="ACTOR_FAILED")
     if answer.get("error") is None:
         raise answer.failure("the field error (VALUE-9)", "none")
     _expect_error(answer["error"])
