@@ -389,3 +389,18 @@ async def test_a_handler_has_the_context_variables_of_its_request(cluster: Clust
     await world.begin(Once())
     await asyncio.sleep(1)
     assert await world.ends() == ["t1"]
+
+
+async def test_a_class_may_get_its_name_after_its_worker(cluster: Cluster) -> None:
+    """JOB-1: the queue has the name on the wire."""
+
+    def setup_with_a_name(system: DistributedActorSystem) -> None:
+        system.worker(Pay, lambda job, ctx: job.cents)
+        system.register_type(Pay, "shop:Pay")
+        setup(system)
+
+    world = World(cluster, await cluster.start(3, setup_with_a_name))
+    world.system.register_type(Pay, "shop:Pay")
+    await world.begin(Pay(7))
+    await asyncio.sleep(1)
+    assert await world.ends() == [7]

@@ -12,6 +12,7 @@ import contextvars
 import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
+from functools import partial
 from typing import Any, Final
 
 from casty.base.arguments import checked_callable, checked_count, checked_seconds, shown_value
@@ -78,11 +79,15 @@ class Workers:
         if kind in self.by_class:
             raise ValueError(f"there is a worker for {kind.__qualname__} already; raise its concurrency")
         self._types.admit(kind)
-        address = PREFIX + self._types.codec_for(kind).name
-        worker = Worker(self._endpoint, self._client, self._codec, address, handler, concurrency, stop_timeout)
+        queue = partial(self._queue_of, kind)
+        queue()  # raises if the class has no name
+        worker = Worker(self._endpoint, self._client, self._codec, queue, handler, concurrency, stop_timeout)
         self.by_class[kind] = worker
         if self._endpoint.is_started:
             worker.start()
+
+    def _queue_of(self, kind: type) -> str:
+        return PREFIX + self._types.codec_for(kind).name
 
     def start(self) -> None:
         """Starts those that were added before the start of the node."""
@@ -107,7 +112,7 @@ class Worker:
         endpoint: Endpoint,
         client: ReplicaClient,
         codec: ValueCodec,
-        address: str,
+        queue: Callable[[], str],
         handler: Handler[Any, Any],
         concurrency: int,
         stop_timeout: float,
@@ -115,7 +120,7 @@ class Worker:
         self._endpoint = endpoint
         self._client = client
         self._codec = codec
-        self._address = address
+        self._queue = queue
         self._handler = handler
         self._concurrency = concurrency
         self._stop_timeout = stop_timeout
@@ -126,6 +131,11 @@ class Worker:
         self._handlers: OrderedSet[asyncio.Task[Report | None]] = OrderedSet()
         self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         """The `take`, and each attempt until it is reported."""
+
+    @property
+    def _address(self) -> str:
+        """That of its queue. `register_type` may name the class after the worker was added."""
+        return self._queue()
 
     def start(self) -> None:
         if self._taker is None and not self._is_stopping:
