@@ -33,7 +33,8 @@ def _row(table: int, key: bytes, value: object) -> dict[bytes, bytes]:
 def _queue(max_attempts: int | None) -> dict[bytes, bytes]:
     """The keys of a queue with one waiting job, whose actor takes no outcome (JOB-3). A pause is 1 ms."""
     counts = pack({"waiting": 1, "running": 0, "paused": 0, "failed": 0})
-    attributes = {"entries": 0, "progress": 1, "line": 2, "counts": counts, "attempts": pack(0)}
+    figures = dict.fromkeys(("attempts", "failures", "served"), pack(0))
+    attributes = {"entries": 0, "progress": 1, "line": 2, "counts": counts, **figures}
     return {
         f"a{QUEUE}".encode(): stamp(1, 3) + pack(attributes),
         f"j{COUNTER}\0".encode() + STAMP: QUEUE.encode(),

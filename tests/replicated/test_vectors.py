@@ -23,6 +23,7 @@ from casty.replicated.store import Batch, Store, Writes
 from casty.replicated.table import sort_key
 from casty.testing import Cluster
 from casty.values.packing import pack
+from tests.replicated.inside import stored
 from tests.wire.nodes import value_codec
 from tests.wire.vectors import SPEC, VALID, Vector, id_of, plain
 
@@ -171,6 +172,7 @@ class Outcomes(ReplicatedActor[Outcome]):
 async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> None:
     """JOB-1, JOB-3, JOB-5, VALUE-9: the job that waits is done, and the actor gets both outcomes."""
     batch = Batch.decode(bytes.fromhex(BY_ID["STORE-JOBS"]["entries"][0]["data"]))
+    data = batch.writes.keys
 
     async def pay(job: Payment, ctx: JobContext) -> str:
         return f"{job.cents} for {ctx.actor}"
@@ -194,6 +196,10 @@ async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> Non
     await asyncio.sleep(5)
     id = BY_ID["IDS-CHAIN"]["ids"][1]["text"]
     assert await order.ask("seen") == [[id, "tea", False], [id, "250 for order/7"]]
+    [record] = stored(cluster.systems[await cluster.leader()], b"a$jobs/").values()
+    assert (
+        layout.attributes_of(record).keys() == layout.attributes_of(data[b"a$jobs/shop:Charge"] or b"").keys()
+    )
 
 
 @pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)

@@ -166,6 +166,7 @@ END = array(
     binary(stamp(1)), binary(array(text("enqueue"), binary(stamp(1)), ENTRY).wire), text("SoldOut: tea")
 )
 TABLES = {"entries": uint(0), "progress": uint(1), "line": uint(2)}
+FIGURES = {"counts": COUNTS, "attempts": uint(1), "failures": uint(1), "served": uint(1000)}
 
 
 def queue_row(table: int, key: bytes, value: Value) -> dict[bytes, bytes]:
@@ -175,7 +176,8 @@ def queue_row(table: int, key: bytes, value: Value) -> dict[bytes, bytes]:
 
 
 JOBS: dict[bytes, bytes] = {
-    f"a{QUEUE}".encode(): stamp(8) + fields(**TABLES, counts=binary(COUNTS.wire), attempts=binary(b"\1")).wire,
+    f"a{QUEUE}".encode(): stamp(8)
+    + fields(**TABLES, **{name: binary(each.wire) for name, each in FIGURES.items()}).wire,
     b"jorder/7\0" + stamp(1): QUEUE.encode(),
     b"jorder/7\0" + stamp(2): QUEUE.encode(),
     f"oorder/7\0{QUEUE}\0".encode() + stamp(7): SENT
