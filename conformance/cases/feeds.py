@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Final
+from typing import Any, Final
 
 from conformance.case import case
 from conformance.cases.replicas import MINUTE_MS, counter, now_ms, succeed
@@ -29,8 +29,9 @@ async def _request(client: Client, cursor: bytes | None, name: str = NAME) -> Re
 
 def _page_in(response: Response) -> tuple[Seen, list[bytes], bool]:
     """The items, their cursors with that of the page at the end, and up_to_date."""
+    page: Any = response.value if response.status == "ok" else None
     try:
-        items, end, is_up_to_date = response.value if response.status == "ok" else ()
+        items, end, is_up_to_date = page
         seen = [
             (key, Response(status, data).value if status == "ok" else status) for _, key, status, data in items
         ]

@@ -64,9 +64,9 @@ def said(value: object, depth: int = 0) -> str:
     if depth == _DEPTH_MAX:
         return "…"
     match value:
-        case Dataclass("casty:Error", {"value": [str(tag), str(why), list(), dict()] as error}):  # VALUE-9
-            named = [_field(str(name), item, depth + 1) for name, item in error[3].items()]
-            text = f"{escaped(tag)}({_listed([said(why), *named], 1 + len(named))})"
+        case Dataclass("casty:Error", {"value": [str(tag), str(why), _, attributes]}) if is_dict(attributes):
+            parts = [said(why), *(_field(str(name), item, depth + 1) for name, item in attributes.items())]
+            text = f"{escaped(tag)}({_listed(parts, len(parts))})"
         case Dataclass(tag, fields):
             named = (_field(name, item, depth + 1) for name, item in fields.items())
             text = f"{escaped(tag)}({_listed(named, len(fields))})"
@@ -206,7 +206,7 @@ def _item(kind: str, fields: list[Any]) -> str:
         case "observe", [address, data, context, known]:
             version = "" if known is None else f" known={_version_text(known)}"
             return _call(address, data, context) + version
-        case "changes", [name, data, context, cursor, is_up_to_date]:
+        case "changes", [name, data, context, cursor, bool(is_up_to_date)]:
             after = "" if cursor is None else f" after={_cursor_text(cursor)}"
             return _call(name, data, context) + after + " up_to_date" * is_up_to_date
         case _:
