@@ -29,8 +29,9 @@ from casty import (
     ReplicatedContext,
     Table,
 )
+from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster
-from tests.replicated.inside import cut, hold_commits, now, stored, until
+from tests.replicated.inside import calls_of, cut, hold_commits, now, stored, until
 
 
 @dataclass(frozen=True)
@@ -367,6 +368,17 @@ async def test_whatever_was_enqueued_fits_each_later_step(cluster: Cluster) -> N
     cluster.worker(Pay, fail)
     await asyncio.sleep(5)
     assert Counter(end if end == 1 else end[0] for end in await world.ends()) == {1: 100, "DeclinedError": 20}
+
+
+async def test_jobs_without_a_worker_cause_no_work(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """[ACTOR-80], JOB-6: nor does a worker without jobs."""
+    world.cluster.worker(Pay, lambda job, ctx: job.cents)
+    await world.begin(Pay(1), *[Mail("ada")] * 600)
+    await asyncio.sleep(5)
+    calls = calls_of(monkeypatch, JobQueue, "_status")
+    before = world.cluster.systems["n1"].commit_index
+    await asyncio.sleep(25)
+    assert (world.cluster.systems["n1"].commit_index, calls) == (before, [])
 
 
 async def test_only_a_queue_sends_results(world: World) -> None:

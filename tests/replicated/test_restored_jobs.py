@@ -1,0 +1,87 @@
+"""Jobs after the restore of a backup."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from pathlib import Path
+
+from casty import DistributedActorSystem, Done, Job, ReplicatedActor, ReplicatedContext
+from casty.base import platform
+from casty.log.new_cluster import begin_new_cluster
+from casty.raft.types import NodeId, Snapshot
+from casty.storage.files import FileStorage
+
+DATA = Path("/data")
+
+
+@dataclass(frozen=True)
+class Pay(Job[None]):
+    cause: str
+
+
+class Invoice(ReplicatedActor[str | Done[Pay]]):
+    async def receive(self, msg: str | Done[Pay], ctx: ReplicatedContext[str | Done[Pay]]) -> None:
+        match msg:
+            case "create":
+                ctx.send_after(10, "timer")
+            case "timer":
+                ctx.enqueue(Pay("timer"))
+                await ctx.ref("invoice/2").send("sent message")
+            case Done(Pay("timer")):
+                ctx.enqueue(Pay("job"))
+            case str():
+                ctx.enqueue(Pay(msg))
+            case Done():
+                pass
+
+
+@asynccontextmanager
+async def running() -> AsyncGenerator[DistributedActorSystem]:
+    system = DistributedActorSystem("127.0.0.1", 0, node_id="n1", expected_cluster_size=1, persistence_dir=DATA)
+    system.replicate("invoice", Invoice)
+    async with system:
+        await system.wait_ready()
+        yield system
+
+
+def back_up() -> tuple[Snapshot, bytes]:
+    with closing(FileStorage.open(DATA, None)) as storage:
+        snapshot = storage.load().snapshot
+        assert snapshot is not None
+        return snapshot, storage.read_chunk(snapshot, 0, snapshot.size)
+
+
+def restore(snapshot: Snapshot, data: bytes) -> None:
+    """Empties the directory, and does what `casty restore` does."""
+    disk = platform.current().disk
+    assert disk is not None, "virtual time has a disk in memory"
+    for name in disk.names(DATA):
+        disk.unlink(DATA / name)
+    begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, [data], ())
+
+
+async def ids_by_cause() -> dict[str, str]:
+    ids: dict[str, str] = {}
+    async with running() as system:
+        system.worker(Pay, lambda job, ctx: ids.update({job.cause: ctx.id}))
+        await system.ref("invoice/1", Invoice).ask("key", idempotency_key="a")
+        await system.ref("invoice/1", Invoice).ask("no key")
+        await asyncio.sleep(20)
+    return ids
+
+
+async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time: None) -> None:
+    """[ACTOR-82], JOB-2: so a provider does not charge twice. Only a message without a key is a new cause."""
+    async with running() as system:
+        await system.ref("invoice/1", Invoice).ask("create")
+        assert await system.create_snapshot()
+    backup = await asyncio.to_thread(back_up)
+    first = await ids_by_cause()
+    await asyncio.to_thread(restore, *backup)
+    second = await ids_by_cause()
+    assert len(set(first.values())) == 5
+    repeated = {cause for cause in first if first[cause] == second[cause]}
+    assert repeated == {"timer", "sent message", "job", "key"}
