@@ -234,6 +234,7 @@ async def test_a_parcel_without_an_answer_is_delivered_or_recalled(
     cluster.worker(Ship, store.ship)
     await asyncio.sleep(60)
     assert await store.books() == books
+    assert (await store.order.ask(Show())).status == end
 
 
 async def test_the_copy_continues_at_its_cursor_or_begins_again(cluster: Cluster) -> None:
