@@ -211,6 +211,16 @@ async def test_a_refusal_undoes_the_earlier_steps(cluster: Cluster, job: type[Jo
     assert await store.books() == UNTOUCHED
 
 
+async def test_a_refused_refund_waits_for_a_person(cluster: Cluster) -> None:
+    store = await opened(cluster)
+    cluster.worker(Ship, refuse)
+    cluster.worker(Refund, refuse)
+    await store.order.ask(CART)
+    await cluster.advance(days=4)
+    assert (await store.order.ask(Show())).status == "refunding"
+    assert await store.books() == SOLD | {"parcels": 0, "open": 1}
+
+
 async def test_a_charge_without_an_answer_is_refunded(cluster: Cluster) -> None:
     store = await opened(cluster)
     cluster.worker(Charge, losing_answers(store.charge))
