@@ -41,6 +41,8 @@ DEAD_MARK: Final = "d"
 CHANNELS_MAX: Final = 10_000
 """So many channels are searched for the oldest ones."""
 
+_QUEUE_TIMERS: Final = TIMERS + job_messages.PREFIX.encode()
+
 type Message = dict[str, Any]
 
 
@@ -51,7 +53,7 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     return {
         "waiting": data.count(OUTBOX),
         "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
-        "timers": data.count(TIMERS) - data.count(TIMERS + job_messages.PREFIX.encode()),
+        "timers": data.count(TIMERS) - data.count(_QUEUE_TIMERS),
         "dead": data.count(DEAD),
     }
 
@@ -185,6 +187,7 @@ class ReplicaService(Service):
         if (stamp := layout.stamp_of(name)) is None:
             return None
         data = self._data.copy()
+        data.delete(_QUEUE_TIMERS, end_of(_QUEUE_TIMERS))  # without its timer, a job would never end
         for space in spaces:
             for keys, _ in data.parts(space, end_of(space)):
                 if found := await self._replicas.scheduler.run(

@@ -226,6 +226,33 @@ async def test_a_failed_job_is_sent_again_with_its_id_or_dropped(cluster: Cluste
             await casty(system, f"casty actors jobs --cancel {name}")
 
 
+async def test_a_job_without_a_report_ends_at_its_deadline(cluster: Cluster) -> None:
+    """No command takes its timer away. Then its row waits for a late report, but the job is not open."""
+
+    async def work(member: DistributedActorSystem) -> None:
+        member.worker(Mail, lambda job, ctx: asyncio.sleep(3600))
+
+    system = await cluster.start(3, setup)
+    await cluster.run_on("n1", work)
+    await enqueue(system, 1, Mail("ann"))
+    await asyncio.sleep(1)
+    await cluster.kill("n1")
+    (job,) = (await jobs(system, "Mail"))["jobs"]
+    assert (job["phase"], job["attempts"]) == ("running", 1)
+    (timer,) = json.loads(await casty(system, "casty actors show $jobs/shop:Mail --json"))["timers"]
+    for command, why in (
+        (f"jobs --drop {job['id']}", "only --cancel"),
+        (f"outbox --drop {timer['id']}", "has the id"),
+    ):
+        with pytest.raises(ChangeRefusedError, match=why):
+            await casty(system, f"casty actors {command}")
+    await cluster.advance(minutes=2)
+    after = await jobs(system, "Mail")
+    assert [after[key] for key in ("jobs", "age", "failing", "dead")] == [[], 0, 0, 1]
+    with pytest.raises(ChangeRefusedError, match="no open job"):
+        await casty(system, f"casty actors jobs --cancel {job['id']}")
+
+
 async def test_a_longer_backlog_is_not_read(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     rows, decode = list[bytes](), stored_queue._decoded
 

@@ -17,7 +17,7 @@ from casty.log.log_service import checked
 from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary
 from casty.replicated.layout import KEPT, address_of
 from casty.replicated.requests import ACTOR
-from casty.replicated.service import Message
+from casty.replicated.service import DEAD_MARK, Message
 
 LAST_MILLIS: Final = 253_402_300_799_000
 """The end of the year 9999. A later time is shown as this one."""
@@ -42,6 +42,10 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
     answers, and CommitUncertainError."""
     if ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
         op, name = ops[0], getattr(arguments, ops[0])
+        if arguments.action == "jobs" and op != "cancel" and not name.startswith(DEAD_MARK):
+            raise ChangeRefusedError(
+                f"{name!r} is not the id of a dead letter; an open job takes only --cancel"
+            )
         await _change(system, op, name, arguments.timeout)
         _print({"op": op, "id": name}, lambda _: iter([f"{name} {CHANGES[op].done}"]), arguments)
     elif arguments.action == "list":
