@@ -84,7 +84,7 @@ def make_backup(file: Path) -> Path:
         await cluster.restart("n1")
         assert await cluster.run_on("n1", lambda member: member.append_command("note"))
         for number in range(5):
-            await (await system.lookup(f"event/{number}")).ask("begin", idempotency_key="once")
+            await system.ref(f"event/{number}").ask("begin", idempotency_key="once")
         await asyncio.sleep(1)
         assert await back_up(system, Namespace(file=str(file))) == 0
 

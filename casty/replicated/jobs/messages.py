@@ -110,7 +110,9 @@ def enqueue(stamp: bytes, entry: Entry) -> bytes:
 
 def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:
     """The stamp and the job if this is a stored `enqueue`, such as the dead letter of a failed job."""
-    fields = cast("list[Any]", unpack(message)) if receiver.startswith(PREFIX) else [None]
+    if not receiver.startswith(PREFIX):
+        return None
+    fields = cast("list[Any]", unpack(message))
     return (fields[1], Entry(*fields[2])) if fields[0] == "enqueue" else None
 
 
