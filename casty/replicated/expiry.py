@@ -5,7 +5,8 @@ from __future__ import annotations
 from casty.network.node import Node
 from casty.replicated import layout
 from casty.replicated.changes import index
-from casty.replicated.layout import CHANGES, EXPIRY
+from casty.replicated.idempotency import First
+from casty.replicated.layout import CHANGES, EXPIRY, IDEMPOTENCY
 from casty.replicated.leader import NO_GROWTH_SHARE, Leader
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.store import TIME_BYTES, Writes
@@ -30,6 +31,9 @@ class Expiry:
             return False
         key, writes = due[len(EXPIRY) + TIME_BYTES :], Writes()
         writes.keys[due] = writes.keys[key] = None
+        stored = pending.data.get(key) if key.startswith(IDEMPOTENCY) else None
+        if stored is not None and First.decode(stored).expires > pending.now:
+            del writes.keys[key]  # `retire` has deleted the first one, and this key came later
         if key.startswith(CHANGES):
             index.note_forgotten(pending.data, key, writes)
         size = writes.size()

@@ -1,4 +1,4 @@
-"""`check_backup` reads a backup as the next version would."""
+"""`check_backup` reads a backup as the next version would, and that version may retire a name."""
 
 from __future__ import annotations
 
@@ -248,6 +248,31 @@ async def test_a_retired_name_leaves_only_its_jobs(cluster: Cluster) -> None:
     data = parts_of(cluster.systems["n1"]).replicas.store.data
     assert [key for key, _ in data.items(b"", b"\xff") if key[1:].startswith(b"order")] == []
     assert data.count(b"a$jobs/Charge") == 1
+
+
+async def test_an_idempotency_key_lasts_its_time_after_its_name_was_retired(cluster: Cluster) -> None:
+    """The same key of the retired actor would have expired sooner."""
+
+    class Tickets(ReplicatedActor[str]):
+        def __init__(self) -> None:
+            self.sold = 0
+
+        async def receive(self, msg: str, ctx: ReplicatedContext[str]) -> None:
+            self.sold += 1
+            ctx.reply(self.sold)
+
+    def declare(system: DistributedActorSystem) -> None:
+        system.replicate("tickets", Tickets)
+
+    versions: list[Setup] = [declare, lambda system: system.retire("tickets"), declare]
+    tickets = (await cluster.start(1, lambda member: versions.pop()(member))).ref("tickets", Tickets)
+    await tickets.ask("buy", idempotency_key="once")
+    await cluster.restart("n1")
+    await asyncio.sleep(5)
+    await cluster.restart("n1")
+    for _ in range(2):
+        await cluster.advance(hours=13)
+        assert await tickets.ask("buy", idempotency_key="once") == 1
 
 
 def test_a_damaged_file_is_no_backup(backup: Path, tmp_path: Path) -> None:
