@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
@@ -50,7 +50,7 @@ class StoredQueue:
         since = [] if first is None else [layout.time_of(first[0])]
         unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
 
-        def age(times: list[int]) -> float:
+        def age(times: Sequence[int]) -> float:
             return max(0, now - min(times, default=now)) / 1000
 
         return {
