@@ -157,7 +157,8 @@ class _Check:
     def _read_job(self, stamp: bytes, entry: Entry, outcome: bytes | None) -> None:
         """Jobs outlive their actor, also a retired one."""
         states = self._executor.environment.states
-        if not isinstance(job := states.decode(entry.job), Job):
+        job = states.decode(entry.job)
+        if Job not in type(job).__mro__:
             raise TypeError(f"{type(job).__qualname__} is no Job in this version")
         actor_class = self._executor.classes.get(entry.actor.partition("/")[0])
         if actor_class is None or not self._is_awaited(entry.actor, stamp):
