@@ -259,6 +259,7 @@ class Account(ReplicatedActor[Message]):
             self.run = run.id
             if run.before.visits is not None:
                 self.visits += 1
+        self._check_handles(run)
         self._handle(run)
         for receiver, notice in run.sent:
             await ctx.ref(receiver).send(notice)
@@ -285,6 +286,14 @@ class Account(ReplicatedActor[Message]):
                 raise
         else:
             run.asked.append((engine.last_asked, answer_in(reply)))
+
+    def _check_handles(self, run: Run) -> None:
+        """Only the job or the timer that sends this message is over."""
+        ends = {key: hold.timers[0] for key, hold in self.holds.items()}
+        for kinds, handles in ((("Done", "Failed"), self.jobs), (("expire",), ends)):
+            for key, handle in handles.items():
+                if handle.is_over != (run.order.kind in kinds and run.order.source == key):
+                    self.node.world.violate("a handle says whether it is over", f"not that of {key} in {run}")
 
     def _add(self, amount: int) -> None:
         setattr(self, self.money, getattr(self, self.money) + amount)

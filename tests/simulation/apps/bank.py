@@ -11,7 +11,8 @@ import math
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
-from typing import cast
+from itertools import permutations
+from typing import Any, cast
 
 from casty.cluster.system import parts_of
 from casty.replicated import layout
@@ -19,8 +20,9 @@ from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX
 from casty.replicated.store import Store
 from casty.values.packing import unpack
 from tests.simulation.apps import health, tellers
-from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Charge, Order, Statement
+from tests.simulation.apps.accounts import ACCOUNTS, BRIEF, CHANGES, RUN_ID, Ask, Charge, Order, Statement
 from tests.simulation.apps.engine import REFUSAL_SECONDS
+from tests.simulation.apps.jobs import CONCURRENCY
 from tests.simulation.apps.node import ENOUGH_SECONDS, Node
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
 
@@ -83,7 +85,7 @@ def rush(world: World) -> None:
     require_service(world)
     health.become_healthy(world)
     books, commit_seconds = world.books, world.commit_seconds
-    fields = {"seconds": 20 * commit_seconds, "interval": commit_seconds / 4}
+    fields: dict[str, Any] = {"seconds": 20 * commit_seconds, "interval": commit_seconds / 4}
 
     async def start_timers(node: Node) -> None:
         await asyncio.gather(*(tellers.order(node, each, "hold", 5.0, **fields) for each in BUSY))
@@ -119,64 +121,67 @@ def upgrade(world: World) -> None:
     world.roll_out(old | {change}, world.members)
     require_service(world)
     world.counts[f"upgrade: {change}"] += 1
-    write = partial(tellers.order, account=BUSY[0], kind="release", timeout=5.0)
-    world.attempt(world.clients[0], write)  # the other accounts may close, which hides a loss
+    world.attempt(world.clients[0], _write)
     if not is_one_way or world.rng.random() < 0.5:
         world.counts[f"rollback: {change}"] += 1
         if is_one_way:
             world.unreadable_until = math.inf
         world.roll_out(old, world.members)
-        world.attempt(world.clients[0], write)
+        world.attempt(world.clients[0], _write)
         world.wait(2.0)
         if is_one_way or world.rng.random() < 0.8:
             world.roll_out(old | {change}, world.members)
-            world.attempt(world.clients[0], write)
+            world.attempt(world.clients[0], _write)
     world.unreadable_until = min(world.unreadable_until, world.clock.now)
+
+
+async def _write(node: Node) -> None:
+    """The usual accounts may close, which hides a loss. Each version can run an account that does not exist."""
+    ask = Ask(BUSY[0], Order("release", "ask"), catches=True)
+    await tellers.order(node, f"{BRIEF}-first", "close", 5.0, asks=(ask,))
 
 
 def lost_workers(world: World) -> None:
     """A worker has just taken jobs, or works on them. Then it ends, or is away until after their deadlines."""
     rng, seconds = world.rng, Charge.timeout + MARGIN_SECONDS + 0.5
+    host, fate = rng.choice(world.worker_hosts), rng.choice(("pause", "cut", "kill", "restart"))
+    others = [each for each in world.hosts if each is not host]
 
-    async def order_thrice(node: Node, kind: str) -> None:
-        jobs = (0, 0, 0) if kind == "cancel" else (1, 1, 2)
-        await asyncio.gather(*(tellers.order(node, BUSY[1], kind, 5.0, jobs=each) for each in jobs))
+    def start_orders(kind: str, jobs: list[int]) -> None:
+        for node in world.running(others[-1:]):
+            for each in jobs:
+                node.do(tellers.order(node, BUSY[1], kind, 5.0, jobs=each))
 
-    for node in world.running(world.members[-1:]):
-        node.do(order_thrice(node, "look"))
-    takes = len(world.takers)
-    world.wait(3.0, lambda: len(world.takers) > takes)
-    host = (world.takers or world.worker_hosts)[-1]
-    world.wait(rng.choice((world.plan.latency[0], 2 * world.commit_seconds + 0.1)))
+    start_orders("look", [2, *[1] * (CONCURRENCY + 2)])  # the other worker cannot take all
+    world.takers.clear()
+    world.wait(3.0, lambda: host in world.takers)
+    world.wait(rng.choice((world.plan.latency[0], world.plan.latency[0], 2 * world.commit_seconds + 0.1)))
     if host.process is None:
         return
-    fate = rng.choice(("pause", "cut", "kill", "restart"))
-    ways = [(other.address, host.address) for other in world.members if other is not host]
-    ways += [(target, source) for source, target in ways]
     world.note(f"lost worker: {fate}", host)
-    if fate == "cut":
-        for way in ways:
-            world.network.cut(*way)
-    elif fate == "pause" or (host in world.members and not world.plan.has_disks):
-        host.process.pause(seconds)
-    elif fate == "restart":
+    ways = [way for other in others for way in permutations((host.address, other.address)) if fate == "cut"]
+    for source, target in ways:
+        world.network.cut(source, target)
+    if fate == "restart" and (world.plan.has_disks or host in world.clients):
         world.restart(host)
-    else:
+    elif fate == "kill" and (world.plan.has_disks or host in world.clients):
         world.kill(host, power=False)
-    for node in world.running([each for each in world.hosts if each is not host][-1:]):
-        if rng.random() < 0.7:
-            node.do(order_thrice(node, "cancel"))
+    elif fate != "cut":
+        host.process.pause(seconds)
+    start_orders("cancel", [0] * rng.choice((0, CONCURRENCY + 2, CONCURRENCY + 2)))
     world.wait(seconds if fate in ("cut", "pause") else 0.5)
-    for way in ways if fate == "cut" else ():
-        world.network.heal(*way)
+    for source, target in ways:
+        world.network.heal(source, target)
 
 
 def start_causes(world: World) -> Callable[[], None]:
     """Before a backup: starts timers and jobs that will enqueue jobs. Returns a function for after the backup
     and after the restore. It sends the same orders with keys each time."""
-    jobs, key = 2 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
-    fields = {"seconds": 1.5, "interval": 1.0, "jobs": 2 * jobs}
-    world.attempt(world.clients[-1], lambda node: tellers.order(node, BUSY[0], "hold", 5.0, **fields))
+    jobs, key = 3 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
+    hold = partial(
+        tellers.order, account=BUSY[0], kind="hold", timeout=5.0, seconds=1.5, interval=0.7, jobs=jobs
+    )
+    world.attempt(world.clients[-1], hold)
     orders = Order("transfer", key, to=BUSY[1], jobs=jobs), Order("hold", key, seconds=0.01, jobs=jobs)
 
     async def repeat(node: Node) -> None:

@@ -180,7 +180,7 @@ def watch_requests(node: Node, route: Route) -> None:
         if request.kind == MESSAGE and homes.setdefault(request.session, route.home) != route.home:
             world.violate("a session ends with its cluster", f"{node.name} uses {request.session.hex()} again")
         if any(isinstance(each, bytes) and each.startswith(TAKE) for each in request.fields):
-            world.takers.append(node.host)
+            world.takers.add(node.host)
         if request.kind == MESSAGE and world.loses_answers and node.process.random.random() < 0.3:
             world.counts["answers lost"] += 1
             send(request, lambda outcome: None)

@@ -22,6 +22,7 @@ type Outcome = Literal["done", "declined", "unsendable", "error", "no end"]
 FINAL: tuple[Outcome, ...] = ("done", "declined", "unsendable")
 """These end the job."""
 OUTCOMES: tuple[Outcome, ...] = (*FINAL, "done", "done", "declined", "error", "error", "no end")
+CONCURRENCY = 4
 STEP_SECONDS = 0.25
 """Between two acts of a handler."""
 
@@ -187,7 +188,7 @@ def add_workers(system: DistributedActorSystem | Client, node: Node) -> None:
     """A shutdown may wait for the attempts, or cancel them."""
     stop_timeout = node.process.random.choice((0.0, 5.0))
     for kind in (Charge, Shipment):
-        system.worker(kind, partial(_work, node), concurrency=4, stop_timeout=stop_timeout)
+        system.worker(kind, partial(_work, node), concurrency=CONCURRENCY, stop_timeout=stop_timeout)
 
 
 async def _work(node: Node, job: Charge, ctx: JobContext) -> float:

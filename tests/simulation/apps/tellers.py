@@ -161,8 +161,8 @@ async def give_up_and_query(node: Node, rng: Random) -> None:
 
 def note_dead_order(node: Node, sent: Order, dead: DeadLetter) -> None:
     node.dead_orders.add(sent.source)
-    if not dead.may_be_handled:
-        node.world.history.refuse(node.world.history.calls[int(sent.source)], dead.reason)
+    if isinstance(sent.source, int) and not dead.may_be_handled:
+        node.world.history.refuse(node.world.history.calls[sent.source], dead.reason)
 
 
 async def list_keys(node: Node, rng: Random) -> None:
@@ -223,7 +223,7 @@ def _draw_keyed(node: Node, rng: Random) -> tuple[str, Order]:
 def start_calls(node: Node, rng: Random) -> None:
     """Begins some calls in one loop iteration."""
     work = node.world.plan.work
-    kinds = (*KINDS, "give up", "query", *("once", "once") * ("keys" in work))
+    kinds = (*KINDS, "give up", "query", *("once", "once", "send once") * ("keys" in work))
     for _ in range(rng.choice((1, 1, 3, 6))):
         kind, timeout = rng.choice(kinds), rng.choice((0.05, 5.0, 5.0, 10.0))
         if kind == "give up":
@@ -231,11 +231,14 @@ def start_calls(node: Node, rng: Random) -> None:
         elif kind == "query":
             account, *others = draw_accounts(rng)
             call = query(node, account, timeout, tuple(others))
+        elif kind == "send once":
+            account, message = _draw_keyed(node, rng)
+            call = node.caller.ref(account).send(message, idempotency_key=str(message.source))
         elif kind == "once":
             call = order_once(node, *_draw_keyed(node, rng), timeout)
         else:
             account = rng.choice((*ACCOUNTS, BRIEF))
-            fields = _draw_fields(work, rng, (account,)) | {
+            fields: dict[str, Any] = _draw_fields(work, rng, (account,)) | {
                 "padding": LARGE_BYTES if "large results" in work and rng.random() < 0.05 else 0,
                 "wants_receipt": "unreadable results" in work and rng.random() < 0.1,
                 "is_forged": rng.random() < 0.02,

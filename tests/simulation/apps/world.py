@@ -87,8 +87,8 @@ class World(Computers[Node]):
         """With their accounts. Any node may repeat them."""
         self.copy: Copy | None = None
         """Any reader of changes may continue it."""
-        self.takers: list[Host] = []
-        """Where workers have asked for jobs, in order."""
+        self.takers: set[Host] = set()
+        """Where workers have asked for jobs."""
 
         # The excuses for a call that fails.
         self.healthy_since = math.inf
