@@ -81,7 +81,9 @@ class Reads:
         self._remote = remote
         self._sender = sender
         self._observers = Observers(node, store, scheduler, self._queue)
-        self._feeds = Feeds(store, clock, executor, self._observers, feeds, lambda: host.peers.home)
+        self._feeds = Feeds(
+            store, clock, executor, self._observers, feeds, lambda: host.peers.home, self._forward
+        )
         self._shared: dict[Query, _Shared] = {}
         self._shared_bytes = 0
         node.on_tick(self._forget_shared)
@@ -192,15 +194,19 @@ class Reads:
         try:
             return self._executor.run(view, address, message, context, frame.caller.owner)
         except UnreadableError as error:
-            is_able = self._deploys.able(self._store.data, address, message, error)
-            others = self._host.health.serving if frame.requests.kind != FORWARD else ()
-            if (other := next(filter(is_able, others), None)) is None:
+            if not self._forward(frame, query, error, otherwise):
                 otherwise(failure(error.kind, str(error)))
-            else:
-                self._forward(other.node_id, frame, query, otherwise)
             return None
 
-    def _forward(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
+    def _forward(self, frame: OpenFrame, query: Query, error: UnreadableError, done: Done) -> bool:
+        """See `feed.Forward`."""
+        is_able = self._deploys.able(self._store.data, query[0], query[1], error)
+        others = self._host.health.serving if frame.requests.kind != FORWARD else ()
+        if (other := next(filter(is_able, others), None)) is not None:
+            self._ask_member(other.node_id, frame, query, done)
+        return other is not None
+
+    def _ask_member(self, node_id: NodeId, frame: OpenFrame, query: Query, done: Done) -> None:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
 
         def end(outcome: Response | CastyError) -> None:

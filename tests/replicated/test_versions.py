@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -13,10 +13,12 @@ import pytest
 from casty import (
     ActorFailedError,
     ActorNotFoundError,
+    Changed,
     DistributedActorSystem,
     OverloadedError,
     ReplicatedActor,
     Table,
+    UpToDate,
 )
 from casty.replicated import messages
 from tests.replicated.inside import stored
@@ -42,8 +44,9 @@ def rename(stored: dict[str, Any]) -> dict[str, Any]:
 class Deploy:
     """The version of each node."""
 
-    def __init__(self, world: World, first: Version) -> None:
+    def __init__(self, world: World, first: Version, *, has_changes: bool = False) -> None:
         self.world = world
+        self.has_changes = has_changes
         self.versions: dict[str, Version | None] = dict.fromkeys(NODES, first)
 
     def setup(self, system: DistributedActorSystem) -> None:
@@ -51,7 +54,7 @@ class Deploy:
         if (kind := self.versions[str(system.node_id)]) is None:
             system.retire("it")
         else:
-            system.replicate("it", kind)
+            system.replicate("it", kind, changes=self.has_changes)
 
     async def roll(self, kind: Version | None, *nodes: str) -> None:
         for node in nodes or NODES:
@@ -193,15 +196,24 @@ async def test_the_leader_hands_over_to_code_that_can_run_a_message(world: World
 
 @in_world
 async def test_a_query_goes_to_a_member_that_can_run_it(world: World) -> None:
-    """[ACTOR-62], REPLICA-11: the leader stays."""
-    await world.start((deploy := Deploy(world, version(a=1))).setup)
-    await world.ask("it", TOUCH)
+    """[ACTOR-62], [ACTOR-83], REPLICA-11, CHANGES-2: also that of a reader of changes. The leader stays."""
+    await world.start((deploy := Deploy(world, version(a=1), has_changes=True)).setup)
+    for address in ("it/first", "it"):
+        await world.ask(address, TOUCH)
     leader = await world.cluster.leader()
     await deploy.roll(version(rename, b=0), new := await follower(world))
     await world.client.transfer_leadership(new)
     await world.ask("it", TOUCH)
     await world.client.transfer_leadership(leader)
     assert await world.ask("it", STATE) == {"b": 1}
+    await world.ask("it/last", TOUCH)
+    async with aclosing(world.client.changes("it", STATE)) as items:
+        assert [await anext(items) for _ in range(4)] == [
+            Changed("first", {"a": 1}, ""),
+            Changed("", {"b": 1}, ""),
+            Changed("last", {"a": 1}, ""),
+            UpToDate(""),
+        ]
     assert await world.cluster.leader() == leader
 
 

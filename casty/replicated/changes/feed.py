@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import shown
@@ -31,6 +32,7 @@ from casty.replicated.requests import (
     NOT_FOUND,
     OK,
     UNCHANGED,
+    Done,
     Response,
     failure,
 )
@@ -43,6 +45,9 @@ PAGE_STEPS: Final = 256
 
 _NO_STAMP: Final = bytes(STAMP_BYTES)
 _FEED_BYTES: Final = 8
+
+type Forward = Callable[[OpenFrame, tuple[str, bytes, bytes | None], UnreadableError, Done], bool]
+"""Passes a query that has raised this error to a member that can run it. Returns False if there is none."""
 
 
 class Cursor(NamedTuple):
@@ -71,6 +76,23 @@ class _Page:
     size: int = 0
     steps: int = 0
 
+    def add(self, cursor: Cursor, key: str, response: Response) -> bool:
+        """Returns False if the item does not fit."""
+        self.size += 2 * ITEM_BYTES + 4 * len(key) + len(response.data)
+        if self.items and self.size > FRAME_BYTES:
+            return False
+        self.items.append((cursor.encode(), key, response.status, response.data))
+        self.cursor = cursor
+        return True
+
+    def end_with(self, cursor: Cursor, key: str, done: Done, outcome: Response | CastyError) -> None:
+        """Takes the answer of another member, whose store may be ahead. So the next page needs a new
+        barrier."""
+        if isinstance(outcome, Response):
+            self.add(cursor, key, outcome)
+            outcome = self.response(is_last=False)
+        done(outcome)
+
     def response(self, *, is_last: bool) -> Response:
         return Response(OK, pack((self.items, self.cursor.encode(), is_last)))
 
@@ -86,6 +108,7 @@ class Feeds:
         observers: Observers,
         declared: Collection[str],
         home: Callable[[], bytes | None],
+        forward: Forward,
     ) -> None:
         self._store = store
         self._clock = clock
@@ -93,15 +116,17 @@ class Feeds:
         self._observers = observers
         self._declared = declared
         self._home = home
+        self._forward = forward
 
     def read(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """Adds one item to the page of a request. See `callers.Run`."""
-        name, query, context = item[1:4]
+        done = partial(frame.respond, item[0])
         page = frame.progress if isinstance(frame.progress, _Page) else self._begin(frame, item)
-        outcome = self._step(frame, page, name, query, context) if isinstance(page, _Page) else page
-        frame.progress = page if outcome is None and page is not None else None
-        if outcome is not None:
-            frame.respond(item[0], outcome)
+        frame.progress = None
+        if isinstance(page, _Page):
+            frame.progress = page if self._step(frame, page, item, done) else None
+        elif page is not None:
+            done(page)
         return frame.progress is None
 
     def _begin(self, frame: OpenFrame, item: Sequence[Any]) -> _Page | Response | CastyError | None:
@@ -138,41 +163,39 @@ class Feeds:
         prefix = layout.prefix_of(CHANGES, name)
         return self._store.data.first(prefix, prefix + cursor.position + b"\0")
 
-    def _step(
-        self, frame: OpenFrame, page: _Page, name: str, query: bytes, context: bytes | None
-    ) -> Response | None:
-        """Returns the response when the page is complete."""
+    def _step(self, frame: OpenFrame, page: _Page, item: Sequence[Any], done: Done) -> bool:
+        """Returns whether the page needs another step. Otherwise `done` gets it."""
+        name, query, context = item[1:4]
         data, switch = self._store.data, Switch.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
-            return failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
-        if (place := self._next_key(name, page.cursor)) is None:
-            return page.response(is_last=True)
-        if page.steps == PAGE_STEPS:
-            return page.response(is_last=False)
+            done(failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten"))
+            return False
+        if (place := self._next_key(name, page.cursor)) is None or page.steps == PAGE_STEPS:
+            done(page.response(is_last=place is None))
+            return False
         value, cursor = data.get(place) or b"", page.cursor._replace(position=place[-STAMP_BYTES:])
         address = layout.address_of(name, key := value[1:].decode())
         response: Response | None
-        if not value.startswith(DELETED):
-            response = self._answer(frame, address, query, context)
-        else:
+        if value.startswith(DELETED):
             is_news = cursor.position > cursor.start and data.get(layout.actor_key(address)) is None
             response = Response(GONE) if is_news else None
-        if response is not None:
-            page.size += 2 * ITEM_BYTES + 4 * len(key) + len(response.data)
-            if page.items and page.size > FRAME_BYTES:
-                return page.response(is_last=False)
-            page.items.append((cursor.encode(), key, response.status, response.data))
+        else:
+            try:
+                response = self._answer(frame, address, query, context)
+            except UnreadableError as error:
+                end = partial(page.end_with, cursor, key, done)
+                if self._forward(frame, (address, query, context), error, end):
+                    return False
+                response = failure(error.kind, str(error))
+        if response is not None and not page.add(cursor, key, response):
+            done(page.response(is_last=False))
+            return False
         page.cursor = cursor
         page.steps += 1
-        return None
+        return True
 
     def _answer(self, frame: OpenFrame, address: str, query: bytes, context: bytes | None) -> Response:
-        try:
-            result = self._executor.run(
-                self._view(), address, query, context, frame.caller.owner, may_ask=False
-            )
-        except UnreadableError as error:
-            return failure(error.kind, str(error))
+        result = self._executor.run(self._view(), address, query, context, frame.caller.owner, may_ask=False)
         if len(result.data) > self._executor.environment.bytes_max:
             return failure(LOST, f"the answer has {len(result.data):,} bytes, which fit no frame")
         return Response(result.status, result.data)
