@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from functools import partial
 from itertools import combinations
 from random import Random
 from typing import Any, NoReturn
@@ -42,6 +43,10 @@ THREADS_MAX = 60
 
 class Broken(Exception):
     """Ends a run. The history has the violation."""
+
+
+def _has_ended(task: asyncio.Task[Any], process: Process) -> bool:
+    return task.done() or process.is_over
 
 
 class World(Computers[Node]):
@@ -242,7 +247,10 @@ class World(Computers[Node]):
         """Runs a job on a node. Returns why it has failed, or None."""
         for node in self.running([host]):
             task = node.do(job(node))
-            self.until("calls end", lambda: task.done() or node.process.is_over, task.get_name())  # noqa: B023
+            has_ended = partial(_has_ended, task, node.process)
+            if self.faults is not None and not self.wait(PATIENCE_SECONDS, has_ended):
+                self.end_faults()  # one pause may have followed the other
+            self.until("calls end", has_ended, task.get_name())
             if task.done() and not task.cancelled():
                 return repr(error) if (error := task.exception()) else None
         return "the node does not run"
