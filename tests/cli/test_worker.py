@@ -6,7 +6,7 @@ import asyncio
 import signal
 import sys
 import threading
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
@@ -87,6 +87,16 @@ async def hang(client: Client) -> None:
     client.worker(Print, for_ever, stop_timeout=0.1)
 
 
+def stubborn(client: Client) -> None:
+    async def for_ever(job: Print, ctx: JobContext) -> str:
+        print(job.text, flush=True)
+        while True:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+    client.worker(Print, for_ever, stop_timeout=0.1)
+
+
 def idle(client: Client) -> None:
     pass
 
@@ -137,14 +147,18 @@ async def test_it_waits_for_the_cluster_and_ends_its_attempt_at_a_signal(
 
 @pytest.mark.slow
 @pytest.mark.processes
-async def test_neither_a_thread_that_hangs_nor_a_refusal_keeps_it_alive(tmp_path: Path) -> None:
+async def test_neither_a_handler_that_hangs_nor_a_refusal_keeps_it_alive(tmp_path: Path) -> None:
     async with member(tmp_path) as n1:
         await n1.ready()
-        async with worker(tmp_path, "hang", "--seeds", n1.listen) as printer, connect([n1.listen]) as client:
-            await client.ref("office", Office).ask("letter", timeout=BOUND)
-            assert await printer.line() == "letter\n"
-            printer.signal(signal.SIGINT)
-            assert await printer.ended() == 0
+        for function in ("hang", "stubborn"):
+            async with (
+                worker(tmp_path, function, "--seeds", n1.listen) as printer,
+                connect([n1.listen]) as client,
+            ):
+                await client.ref("office", Office).ask("letter", timeout=BOUND)
+                assert await printer.line() == "letter\n"
+                printer.signal(signal.SIGINT)
+                assert await printer.ended() == 0
         async with worker(tmp_path, "work", "--seeds", n1.listen, "--cluster", "other") as stranger:
             assert await stranger.ended() == 69
             assert "CLUSTER_MISMATCH" in stranger.log.splitlines()[-1]

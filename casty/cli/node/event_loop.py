@@ -7,10 +7,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import closing
 from importlib import import_module
 from typing import Final
 
+from casty.base.logs import logger_of
+
+logger = logger_of(__name__)
+
 CHOICES: Final = ("auto", "uvloop", "asyncio")
+CANCEL_SECONDS: Final = 3.0
 
 
 def checked_choice(choice: str) -> str:
@@ -25,9 +31,25 @@ def checked_choice(choice: str) -> str:
 
 
 def run(main: Coroutine[object, object, None], choice: str) -> None:
-    """Like `asyncio.run`, on the chosen event loop."""
-    with asyncio.Runner(loop_factory=_uvloop() if choice != "asyncio" else None) as runner:
-        runner.run(main)
+    """Like `asyncio.run`, on the chosen event loop. But a task that ignores its cancellation is left behind."""
+    loop = ((_uvloop() if choice != "asyncio" else None) or asyncio.new_event_loop)()
+    asyncio.set_event_loop(loop)
+    with closing(loop):
+        try:
+            loop.run_until_complete(main)
+        finally:
+            loop.run_until_complete(_end_other_tasks())
+
+
+async def _end_other_tasks() -> None:
+    loop = asyncio.get_running_loop()
+    tasks = asyncio.all_tasks() - {asyncio.current_task()}
+    for task in tasks:
+        task.cancel()
+    if tasks and (left := (await asyncio.wait(tasks, timeout=CANCEL_SECONDS))[1]):
+        logger.warning("the process ends, although these tasks have ignored their cancellation: %s", left)
+    await loop.shutdown_asyncgens()
+    await loop.shutdown_default_executor()
 
 
 def name_of(loop: asyncio.AbstractEventLoop) -> str:
