@@ -89,7 +89,7 @@ class Parts:
         self.barriers = ReadBarriers(node, host, self.leader)
         states = ValueCodec(CommonTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        executor = Executor(node, types, states, values)
+        executor = Executor(node, types, states, values, lambda: host.peers.home)
         self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
         self.replica_client = ReplicaClient(node, self.replicas.route, messages)
         self.workers = Workers(node, self.replica_client, types, messages)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import logging
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from time import perf_counter
 from typing import Any, Final, NamedTuple
@@ -76,13 +76,20 @@ def _plain_value(data: bytes) -> object:
 class Executor:
     """The classes of replicated actors that this node has."""
 
-    def __init__(self, node: Node, types: TypeRegistry, states: ValueCodec, replies: ValueCodec) -> None:
-        """The codecs are those of `Environment`."""
+    def __init__(
+        self,
+        node: Node,
+        types: TypeRegistry,
+        states: ValueCodec,
+        replies: ValueCodec,
+        cluster_id: Callable[[], bytes | None],
+    ) -> None:
+        """The last three are those of `Environment`."""
         self.classes: dict[str, ActorClass] = {}
         """Those that the program has declared, by the name of their actors."""
         bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
         self.environment = Environment(
-            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke
+            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke, cluster_id
         )
         self._node = node
         self._built_in: dict[str, ActorClass] = {}

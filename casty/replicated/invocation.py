@@ -30,6 +30,7 @@ from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs.job import Done, Failed, Job, JobHandle
 from casty.replicated.jobs.messages import Entry, Limits
 from casty.replicated.layout import (
+    DEAD,
     EVERY,
     IDLE,
     JOBS,
@@ -87,6 +88,7 @@ class Environment:
     """The limit for the writes of a transaction, and for a reply."""
     invoke: Callable[[Invocation, bytes], Response]
     """Runs a message. Raises UnreadableError."""
+    cluster_id: Callable[[], bytes | None]
 
 
 class TransactionRef[M](ReplicatedRef[M]):
@@ -178,6 +180,8 @@ class Invocation(ReplicatedContext[Any]):
         """Those of the timers and jobs so far. `save` adds all others."""
         self.answer: bytes | None = None
         self.sent: list[tuple[Channel, OutboxMessage]] = []
+        self._enqueued: dict[str, list[tuple[bytes, Entry]]] = {}
+        """By their queues. A queue gets them in one message, because each message loads and saves it."""
         self.has_ended = False
         self._is_stopped = False
         self._tables: dict[int, Table[Any, Any]] = {}
@@ -364,6 +368,8 @@ class Invocation(ReplicatedContext[Any]):
         stamp, own = self.new_stamp("enqueue a job"), self.environment.classes[self.name]
         if not isinstance(cast("object", job), Job):
             raise TypeError(f"enqueue() takes a Job, not {shown_value(job)}")
+        if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
+            raise TypeError(f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a limit")
         limits, data = Limits.of(type(job)), self.environment.states.encode(job)
         queue = job_messages.PREFIX + self.environment.types.codec_for(type(job)).name
         if not layout.is_address(queue):
@@ -373,7 +379,7 @@ class Invocation(ReplicatedContext[Any]):
             takes_done, takes_failed = own.takes(Done, job), own.takes(Failed, job)
             entry = Entry(job_id, self.address, data, self._context(), takes_done, takes_failed, *limits)
             self.check_job_size(f"the job {type(job).__qualname__}", data + (entry.context or b""))
-            self._tell_queue(queue, job_messages.enqueue(stamp, entry))
+        self._enqueued.setdefault(queue, []).append((stamp, entry))
         self.writes.keys[key] = queue.encode()
         return StoredJob(causes.text_of(job_id), key)
 
@@ -391,8 +397,17 @@ class Invocation(ReplicatedContext[Any]):
 
     def cancel_job(self, key: bytes) -> None:
         self._require_stamps("cancel a job")
-        if (queue := self.queue_of(key)) is not None:
-            self._tell_queue(queue, job_messages.cancel(key[-STAMP_BYTES:]))
+        if (queue := self.queue_of(key)) is None:
+            return
+        self._pass_jobs_on()
+        self._tell_queue(queue, job_messages.cancel(stamp := key[-STAMP_BYTES:]))
+        if self._view.data.get(letter := Channel(queue, self.address).prefix(DEAD) + stamp) is not None:
+            self.writes.keys[letter] = self.writes.keys[key] = None  # so no operator can send it again
+
+    def _pass_jobs_on(self) -> None:
+        while self._enqueued:
+            queue = next(iter(self._enqueued))
+            self._tell_queue(queue, job_messages.enqueue(*self._enqueued.pop(queue)))
 
     def _tell_queue(self, queue: str, message: bytes) -> None:
         reply_in(self.environment.replies, self._call(queue, message), queue, message)
@@ -452,6 +467,8 @@ class Invocation(ReplicatedContext[Any]):
     def save(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> Writes:
         """All writes of the message. Raises SerializationError and TypeError."""
         stamps = self._require_stamps("save")
+        if self._enqueued:
+            self._pass_jobs_on()
         if self._is_stopped:
             self._delete_actor()
         else:

@@ -241,7 +241,7 @@ def timer_key(due: bytes) -> bytes:
 
 
 def note_change(writes: Writes, address: str, record: bytes | None, stamp: bytes) -> None:
-    """Gives an actor a new stamp, because one of its timers has changed without a message."""
+    """Gives an actor a new stamp, because one of its timers or jobs has changed without a message."""
     if record is not None:
         writes.keys[actor_key(address)] = stamp + record[STAMP_BYTES:]
 

@@ -34,7 +34,9 @@ from casty.network.node import Node
 from casty.raft.types import Index, NodeId
 from casty.replicated.callers import Caller
 from casty.replicated.clock import LogClock
+from casty.replicated.jobs.messages import PREFIX as QUEUES
 from casty.replicated.layout import Channel
+from casty.replicated.lease_actor import PREFIX as LEASES
 from casty.replicated.pending import PendingState
 from casty.replicated.requests import Answer, Response, failure, refusal
 from casty.replicated.scheduler import Kind, Scheduler, SliceObserver
@@ -60,6 +62,9 @@ SMALL_REPLY_BYTES: Final = 1024
 
 NO_GROWTH_SHARE: Final = 0.5
 """Of the disks' margin, for transactions that add nothing. The rest is for sessions and leases."""
+
+QUEUE_SHARE: Final = NO_GROWTH_SHARE / 2
+"""For attempts and results of jobs, so that a backlog can drain."""
 
 LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)
@@ -248,15 +253,16 @@ class Leader(SliceObserver):
         """Why the disks do not take this transaction now; None if they do (spec REQUEST-9).
 
         `size` is that of the writes and the reply. With full disks, only a transaction that adds nothing is
-        admitted, and those of job queues. So deleting, expiring and draining go on.
+        admitted. Job queues may add a little. So deleting, expiring and draining go on.
         """
         if self._host.disks.has_room(self.pending.size + size):
             return None
         stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
-        if address.startswith("$") or not self.pending.adds_more_than(writes, -stored_reply - size):
+        if address.startswith(LEASES) or not self.pending.adds_more_than(writes, -stored_reply - size):
             return self.way_out_refusal(size, NO_GROWTH_SHARE)
-        grows = self.pending.adds_more_than(writes, -stored_reply)
-        return self.disk_refusal(size, 0.0 if grows else NO_GROWTH_SHARE)
+        if not self.pending.adds_more_than(writes, -stored_reply):
+            return self.disk_refusal(size, NO_GROWTH_SHARE)
+        return self.disk_refusal(size, QUEUE_SHARE if address.startswith(QUEUES) else 0.0)
 
     def disk_refusal(self, size: int, margin_share: float) -> NotExecutedError | None:
         """Why the disks do not take `size` more bytes, which may use that share of their margin."""

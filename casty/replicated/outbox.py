@@ -1,7 +1,8 @@
 """`Outbox`: on the leader, it runs the messages that replicated actors have sent to each other (spec
 REPLICA-14).
 
-The channels take turns. A message that cannot run holds up only its own channel.
+The channels take turns. A message that cannot run holds up only its own channel. The outcomes of jobs have no
+order, so one of them holds up nothing.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from casty.network.node import Node
 from casty.replicated import layout
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
+from casty.replicated.jobs.messages import PREFIX as QUEUES
 from casty.replicated.layout import DEAD, OUTBOX, Channel, OutboxMessage
 from casty.replicated.leader import Leader
 from casty.replicated.scheduler import Kind, Scheduler
@@ -31,10 +33,13 @@ class Outbox(StoredMessages):
         """The channels that may have a message."""
         self._unseen = OUTBOX
         """The channels from this key on may be those of earlier leaders."""
+        self._starts: dict[Channel, bytes] = {}
+        """The outcomes with lower keys wait. They are in `problems` with their own keys."""
 
     def pending_state_begins(self) -> None:
         self.problems.clear()
         self._ready.clear()
+        self._starts.clear()
         self._unseen = OUTBOX
         self._scheduler.add(Kind.BACKGROUND, self._find_next)
 
@@ -55,16 +60,31 @@ class Outbox(StoredMessages):
             self._run_first(self._ready.popitem(last=False)[0])
         return bool(self._ready)
 
+    def _tick(self) -> None:
+        super()._tick()
+        if not self.problems:
+            self._starts.clear()
+
     def _retry(self, waiting: bytes) -> None:
-        self._run_first(Channel.of(waiting))
+        channel = Channel.of(waiting)
+        if waiting == channel.prefix():
+            self._run_first(channel)
+        elif (value := self._leader.pending.data.get(waiting)) and (
+            problem := self._deliver(channel, waiting, OutboxMessage.decode(value))
+        ):
+            self.problems[waiting] = problem
 
     def _run_first(self, channel: Channel) -> None:
         data, prefix = self._leader.pending.data, channel.prefix()
-        if (key := data.first(prefix)) is None:
+        if (key := data.first(prefix, self._starts.get(channel, b""))) is None:
             return
         if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
-            self.problems[prefix] = problem
-        elif data.first(prefix) is not None:
+            if not channel.sender.startswith(QUEUES):
+                self.problems[prefix] = problem
+                return
+            self.problems[key] = problem
+            self._starts[channel] = key + b"\0"
+        if data.first(prefix, key + b"\0") is not None:
             self._ready[channel] = None
             self._scheduler.add(Kind.OUTBOX, self._run_next)
 
@@ -74,13 +94,17 @@ class Outbox(StoredMessages):
         consume.keys[key] = None
         if sent.job is None:
             return self._run(channel.receiver, sent, consume, dead_key, None)
-        job_key = layout.job_key(channel.receiver, sent.job.stamp)
-        is_taken = bool(sent.message) and self._leader.pending.data.get(job_key) is not None
+        pending, job_key = self._leader.pending, layout.job_key(channel.receiver, sent.job.stamp)
+        is_awaited = pending.data.get(job_key) is not None
+        is_taken = is_awaited and bool(sent.message)
         if not is_taken and sent.job.enqueue is not None:  # the key stays, for the result of a second try
             dead_key = Channel(channel.sender, channel.receiver).prefix(DEAD) + sent.job.stamp
             return self._set_aside(sent._replace(message=sent.job.enqueue), consume, dead_key, sent.job.error)
-        consume.keys[job_key] = None
+        if is_awaited:
+            consume.keys[job_key] = None
+            record = pending.data.get(layout.actor_key(channel.receiver))
+            layout.note_change(consume, channel.receiver, record, pending.new_stamp())
         if is_taken:
             return self._run(channel.receiver, sent, consume, dead_key, consume)
-        size = consume.size()
+        size = pending.complete(consume)
         return self._write(consume, size, self._leader.admission(channel.receiver, consume, size))

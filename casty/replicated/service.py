@@ -164,7 +164,7 @@ class ReplicaService(Service):
         data, problems = self._data, self._replicas.outbox.problems
         prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
         while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
-            prefixes[key[:-STAMP_BYTES]] = None
+            prefixes[key if key in problems else key[:-STAMP_BYTES]] = None
             start = end_of(key[:-STAMP_BYTES])
         firsts = [(prefix, key, data.get(key) or b"") for prefix in prefixes if (key := data.first(prefix))]
         firsts.sort(key=lambda first: (first[0] not in problems, layout.time_of(first[2])))
@@ -209,6 +209,9 @@ class ReplicaService(Service):
             writes.keys[key] = None
             if (job_key := _job_key_of(key, value)) is not None:
                 writes.keys[job_key] = None
+                address = layout.address_in(job_key)
+                record = pending.data.get(layout.actor_key(address))
+                layout.note_change(writes, address, record, pending.new_stamp())
         self._write(writes)
         return True
 

@@ -6,10 +6,12 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import aclosing
 from contextvars import ContextVar
 from dataclasses import dataclass
+from http import HTTPStatus
 from itertools import pairwise
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 from uuid import UUID
 
 import pytest
@@ -17,6 +19,7 @@ import pytest
 from casty import (
     ActorFailedError,
     ApplicationError,
+    DiskFullError,
     DistributedActorSystem,
     Done,
     Failed,
@@ -29,6 +32,7 @@ from casty import (
     ReplicatedContext,
     Table,
 )
+from casty.base import platform
 from casty.replicated.jobs.queue import JobQueue
 from casty.testing import Cluster
 from tests.replicated.inside import calls_of, cut, hold_commits, now, stored, until
@@ -64,12 +68,17 @@ class Ends(Query[list[tuple[str, Any]]]):
 
 
 @dataclass(frozen=True)
+class Open(Query[int]):
+    pass
+
+
+@dataclass(frozen=True)
 class Begin:
     jobs: list[Pay | Once | Mail]
     then: str = ""
 
 
-type Message = Begin | str | Ends | Done[Pay | Once] | Failed[Pay | Once]
+type Message = Begin | str | Ends | Open | Done[Pay | Once] | Failed[Pay | Once]
 
 
 class Owner(ReplicatedActor[Message]):
@@ -91,6 +100,8 @@ class Owner(ReplicatedActor[Message]):
                 self.ends[len(self.ends)] = id, (type(error).__name__, str(error)[:200], may_have_acted)
             case Ends():
                 ctx.reply(list(self.ends.values()))
+            case Open():
+                ctx.reply(sum(not handle.is_over for handle in self.handles.values()))
             case "cancel":
                 for handle in self.handles.values():
                     handle.cancel()
@@ -207,6 +218,7 @@ def raising(error: BaseException) -> Callable[[], object]:
 
 ENDINGS: dict[str, tuple[Callable[[], object], str, str, bool]] = {
     "rejected": (raising(DeclinedError("no funds")), "DeclinedError", "no funds", False),
+    "foreign value": (raising(DeclinedError(HTTPStatus.GONE)), "ApplicationError", "DeclinedError: 410", False),
     "error": (raising(OSError("reset")), "ApplicationError", "attempt 1 was the last: OSError: reset", True),
     "cancelled inside": (raising(asyncio.CancelledError()), "ApplicationError", "CancelledError", True),
     "timeout": (lambda: asyncio.sleep(11), "ApplicationError", "has not ended within 10 s", True),
@@ -332,6 +344,103 @@ async def test_a_failure_that_no_actor_takes_can_be_sent_again(world: World) -> 
     assert await world.ends() == []
     assert (await world.operate("outbox"))["dead"] == 0
     assert stored(world.cluster.systems["n1"], b"j") == {}
+
+
+async def test_a_cancelled_job_is_no_dead_letter(world: World) -> None:
+    """[ACTOR-81], JOB-3: an operator could send it again."""
+
+    def refuse(job: Mail, ctx: JobContext) -> None:
+        raise DeclinedError
+
+    world.cluster.worker(Mail, refuse)
+    await world.begin(Mail("ada"), then="cancel")
+    await world.begin(Mail("unknown"))
+    await asyncio.sleep(1)
+    assert (await world.operate("outbox"))["dead"] == 1
+    await world.tell("cancel")
+    assert (await world.operate("outbox"))["dead"] == 0
+
+
+async def test_an_observer_sees_the_end_of_a_job_whose_result_is_not_taken(world: World) -> None:
+    """[ACTOR-60]."""
+    await world.begin(Mail("ada"))
+    async with aclosing(world.system.ref("owner", Owner).observe(Open())) as answers:
+        assert await anext(answers) == 1
+        world.cluster.worker(Mail, lambda job, ctx: None)
+        assert await asyncio.wait_for(anext(answers), 1) == 0
+
+
+async def test_a_result_that_cannot_be_read_holds_up_no_other(world: World) -> None:
+    """[ACTOR-81], JOB-5: it arrives when the members can read it."""
+
+    async def admit(system: DistributedActorSystem) -> None:
+        system.register_type(HTTPStatus)
+
+    world.cluster.worker(Once, lambda job, ctx: job.how or HTTPStatus.GONE)
+    await world.begin(Once(), Once("later"))
+    await asyncio.sleep(2)
+    assert await world.ends() == ["later"]
+    [channel] = (await world.operate("outbox"))["channels"]
+    assert "HTTPStatus" in channel["problem"]
+    await admit(world.system)
+    await world.cluster.run_on(await world.cluster.leader(), admit)
+    await asyncio.sleep(2)
+    assert await world.ends() == ["later", 410]
+
+
+async def test_no_attempt_begins_late_or_counts_as_not_begun(world: World) -> None:
+    """[ACTOR-81], JOB-6: the first handler blocks the loop of its worker, and cancels its own task."""
+    began: list[tuple[str, int]] = []
+
+    async def act(job: Once, ctx: JobContext) -> str:
+        began.append((job.how, ctx.attempt))
+        if job.how == "blocks":
+            world.cluster.computers.clock.now += 9
+        cast("asyncio.Task[str]", asyncio.current_task()).cancel()
+        return job.how
+
+    world.cluster.worker(Once, act)
+    await world.begin(Once("blocks"), Once("waits"))
+    await until(lambda: began)
+    assert began == [("blocks", 1)]
+    await asyncio.sleep(30)
+    assert (began[1:], await world.ends()) == ([("waits", 1)], ["blocks", "waits"])
+
+
+async def test_the_threads_of_one_job_leave_places_for_others(world: World) -> None:
+    """[ACTOR-80]."""
+    never = platform.current().event()
+
+    def pay(job: Pay, ctx: JobContext) -> int:
+        return job.cents or never.wait()
+
+    world.system.worker(Pay, pay, concurrency=4, stop_timeout=0)
+    await world.begin(Pay(0))
+    await asyncio.sleep(100)
+    await world.begin(Pay(1))
+    await asyncio.sleep(1)
+    assert await world.ends() == [1]
+    never.set()
+
+
+async def test_results_leave_the_disks_room_for_deleting(world: World) -> None:
+    """REQUEST-9: and then the backlog drains."""
+    for name in world.cluster.systems:
+        world.cluster.resize_disk(name, 3_000_000)
+    await asyncio.sleep(3)
+    owners = [world.system.ref(f"owner/{number}", Owner) for number in range(150)]
+    for owner in owners:
+        await owner.ask(Begin([Once()]))
+    world.system.worker(Once, lambda job, ctx: asyncio.sleep(1, bytes(20_000)))
+    await asyncio.sleep(40)
+    with pytest.raises(DiskFullError):
+        await world.begin(Mail("x" * 20_000))
+    for owner in owners:
+        await owner.ask("stop")
+    await asyncio.sleep(90)
+    await world.begin(Mail("x" * 20_000))
+    figures = (await world.operate("jobs", **{"class": None}))["classes"][f"{__name__}:Once"]
+    assert (figures["waiting"], figures["running"], figures["paused"]) == (0, 0, 0)
 
 
 async def test_a_backlog_refuses_no_message(world: World) -> None:

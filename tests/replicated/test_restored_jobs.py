@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 
-from casty import DistributedActorSystem, Done, Job, ReplicatedActor, ReplicatedContext
+from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, ReplicatedActor, ReplicatedContext
 from casty.base import platform
 from casty.log.new_cluster import begin_new_cluster
 from casty.raft.types import NodeId, Snapshot
@@ -38,10 +38,26 @@ class Invoice(ReplicatedActor[str | Done[Pay]]):
                 pass
 
 
+class Booking(ReplicatedActor[str | Failed[Pay]]):
+    def __init__(self) -> None:
+        self.payment: JobHandle | None = None
+        self.may_have_acted: bool | None = None
+
+    async def receive(self, msg: str | Failed[Pay], ctx: ReplicatedContext[str | Failed[Pay]]) -> None:
+        if isinstance(msg, Failed):
+            self.may_have_acted = msg.may_have_acted
+        elif self.payment is None:
+            self.payment = ctx.enqueue(Pay("booking"))
+        else:
+            self.payment.cancel()
+        ctx.reply(self.may_have_acted)
+
+
 @asynccontextmanager
 async def running() -> AsyncGenerator[DistributedActorSystem]:
     system = DistributedActorSystem("127.0.0.1", 0, node_id="n1", expected_cluster_size=1, persistence_dir=DATA)
     system.replicate("invoice", Invoice)
+    system.replicate("booking", Booking)
     async with system:
         await system.wait_ready()
         yield system
@@ -85,3 +101,16 @@ async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time
     assert len(set(first.values())) == 5
     repeated = {cause for cause in first if first[cause] == second[cause]}
     assert repeated == {"timer", "sent message", "job", "key"}
+
+
+async def test_a_job_of_a_backup_may_have_acted(virtual_time: None) -> None:
+    """[ACTOR-81], JOB-5: the restore has forgotten its attempts."""
+    async with running() as system:
+        await system.ref("booking", Booking).ask("pay")
+        assert await system.create_snapshot()
+    backup = await asyncio.to_thread(back_up)
+    for expected in (False, True):
+        async with running() as system:
+            await system.ref("booking", Booking).ask("cancel")
+            assert await system.ref("booking", Booking).ask("look") is expected
+        await asyncio.to_thread(restore, *backup)

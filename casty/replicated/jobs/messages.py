@@ -7,6 +7,7 @@ code lacks the class of the job.
 from __future__ import annotations
 
 import math
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.arguments import checked_count, checked_seconds
@@ -50,16 +51,13 @@ class Limits(NamedTuple):
     def of(cls, kind: type[Job[Any]]) -> Limits:
         """Raises TypeError or ValueError for a wrong attribute."""
 
-        def millis(name: str, least: float) -> int:
-            return math.ceil(
-                1000 * checked_seconds(f"{kind.__qualname__}.{name}", getattr(kind, name), least=least)
-            )
+        def millis(name: str) -> int:
+            seconds = checked_seconds(f"{kind.__qualname__}.{name}", getattr(kind, name), least=0.001)
+            return math.ceil(1000 * seconds)
 
         if kind.max_attempts is not None:
-            checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1)
-        return cls(
-            millis("timeout", 0.001), kind.max_attempts, millis("pause", 0.001), millis("pause_max", 0.001)
-        )
+            checked_count(f"{kind.__qualname__}.max_attempts", kind.max_attempts, least=1, most=1 << 31)
+        return cls(millis("timeout"), kind.max_attempts, millis("pause"), millis("pause_max"))
 
 
 class Entry(NamedTuple):
@@ -104,8 +102,8 @@ class Status(NamedTuple):
     """All that were begun since the queue exists."""
 
 
-def enqueue(stamp: bytes, entry: Entry) -> bytes:
-    return pack(["enqueue", stamp, entry])
+def enqueue(*jobs: tuple[bytes, Entry]) -> bytes:
+    return pack(["enqueue", *chain.from_iterable(jobs)])
 
 
 def enqueue_in(receiver: str, message: bytes) -> tuple[bytes, Entry] | None:

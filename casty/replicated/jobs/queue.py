@@ -13,13 +13,14 @@ too early. So an outcome waits until the running attempt has ended.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import islice
+from itertools import batched, islice
 from typing import Any, Final, Literal, cast, get_args
 
 from casty.base import platform
 from casty.base.text import shown
-from casty.errors import ApplicationError, NotPermittedError
+from casty.errors import ApplicationError, NotPermittedError, SerializationError
 from casty.replicated import causes, layout
 from casty.replicated.actor import ReplicatedActor, ReplicatedContext
 from casty.replicated.invocation import Invocation, StoredTimer
@@ -49,8 +50,10 @@ PROBLEM_MAX: Final = 1000
 GRACE_SECONDS: Final = 10.0
 """A new leader lets no deadline pass for so long, because the workers could not report without a leader."""
 
-UNREADABLE_SECONDS: Final = 5.0
-"""The pause of a job that a worker cannot read. Another version may take it then."""
+UNREADABLE_MILLIS: Final = 5000, 300_000
+"""The first and the longest pause of a job that a worker cannot read. Another version may take it then."""
+
+CANCELLED: Final = "the job was cancelled"
 
 LATE_SECONDS: Final = 7 * 86_400.0
 """A job that has failed stays so long if one of its attempts may still report a success."""
@@ -79,6 +82,8 @@ class Progress:
     result: bytes | None = None
     error: bytes | None = None
     """With a result or an error, there is no further attempt. A result wins."""
+    cluster: bytes = b""
+    """The start of the cluster's id when it was enqueued. A restore changes the id, and forgets attempts."""
 
 
 class JobQueue(ReplicatedActor[list[Any]]):
@@ -103,13 +108,18 @@ class JobQueue(ReplicatedActor[list[Any]]):
     def _now(self) -> int:
         return self._invocation.transaction.view.now
 
+    @property
+    def _cluster(self) -> bytes:
+        return (self._invocation.environment.cluster_id() or b"")[:4]
+
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
         sender = self._invocation.sender
         match msg:
             case ["status"]:
                 ctx.reply(list(self._status()))
-            case ["enqueue", bytes(stamp), entry] if sender is None:
-                self._enqueue(stamp, entry)
+            case ["enqueue", *jobs] if sender is None:
+                for stamp, entry in batched(jobs, 2):
+                    self._enqueue(stamp, entry)
             case ["cancel", bytes(stamp)] if sender is None:
                 self._cancel(stamp)
             case ["due", bytes(stamp)] if sender is None:
@@ -165,7 +175,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _enqueue(self, stamp: bytes, entry: list[Any]) -> None:
         """An operator may send a job again while it still waits for a late report."""
-        progress = Progress(self._now, self._now)
+        progress = Progress(self._now, self._now, cluster=self._cluster)
         if stamp in self.progress:
             earlier = self._leave(stamp)
             progress.serial = earlier.serial
@@ -205,7 +215,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         if outcome == "done" and seen.result is None:
             seen.result = data
         elif outcome == "rejected":
-            seen.error = data
+            seen.error = self._readable(data)
         elif outcome == "lost":
             seen.error = self._error(text)
         is_current = seen.phase == "running" and serial == seen.serial
@@ -216,7 +226,10 @@ class JobQueue(ReplicatedActor[list[Any]]):
             seen.attempts -= outcome in ("returned", "unreadable")
         self._save(stamp, seen)
         if is_current:
-            self._continue(stamp, {"returned": 0.0, "unreadable": UNREADABLE_SECONDS}.get(outcome))
+            unread = (
+                _pause(*UNREADABLE_MILLIS, seen.serial - seen.attempts) if outcome == "unreadable" else None
+            )
+            self._continue(stamp, 0.0 if outcome == "returned" else unread)
         elif seen.phase != "running" and (seen.result is not None or seen.error is not None):
             self._continue(stamp)
 
@@ -224,7 +237,7 @@ class JobQueue(ReplicatedActor[list[Any]]):
         if stamp not in self.progress:
             return
         progress = Progress(*self.progress[stamp])
-        progress.error = progress.error or self._error("the job was cancelled")
+        progress.error = progress.error or self._error(CANCELLED)
         self._save(stamp, progress)
         if progress.phase in ("waiting", "paused"):
             self._continue(stamp)
@@ -263,13 +276,17 @@ class JobQueue(ReplicatedActor[list[Any]]):
         elif pause == 0:
             self._enter(stamp, progress, "waiting")
         else:
-            self._enter(stamp, progress, "paused", pause or _pause(entry, progress.attempts))
+            self._enter(
+                stamp, progress, "paused", pause or _pause(entry.pause, entry.pause_max, progress.attempts)
+            )
 
     def _fail(self, stamp: bytes, entry: Entry, progress: Progress, error: bytes) -> None:
         self.failures += 1
+        progress.may_have_acted |= progress.cluster != self._cluster
         fields = {"job": entry.job, "error": error, "may_have_acted": pack(progress.may_have_acted)}
         failed = record_of_packed(FAILED_TYPE, fields | {"id": pack(causes.text_of(entry.id))})
-        end = JobEnd(stamp, messages.enqueue(stamp, entry), text_in(error)[:PROBLEM_MAX])
+        is_void = error == self._error(CANCELLED) and not progress.may_have_acted  # so it needs no operator
+        end = JobEnd(stamp, None if is_void else messages.enqueue((stamp, entry)), text_in(error)[:PROBLEM_MAX])
         self._tell_actor(entry, failed if entry.takes_failed else b"", end)
         if progress.is_overdue:
             self._enter(stamp, progress, "failed", LATE_SECONDS)
@@ -292,6 +309,13 @@ class JobQueue(ReplicatedActor[list[Any]]):
         self._leave(stamp)
         self._delete(stamp)
 
+    def _readable(self, error: bytes) -> bytes:
+        """An error may hold any value of the worker. Its `Failed` must not wait for a deploy (ACTOR-77)."""
+        with suppress(SerializationError):
+            if isinstance(self._invocation.environment.states.decode(error), ApplicationError):
+                return error
+        return self._error(text_in(error)[:PROBLEM_MAX])
+
     def _error(self, text: str) -> bytes:
         return self._invocation.environment.states.encode(ApplicationError(text))
 
@@ -302,7 +326,7 @@ def _done(entry: Entry, result: bytes) -> bytes:
     )
 
 
-def _pause(entry: Entry, attempts: int) -> float:
+def _pause(first_millis: int, millis_max: int, attempts: int) -> float:
     """The seconds after so many attempts. They differ, so jobs that have failed together do not return so."""
-    longest = min(entry.pause << min(attempts - 1, 64), entry.pause_max) / 1000
+    longest = min(first_millis << min(attempts - 1, 64), millis_max) / 1000
     return longest * platform.current().random.uniform(0.5, 1.0)

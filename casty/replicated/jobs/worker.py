@@ -47,7 +47,7 @@ CALL_SECONDS: Final = 30.0
 """For a `take` or a report. Several elections take less."""
 
 PAUSE_SECONDS: Final = 1.0
-"""After a call has failed, and after a job that cannot be read. So neither makes a loop."""
+"""After a call has failed."""
 
 REPORT_SECONDS: Final = 1.0
 """How long a shutdown waits for the last reports."""
@@ -128,7 +128,10 @@ class Worker:
         self._has_room = asyncio.Event()
         self._is_stopping = False
         self._taker: asyncio.Task[None] | None = None
-        self._handlers: OrderedSet[asyncio.Task[Report | None]] = OrderedSet()
+        self._handlers: dict[asyncio.Task[None], bytes] = {}
+        """Each has a place. The value is the stamp of its job."""
+        self._unreported: set[tuple[bytes, int]] = set()
+        """The attempts whose report was refused. They keep their places, so full disks stop the worker."""
         self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         """The `take`, and each attempt until it is reported."""
 
@@ -170,10 +173,14 @@ class Worker:
 
     # --------------------------------------------------------------------------------------------- taking
 
+    @property
+    def _room(self) -> int:
+        return max(0, self._concurrency - len(self._handlers) - len(self._unreported))
+
     async def _take_all(self) -> None:
         has_taken = False
         while True:
-            while len(self._handlers) >= self._concurrency:
+            while self._room <= 0:
                 self._has_room.clear()
                 await self._has_room.wait()
             outcome: bool | CastyError | None = None if has_taken else await self._wait_for_jobs()
@@ -197,7 +204,7 @@ class Worker:
 
     async def _take(self) -> bool | CastyError:
         """Begins attempts. Returns whether more jobs may wait."""
-        sent_at, room = self._endpoint.loop.time(), self._concurrency - len(self._handlers)
+        sent_at, room = self._endpoint.loop.time(), self._room
         try:
             response = await self._client.session.call(self._address, messages.take(room), None, CALL_SECONDS)
             taken = self._client.reply_in(response, self._address, "take")
@@ -210,33 +217,39 @@ class Worker:
     # ------------------------------------------------------------------------------------------ one attempt
 
     async def _attempt(self, attempt: Attempt, sent_at: float) -> None:
-        loop, timeout = self._endpoint.loop, attempt.timeout / 1000
-        seconds = min(timeout, sent_at + timeout + MARGIN_SECONDS / 2 - loop.time())
-        if self._is_stopping or seconds < timeout / 2:
-            await self._report(attempt, "returned", b"")
+        loop, variables = self._endpoint.loop, self._variables.copy()
+        if 2 * self._room <= self._concurrency and attempt.stamp in self._handlers.values():
+            await self._report(attempt, "failed", b"an earlier attempt still runs, and its worker is half full")
             return
-        variables = self._variables.copy()
         restore_context(variables, self._endpoint.tracing, self._endpoint.wire.values, attempt.context)
-        handler = asyncio.Task(self._handle(attempt, loop.time() + seconds), loop=loop, context=variables)
-        self._handlers.add(handler)
+        report: Report | None = ("returned", b"")
+
+        async def handle() -> None:
+            nonlocal report  # a task loses its result if its handler has cancelled it
+            report = await self._handle(attempt, sent_at)
+
+        handler = asyncio.Task(handle(), loop=loop, context=variables)
+        self._handlers[handler] = attempt.stamp
         try:
             await asyncio.wait([handler])
         finally:
             handler.cancel()
-            self._handlers.discard(handler)
+            del self._handlers[handler]
             self._has_room.set()
-        report: Report | None = ("returned", b"") if handler.cancelled() else handler.result()
         if report is not None:
             await self._report(attempt, *report)
 
-    async def _handle(self, attempt: Attempt, deadline: float) -> Report | None:
+    async def _handle(self, attempt: Attempt, sent_at: float) -> Report | None:
         """Returns None if the handler still runs."""
         try:
             job = self._codec.decode(attempt.job)
         except SerializationError as error:
             self._warn("unreadable", f"a job of {attempt.actor} waits for another worker: {error}")
-            await asyncio.sleep(PAUSE_SECONDS)
             return "unreadable", _text(str(error))
+        now, timeout = self._endpoint.loop.time(), attempt.timeout / 1000
+        deadline = min(now, sent_at + MARGIN_SECONDS / 2) + timeout
+        if self._is_stopping or deadline - now < timeout / 2:  # other handlers may have blocked the loop
+            return "returned", b""
         ctx = JobContext(causes.text_of(attempt.id), attempt.number, attempt.actor)
         tracing, scope, thread = self._endpoint.tracing, asyncio.timeout_at(deadline), None
         try:
@@ -286,13 +299,16 @@ class Worker:
                 response = await self._client.session.call(self._address, message, None, CALL_SECONDS)
                 self._client.reply_in(response, self._address, "report")
             except (NotExecutedError, CommitUncertainError):
+                self._unreported.add((attempt.stamp, attempt.serial))
                 await asyncio.sleep(PAUSE_SECONDS)
             except CastyError as error:
                 if outcome not in ("done", "rejected"):
-                    return  # the attempt ends at its deadline
+                    break  # the attempt ends at its deadline
                 outcome, data = self._lost(error)
             else:
-                return
+                break
+        self._unreported.discard((attempt.stamp, attempt.serial))
+        self._has_room.set()
 
 
 def _is_async(handler: Callable[..., object]) -> bool:
