@@ -11,7 +11,6 @@ import math
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
-from itertools import permutations
 from typing import Any, cast
 
 from casty.cluster.system import parts_of
@@ -159,7 +158,7 @@ def lost_workers(world: World) -> None:
     if host.process is None:
         return
     world.note(f"lost worker: {fate}", host)
-    ways = [way for other in others for way in permutations((host.address, other.address)) if fate == "cut"]
+    ways = [(other.address, host.address) for other in others if fate == "cut"]  # its take still arrives
     for source, target in ways:
         world.network.cut(source, target)
     if fate == "restart" and (world.plan.has_disks or host in world.clients):
