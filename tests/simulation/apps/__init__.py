@@ -18,5 +18,6 @@ cluster without disks loses everything when all members end, and its tokens begi
 met its cluster may meet another one first. The host of a restore has a right clock.
 
 A restored queue does not know the attempts after its backup, and a jump of most clocks ends the deadlines of
-attempts early. So the checks of attempts leave out the jobs that have met one of these.
+attempts early. So the checks of the number and the times of attempts leave out the jobs that have met one of
+these.
 """

@@ -21,6 +21,7 @@ type Outcome = Literal["done", "declined", "unsendable", "error", "no end"]
 
 FINAL: tuple[Outcome, ...] = ("done", "declined", "unsendable")
 """These end the job."""
+ACTING: tuple[Outcome, ...] = ("done", "unsendable", "error", "no end")
 OUTCOMES: tuple[Outcome, ...] = (*FINAL, "done", "done", "declined", "error", "error", "no end")
 CONCURRENCY = 4
 STEP_SECONDS = 0.25
@@ -48,6 +49,7 @@ class Record:
     of most clocks."""
     attempts_max: float = math.inf
     """A cancellation lowers it."""
+    is_cancelled: bool = False
     result: Done[Charge] | Failed[Charge] | None = None
     is_orphan: bool = False
     """Its account has closed before the result came."""
@@ -103,6 +105,7 @@ class Jobs:
     def cancel(self, name: str) -> None:
         """A worker may have taken one more attempt, and not begun it yet."""
         record = self.records[name]
+        record.is_cancelled = True
         record.attempts_max = min(record.attempts_max, len(self.attempts[name]) + 1)
 
     def close(self, account: str) -> None:
@@ -116,12 +119,11 @@ class Jobs:
             self._violate("an actor gets one result for each of its jobs", evidence)
             return
         record.result = result
-        may_have_acted = any(each.outcome != "declined" for each in attempts)
         if (result.job, result.id) != (record.job, record.id):
             self._violate("a result has its job and its id", evidence)
         elif not _has_reason(record, result, attempts):
             self._violate("a result is true", evidence)
-        elif record.is_exact and isinstance(result, Failed) and may_have_acted > result.may_have_acted:
+        elif isinstance(result, Failed) and not result.may_have_acted and self._had(result.job.run, *ACTING):
             self._violate("Failed says whether an attempt may have acted", evidence)
 
     # ------------------------------------------------------------------------------------- what the workers do
@@ -166,7 +168,8 @@ class Jobs:
     def check_dead_letters(self, names: Collection[str]) -> None:
         """Gets the jobs that have one, when all have ended."""
         for name, record in self.records.items():
-            if record.is_orphan and not self._had(name, "done") and name not in names:
+            is_harmless = self._had(name, "done") or (record.is_cancelled and not self._had(name, *ACTING))
+            if record.is_orphan and not is_harmless and name not in names:
                 self._violate("a failure without an actor is a dead letter", f"{record} has none")
             is_late = isinstance(record.result, Failed) and self._had(name, "done")
             if name in names and not record.is_orphan and not is_late:
@@ -197,8 +200,7 @@ async def _work(node: Node, job: Charge, ctx: JobContext) -> float:
     attempt, outcome = jobs.begin(node, job, ctx), random.choice(OUTCOMES)
     world.counts[f"attempt: {outcome}"] += 1
     world.counts["attempts on light clients"] += node.is_light
-    if not node.process.paused_since(attempt.began - STEP_SECONDS):  # no worker can prevent that
-        jobs.act(node, job)
+    jobs.act(node, job)
     steps = math.inf if outcome == "no end" else random.choice((0, 0, 1, 2))
     while steps > 0:
         await asyncio.sleep(STEP_SECONDS)
