@@ -39,7 +39,7 @@ def fields(caplog: pytest.LogCaptureFixture, text: str = "") -> set[tuple[Any, .
 def test_every_logger_adds_the_fields() -> None:
     """Use `logger_of`. The simulator only listens, and `casty node` sets a level."""
     users = {path.name for path in (ROOT / "casty").rglob("*.py") if "getLogger(" in path.read_text()}
-    assert users == {"logs.py", "computers.py", "run.py"}
+    assert users == {"logs.py", "computers.py", "process.py"}
 
 
 async def test_each_record_names_the_node_that_wrote_it(

@@ -119,7 +119,7 @@ def _queue_row(row: Any) -> str:
     match row:
         case [id, actor, job, _, _, _, timeout, max_attempts, _, _]:
             return f": {job_text(id, actor, job)}, timeout {timeout:,} ms, max_attempts {said(max_attempts)}"
-        case [_, _, phase, _, serial, attempts, _, _, problem, result, error]:
+        case [_, _, phase, _, serial, attempts, _, _, problem, result, error, _]:
             text = f": {escaped(phase)}, serial {said(serial)}, attempts {said(attempts)}"
             text += f", problem {said(problem)}" if problem else ""
             text += "" if result is None else f", result {encoded_text(result)}"

@@ -14,11 +14,10 @@ from unittest.mock import Mock
 import pytest
 
 from casty import (
-    Actor,
     CommitUncertainError,
-    Context,
     DiskFullError,
     DistributedActorSystem,
+    Job,
     NotExecutedError,
     Query,
     ReplicatedActor,
@@ -58,6 +57,11 @@ class Rings(Query[int]):
     pass
 
 
+@dataclass(frozen=True)
+class Call(Job[None]):
+    pass
+
+
 class Alarm(ReplicatedActor[str | Rings]):
     def __init__(self) -> None:
         self.rings = 0
@@ -66,7 +70,7 @@ class Alarm(ReplicatedActor[str | Rings]):
         if msg == "set":
             ctx.send_after(5, "ring")
         elif msg == "call":
-            await ctx.ref("listener").send("hello")
+            ctx.enqueue(Call())
         elif msg == "ring":
             self.rings += 1
         ctx.reply(self.rings)
@@ -221,21 +225,22 @@ async def test_concurrent_asks_are_all_refused_at_once(cluster: Cluster) -> None
     assert cluster.systems["n1"].last_applied == applied
 
 
-async def test_a_new_leader_delivers_to_ordinary_actors_while_it_refuses(cluster: Cluster) -> None:
+async def test_a_new_leader_lets_jobs_run_while_it_refuses(cluster: Cluster) -> None:
     heard: list[str] = []
-
-    class Listener(Actor[str]):
-        async def receive(self, msg: str, ctx: Context[str]) -> None:
-            heard.append(msg)
-
     system = await cluster.start(3, setup)
     await (await system.lookup("alarm/a", Alarm)).ask("call")
-    await fill(cluster)
+    await commit(cluster, ["state" * 40_000])
+    await asyncio.sleep(1)
+    for name in NAMES:
+        await cluster.run_on(name, lambda each: each.create_snapshot())
+        await fall_short(cluster, name, 0.1)
     leader = await cluster.leader()
     await system.transfer_leadership(next(name for name in NAMES if name != leader))
-    await cluster.run_on("n1", lambda each: each.spawn(Listener, name="listener"))
-    await asyncio.sleep(100)
-    assert heard == ["hello"]
+    cluster.worker(Call, lambda job, ctx: heard.append(ctx.actor))
+    await asyncio.sleep(1)
+    assert heard == ["alarm/a"]
+    with pytest.raises(DiskFullError):
+        await commit(cluster, [1])
 
 
 async def test_the_entries_behind_the_last_snapshot_are_freed(cluster: Cluster) -> None:
@@ -333,7 +338,7 @@ async def fall_short(cluster: Cluster, name: str, share: float) -> None:
     for _ in range(5):  # the margin depends on the size of the disk
         assert disks.space is not None
         margin = min(disks.space.margin, SIZE // 8)
-        leave_free(cluster, name, disks.space.log + int(margin * (1 - share)))
+        leave_free(cluster, name, disks.space.snapshot + disks.space.log + int(margin * (1 - share)))
         await asyncio.sleep(3)
 
 

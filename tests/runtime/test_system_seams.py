@@ -11,7 +11,7 @@ import pytest
 
 from casty.actor import Actor, Context, Progress
 from casty.dead_letters import DeadLetter
-from casty.errors import ActorFailedError, ActorNotFoundError, ActorStoppedError, CastyError, MailboxFullError
+from casty.errors import ActorFailedError, ActorNotFoundError, ActorStoppedError, MailboxFullError
 from casty.runtime.registry import Registry
 from casty.system import ActorSystem
 
@@ -30,7 +30,7 @@ class Asker:
     def reply(self, value: object, /) -> None:
         self.outcome.set_result(value)
 
-    def fail(self, error: CastyError, /) -> None:
+    def fail(self, error: Exception, /) -> None:
         self.outcome.set_exception(error)
         self.outcome.exception()
 

@@ -157,9 +157,8 @@ SOLD_OUT = record(
 JOB = (binary(JOB_ID), text("order/7"), binary(CHARGE.wire), NIL)
 """The id, the actor, the job and its context."""
 ENTRY = array(*JOB, TRUE, TRUE, uint(60_000), NIL, uint(1000), uint(300_000))
-PROGRESS = array(
-    uint(1000), uint(1000), text("waiting"), binary(b""), uint(0), uint(0), FALSE, FALSE, text(""), NIL, NIL
-)
+WAITING = (uint(1000), uint(1000), text("waiting"), binary(b""), uint(0), uint(0))
+PROGRESS = array(*WAITING, FALSE, FALSE, text(""), NIL, NIL, binary(bytes(range(4))))
 COUNTS = fields(waiting=uint(1), running=uint(0), paused=uint(0), failed=uint(0))
 FAILED = record("casty:Failed", job=CHARGE, error=SOLD_OUT, may_have_acted=FALSE, id=text(JOB_TEXT))
 END = array(
