@@ -140,18 +140,20 @@ async def _write(node: Node) -> None:
     await tellers.order(node, f"{BRIEF}-first", "close", 5.0, asks=(ask,))
 
 
+async def _order_many(node: Node, kind: str, jobs: int) -> None:
+    """In one transaction. The workers have no room for so many jobs."""
+    ask = Ask(BUSY[1], Order(kind, "ask", jobs=jobs), catches=False)
+    await tellers.order(node, BUSY[0], "look", 5.0, asks=(ask,) * 5 * CONCURRENCY)
+
+
 def lost_workers(world: World) -> None:
     """A worker has just taken jobs, or works on them. Then it ends, or is away until after their deadlines."""
     rng, seconds = world.rng, Charge.timeout + MARGIN_SECONDS + 0.5
     host, fate = rng.choice(world.worker_hosts), rng.choice(("pause", "cut", "kill", "restart"))
     others = [each for each in world.hosts if each is not host]
 
-    def start_orders(kind: str, jobs: list[int]) -> None:
-        for node in world.running(others[-1:]):
-            for each in jobs:
-                node.do(tellers.order(node, BUSY[1], kind, 5.0, jobs=each))
-
-    start_orders("look", [2, *[1] * (CONCURRENCY + 2)])  # the other worker cannot take all
+    for node in world.running(others[-1:]):
+        node.do(_order_many(node, "look", jobs=rng.choice((1, 2))))
     world.takers.clear()
     world.wait(3.0, lambda: host in world.takers)
     world.wait(rng.choice((world.plan.latency[0], world.plan.latency[0], 2 * world.commit_seconds + 0.1)))
@@ -167,7 +169,8 @@ def lost_workers(world: World) -> None:
         world.kill(host, power=False)
     elif fate != "cut":
         host.process.pause(seconds)
-    start_orders("cancel", [0] * rng.choice((0, CONCURRENCY + 2, CONCURRENCY + 2)))
+    for node in world.running(others[-1:]) if rng.random() < 0.7 else ():
+        node.do(_order_many(node, "cancel", jobs=0))
     world.wait(seconds if fate in ("cut", "pause") else 0.5)
     for source, target in ways:
         world.network.heal(source, target)
@@ -177,10 +180,12 @@ def start_causes(world: World) -> Callable[[], None]:
     """Before a backup: starts timers and jobs that will enqueue jobs. Returns a function for after the backup
     and after the restore. It sends the same orders with keys each time."""
     jobs, key = 3 * ("jobs" in world.plan.work), f"key-of-{len(world.books.runs)}"
-    hold = partial(
-        tellers.order, account=BUSY[0], kind="hold", timeout=5.0, seconds=1.5, interval=0.7, jobs=jobs
-    )
-    world.attempt(world.clients[-1], hold)
+
+    async def start(node: Node) -> None:
+        await tellers.order(node, BUSY[0], "hold", 5.0, seconds=1.5, interval=0.7, jobs=jobs)
+        await _order_many(node, "look", jobs=min(jobs, 1))
+
+    world.attempt(world.clients[-1], start)
     orders = Order("transfer", key, to=BUSY[1], jobs=jobs), Order("hold", key, seconds=0.01, jobs=jobs)
 
     async def repeat(node: Node) -> None:
