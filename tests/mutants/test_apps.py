@@ -13,6 +13,7 @@ QUICK = (
     "a result that cannot be decoded denies its effect",
     "a counter for each actor is its version",
     "messages leave the outbox in any order",
+    "no-savepoint",
     "writes without a sync",
     "sends nothing where it cannot dial",
     "leaves the store open",
