@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from casty.base.arguments import checked_callable, checked_count, checked_seconds, shown_value
 from casty.base.containers import OrderedSet
@@ -222,7 +222,7 @@ class Worker:
             await self._report(attempt, "failed", b"an earlier attempt still runs, and its worker is half full")
             return
         restore_context(variables, self._endpoint.tracing, self._endpoint.wire.values, attempt.context)
-        report: Report | None = ("returned", b"")
+        report = cast("Report | None", ("returned", b""))
 
         async def handle() -> None:
             nonlocal report  # a task loses its result if its handler has cancelled it
