@@ -31,6 +31,8 @@ type _Values = dict[str, str | bool]
 class Spans(Instrumentation):
     """An interceptor that makes a span for each `send`, `ask` and `receive`, and for each job and attempt.
 
+    Each failure of a replicated actor's message has a span, too.
+
     The trace context travels with each message, in the format of the global propagator: by default that of the
     W3C. Without `tracer_provider`, the spans go to the global one. Several systems may share one object.
     """
@@ -57,6 +59,15 @@ class Spans(Instrumentation):
         if operation in ("receive", "work"):
             return self._span("process", head, trace.SpanKind.CONSUMER, attributes, _sender())
         return self._span(operation, head, trace.SpanKind.PRODUCER, attributes, context.get_current())
+
+    def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
+        """Makes the span `fail`. Not for users."""
+        name, _, key = address.partition("/")
+        target = (f"{name}/{{key}}" if key else name) if is_declared else ""
+        attributes = {"messaging.system": "casty", "messaging.destination.name": address, "error.type": kind}
+        span = self._tracer.start_span(f"fail {target}".rstrip(), _sender(), attributes=attributes)
+        span.set_status(trace.StatusCode.ERROR, text)
+        span.end()
 
     @contextmanager
     def _span(

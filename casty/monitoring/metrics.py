@@ -72,7 +72,10 @@ METRICS: Final = {
     "actors": Metric("gauge", "Actors that live here; replicated actors that are stored.", _CLASS),
     "actor_messages_total": Metric("counter", "Messages that actors have handled on this node.", _CLASS),
     "actor_failures_total": Metric(
-        "counter", "Exceptions of receive and of the hooks between messages.", _CLASS
+        "counter", "Exceptions of receive and of hooks; for replicated actors, each failed message.", _CLASS
+    ),
+    "replicated_failures_total": Metric(
+        "counter", "Failed messages, queries and timers of replicated actors.", (*_CLASS, "cause")
     ),
     "actor_application_errors_total": Metric("counter", "ApplicationErrors; they are no failures.", _CLASS),
     "actor_restarts_total": Metric("counter", "Restarts by a supervision strategy.", _CLASS),
@@ -140,6 +143,10 @@ def of_node(parts: Parts) -> Sample:
     now = status(parts.raft_host, parts.replicas)
     labels: tuple[str, ...] = now["node"], now["cluster"], now["version"]
     sample["node_info"] = {labels: 1}
+    failures = Counter[tuple[str, ...]]()
+    for (kind, cause), count in parts.replicas.executor.failures.counts.items():
+        failures["" if kind is None else class_label(kind), cause] += count
+    sample["replicated_failures_total"] = failures
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
     return sample | _of_member(parts, now) | _of_jobs(now.get("jobs", {})) | _of_disk(parts, now)

@@ -21,11 +21,13 @@ from casty.replicated import layout
 from casty.replicated.actor import ReplicatedActor, is_query
 from casty.replicated.actor_class import ActorClass
 from casty.replicated.context_variables import restore_context
+from casty.replicated.failures import Failures
 from casty.replicated.invocation import Environment, Invocation, current
 from casty.replicated.jobs.job import Internal
 from casty.replicated.layout import Channel
 from casty.replicated.leader import BOOKKEEPING_BYTES
 from casty.replicated.pending import View
+from casty.replicated.replies import error_text
 from casty.replicated.requests import (
     FAILED,
     KIND_MAX,
@@ -89,8 +91,9 @@ class Executor:
         """Those that the program has declared, by the name of their actors."""
         bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
         self.environment = Environment(
-            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke, cluster_id
+            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke_asked, cluster_id
         )
+        self.failures = Failures(node, self.environment)
         self._node = node
         self._built_in: dict[str, ActorClass] = {}
         self._tracing = node.tracing
@@ -188,6 +191,13 @@ class Executor:
         except BaseException:  # it is the user's `__eq__`
             return False
 
+    def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
+        """Runs an ask inside a transaction. Its response goes only to the actor that asks."""
+        response = self._invoke(invocation, data)
+        if response.status == FAILED:
+            self.failures.report_here(invocation.address, error_text(response))
+        return response
+
     def _invoke(self, invocation: Invocation, data: bytes) -> Response:
         """Runs one message of a transaction. The caller gives it context variables of its own."""
         meter = self._node.registry.meter
@@ -199,7 +209,6 @@ class Executor:
         self._measured_seconds += own_seconds
         totals.seconds += own_seconds
         totals.messages += 1
-        totals.failures += response.status == FAILED
         totals.application_errors += response.status == REJECTED
         return response
 

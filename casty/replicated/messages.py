@@ -86,6 +86,7 @@ class Messages:
         status, data, writes, _, _ = self._executor.run(
             leader.pending, address, renewal(token), None, caller.owner
         )
+        self._executor.failures.check(address, Response(status, data), None)
         size = writes.size()
         leader.make_room(size, is_limited=False)
         leader.write(writes, size)
@@ -144,6 +145,8 @@ class Messages:
         if arrived >= self._timers.next_time and self._timers.run_due(address, arrived):
             return False
         status, data = self._transact(caller, address, message, context, key)
+        if status == FAILED:
+            self._executor.failures.check(address, Response(status, data), context)
         leader.sessions.record(session, serial, status, data)
         leader.answer(caller, (number, status, data))
         return True

@@ -25,7 +25,7 @@ from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor, Result
 from casty.replicated.observers import Keys, Observers
 from casty.replicated.pending import View
-from casty.replicated.requests import FEED, FORWARD, OBSERVE, UNCHANGED, Done, Response, failure
+from casty.replicated.requests import FAILED, FEED, FORWARD, OBSERVE, UNCHANGED, Done, Response, failure
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.sender import Request, RequestSender
 from casty.replicated.store import Store
@@ -192,11 +192,14 @@ class Reads:
         address, message, context = query
         view = View(self._store.data, self._clock.now())
         try:
-            return self._executor.run(view, address, message, context, frame.caller.owner)
+            result = self._executor.run(view, address, message, context, frame.caller.owner)
         except UnreadableError as error:
             if not self._forward(frame, query, error, otherwise):
-                otherwise(failure(error.kind, str(error)))
+                otherwise(self._executor.failures.check(address, failure(error.kind, str(error)), context))
             return None
+        if result.status == FAILED:
+            self._executor.failures.check(address, Response(result.status, result.data), context)
+        return result
 
     def _forward(self, frame: OpenFrame, query: Query, error: UnreadableError, done: Done) -> bool:
         """See `feed.Forward`."""

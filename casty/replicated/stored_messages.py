@@ -100,7 +100,10 @@ class StoredMessages(LeaderObserver, ABC):
             size := consume.size()
         ):  # they also hold the actor of a timer, and its next message
             return f"it has failed, and its dead letter does not fit an entry: {shown(error)}"
-        return self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))
+        if (problem := self._write(consume, size, self._leader.disk_refusal(size, NO_GROWTH_SHARE))) is None:
+            receiver, sender = Channel.of(dead_key)  # a failed job counts for its actor, not for its queue
+            self._executor.failures.report(sender if receiver[:1] == "$" else receiver, error, stored.context)
+        return problem
 
     def _write(
         self, writes: Writes, size: int, refusal: CastyError | None, sent: Sequence[Channel] = ()

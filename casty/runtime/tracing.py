@@ -43,6 +43,13 @@ class Instrumentation(ABC):
     def __call__(self, operation: Operation, ref: ActorRef[Any], message: Any) -> AbstractContextManager[None]:
         """See `Interceptor`."""
 
+    @abstractmethod
+    def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
+        """Hears that a message for a replicated actor has failed, with the type and the text of the error.
+
+        Without `is_declared`, no class has the name, so a client may have chosen it. Not for users.
+        """
+
 
 class Tracing:
     """What one system knows about it."""
@@ -93,6 +100,11 @@ class Tracing:
         if self._interceptor is None or ref.address.startswith("$"):
             return nullcontext()
         return self._interceptor(operation, ref, message)
+
+    def failed(self, address: str, kind: str, text: str, *, is_declared: bool) -> None:
+        """See `Instrumentation.failed`."""
+        if isinstance(self._interceptor, Instrumentation):
+            self._interceptor.failed(address, kind, text, is_declared=is_declared)
 
     def traced(self, actor: Actor[Any], ref: ActorRef[Any]) -> Actor[Any]:
         """Stands for the actor in its cell."""

@@ -125,6 +125,8 @@ class Feeds:
         frame.progress = None
         if isinstance(page, _Page):
             frame.progress = page if self._step(frame, page, item, done) else None
+        elif isinstance(page, Response):
+            done(self._executor.failures.check(item[1], page, item[3]))
         elif page is not None:
             done(page)
         return frame.progress is None
@@ -168,7 +170,8 @@ class Feeds:
         name, query, context = item[1:4]
         data, switch = self._store.data, Switch.find(self._store.data, name)
         if switch is None or switch.forgotten > max(page.cursor.start, page.cursor.position):
-            done(failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten"))
+            expired = failure(CURSOR_EXPIRED, "an actor was deleted after the cursor, and that is forgotten")
+            done(self._executor.failures.check(name, expired, context))
             return False
         if (place := self._next_key(name, page.cursor)) is None or page.steps == PAGE_STEPS:
             done(page.response(is_last=place is None))
@@ -190,6 +193,8 @@ class Feeds:
         if response is not None and not page.add(cursor, key, response):
             done(page.response(is_last=False))
             return False
+        if response is not None:
+            self._executor.failures.check(address, response, context)
         page.cursor = cursor
         page.steps += 1
         return True

@@ -1,0 +1,187 @@
+"""[ACTOR-93]: each failure of a replicated actor is counted once and has one span, whatever its cause."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Job, JobContext
+from casty.metrics import Collector
+from casty.otel import Spans
+from casty.replicated import messages
+from casty.testing import Cluster
+from tests.monitoring.test_metrics import scrape
+from tests.replicated.scripts import ADD, COUNT, Context, Scripted, do, read
+from tests.replicated.test_admission import fill
+from tests.replicated.test_transactions import Secret
+from tests.test_otel import Traces
+
+IT = "tests.replicated.scripts.Scripted"
+
+
+class RefusedError(ApplicationError):
+    pass
+
+
+@dataclass(frozen=True)
+class Ship(Job[None]):
+    pass
+
+
+@dataclass(frozen=True)
+class Unknown:
+    """The members do not know its name."""
+
+
+def divide(self: Scripted, ctx: Context) -> float:
+    return 1 / 0
+
+
+def refuse(self: Scripted, ctx: Context) -> None:
+    raise RefusedError
+
+
+async def ask_and_catch(self: Scripted, ctx: Context) -> None:
+    with suppress(CastyError):
+        await ctx.ref("it/other").ask(FAIL)
+
+
+FAIL, FAILING_QUERY, REFUSE = do(divide), read(divide), do(refuse)
+
+
+class Watched:
+    """A cluster with its metrics and spans."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster, self.traces = cluster, Traces()
+        self.actor: Any = Scripted
+        self.collectors: dict[object, Collector] = {}
+        self.client: Client
+
+    def setup(self, system: DistributedActorSystem) -> None:
+        system.replicate("it", self.actor, changes=True)
+        self.collectors[system.node_id] = Collector(system)
+
+    async def ask(self, message: object, address: str = "it/1", **options: Any) -> None:
+        ref: Any = self.client.ref(address, Scripted)
+        with suppress(CastyError, RefusedError):
+            await ref.ask(message, **options)
+
+    async def counts(self, metric: str) -> Counter[str]:
+        """The sum of all nodes, by the labels."""
+
+        async def here(system: DistributedActorSystem) -> dict[str, float]:
+            return scrape(self.collectors[system.node_id])
+
+        total = Counter[str]()
+        for node in self.cluster.systems:
+            for name, value in (await self.cluster.run_on(node, here)).items():
+                if name.startswith(f"{metric} "):
+                    total[name.removeprefix(f"{metric} ")] += int(value)
+        return total
+
+
+@pytest.fixture
+async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
+    watched = Watched(cluster)
+    await cluster.start(3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17)
+    async with cluster.connect(interceptor=watched.traces.spans) as watched.client:
+        watched.client.register_type(Unknown, "shop:Unknown")
+        await watched.ask(ADD, idempotency_key="first")
+        yield watched
+
+
+async def unreadable_state(watched: Watched) -> None:
+    class Renamed(Scripted):
+        def __init__(self) -> None:
+            self.other = 0
+
+    watched.actor = Renamed
+    Renamed.__module__, Renamed.__qualname__ = Scripted.__module__, Scripted.__qualname__
+    for node in list(watched.cluster.systems):
+        await watched.cluster.restart(node)
+    await watched.cluster.leader()
+    await watched.ask(COUNT)
+
+
+async def full_outbox(watched: Watched) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(messages, "OUTBOX_MAX", 0)
+        await watched.ask(do(lambda self, ctx: ctx.ref("it/2").send(ADD)))
+
+
+async def failed_job(watched: Watched) -> None:
+    async def ship(job: Ship, ctx: JobContext) -> None:
+        raise RefusedError
+
+    watched.cluster.worker(Ship, ship)
+    await watched.ask(do(lambda self, ctx: ctx.enqueue(Ship()) and None))
+
+
+async def failed_change(watched: Watched) -> None:
+    with suppress(CastyError):
+        async with aclosing(watched.client.changes("it", FAILING_QUERY)) as changes:
+            await anext(changes)
+
+
+def grow(self: Scripted, ctx: Context) -> None:
+    self.rows.update({number: bytes(50_000) for number in range(3)})
+
+
+GROW = do(grow)
+
+CASES: dict[str, tuple[Callable[[Watched], Awaitable[None]], str]] = {
+    "message": (lambda it: it.ask(FAIL), f"{IT} exception"),
+    "query": (lambda it: it.ask(FAILING_QUERY), f"{IT} exception"),
+    "change": (failed_change, f"{IT} exception"),
+    "inner ask": (lambda it: it.ask(do(ask_and_catch)), f"{IT} exception"),
+    "timer": (lambda it: it.ask(do(lambda self, ctx: ctx.send_after(1, FAIL) and None)), f"{IT} exception"),
+    "refused send": (lambda it: it.ask(do(lambda self, ctx: ctx.ref("it/2").send(REFUSE))), f"{IT} exception"),
+    "large send": (lambda it: it.ask(do(lambda self, ctx: ctx.ref("it/2").send(GROW))), f"{IT} too_large"),
+    "job": (failed_job, f"{IT} exception"),
+    "state": (unreadable_state, f"{IT} unreadable_state"),
+    "unreadable": (lambda it: it.ask(Unknown()), f"{IT} unreadable_message"),
+    "internal": (lambda it: it.ask(Secret(ADD.script)), f"{IT} not_permitted"),
+    "unhandled": (lambda it: it.ask("text"), f"{IT} unhandled_message"),
+    "name": (lambda it: it.ask(ADD, "chosen-by-a-client/1"), " unknown_name"),
+    "large": (lambda it: it.ask(GROW), f"{IT} too_large"),
+    "outbox": (full_outbox, f"{IT} overloaded"),
+    "key": (lambda it: it.ask(FAIL, idempotency_key="first"), f"{IT} key_reused"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+async def test_a_failure_counts_once_and_continues_its_trace(case: str, watched: Watched) -> None:
+    cause, labels = CASES[case]
+    await watched.ask(REFUSE)  # an answer, and no failure
+    with watched.traces.span("request") as request:
+        await cause(watched)
+    await asyncio.sleep(5)
+    is_declared = labels.startswith(IT)
+    assert await watched.counts("replicated_failures_total") == {labels: 1}
+    assert await watched.counts("actor_failures_total") == {IT: is_declared}
+    span = watched.traces.named("fail it/{key}" if is_declared else "fail")
+    assert not span.status.is_ok
+    assert span.context is not None
+    is_continued = span.context.trace_id == request.get_span_context().trace_id
+    assert is_continued == (case != "change"), "only a reader of changes sends no trace"
+
+
+@pytest.mark.slow
+async def test_full_disks_are_a_cause(watched: Watched) -> None:
+    await fill(watched.cluster, watched.client)
+    assert set(await watched.counts("replicated_failures_total")) == {f"{IT} disk_full"}
+
+
+async def test_a_tracer_that_raises_costs_no_response(
+    watched: Watched, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Spans, "failed", None)
+    with pytest.raises(CastyError, match="ZeroDivisionError"):
+        await watched.client.ref("it/1", Scripted).ask(FAIL)
