@@ -161,6 +161,7 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     listing.add_argument("--prefix", default="", help="only the keys that begin with this")
     show = actions.add_parser("show", help="print the stored attributes, rows and timers of an actor")
     show.add_argument("actor", metavar="NAME/KEY")
+    top = actions.add_parser("top", help="print the busiest and the largest actors")
     outbox = actions.add_parser("outbox", help="print the messages that wait and why, and the dead letters")
     change = outbox.add_mutually_exclusive_group()
     change.add_argument("--retry", metavar="ID", help="send this dead letter again")
@@ -171,7 +172,7 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     choice.add_argument("--cancel", metavar="ID", help="prevent further attempts; the actor gets Failed")
     choice.add_argument("--retry", metavar="ID", help="send this dead letter again as a job")
     choice.add_argument("--drop", metavar="ID", help="delete this dead letter")
-    for parser in (listing, show, outbox, jobs):
+    for parser in (listing, show, top, outbox, jobs):
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for a leader (10)")
         _add_connection(parser)

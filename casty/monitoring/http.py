@@ -20,7 +20,7 @@ from casty.base.logs import logger_of
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.monitoring.metrics import class_label, measure, of_node
-from casty.monitoring.report import conclusions, job_rows, rows, several_clusters
+from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
 
@@ -35,6 +35,8 @@ PAUSE_SECONDS_MAX: Final = 1.0
 """After a costly answer, its path pauses PAUSE_FACTOR times as long as it took, but at most so long."""
 EVENTS_MAX: Final = 30
 BUSY_MAX: Final = 10
+OF_CLUSTER: Final = ("/cluster", "/top")
+"""These paths need a node that runs."""
 POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
 
 
@@ -137,17 +139,18 @@ class HttpPort:
         match path:
             case "/livez" | "/readyz" if health.is_live if path == "/livez" else health.is_ready:
                 return _text(HTTPStatus.OK, "ok")
-            case "/metrics" | "/status" | "/cluster" if path != "/cluster" or self._parts.node.is_running:
+            case _ if path in ("/metrics", "/status") or (path in OF_CLUSTER and self._parts.node.is_running):
                 if path not in self._shared or self._shared[path].done():
                     self._shared[path] = asyncio.create_task(self._costly(path))
                 return await asyncio.shield(self._shared[path])
-            case "/livez" | "/readyz" | "/cluster":
+            case "/livez" | "/readyz" | "/cluster" | "/top":
                 return _text(HTTPStatus.SERVICE_UNAVAILABLE, health.reason)
             case "/":
                 page = resources.files(__package__).joinpath("page.html").read_bytes()
                 return Answer(HTTPStatus.OK, page, "text/html; charset=utf-8")
             case _:
-                return _text(HTTPStatus.NOT_FOUND, "the paths are / /livez /readyz /metrics /status /cluster")
+                paths = "/ /livez /readyz /metrics /status /cluster /top"
+                return _text(HTTPStatus.NOT_FOUND, f"the paths are {paths}")
 
     async def _costly(self, path: str) -> Answer:
         """One answer for all requests that wait. It visits every actor, so a flood would delay heartbeats."""
@@ -157,6 +160,8 @@ class HttpPort:
         try:
             if path == "/metrics":
                 return self._metrics()
+            if path == "/top":
+                return _json(top_rows(await self._parts.replicas.top()))
             return _json(self._status() if path == "/status" else await self._cluster())
         finally:
             self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)

@@ -9,7 +9,7 @@ from enum import StrEnum
 from itertools import chain, starmap
 from typing import Any, Final, NamedTuple
 
-from casty.base.text import in_units
+from casty.base.text import in_units, printable
 from casty.log.disk_watch import SLOW_SECONDS
 from casty.raft.quorum import majority
 
@@ -306,6 +306,7 @@ JOB_NUMBERS = {
     "FAILED": "failures",
     "DEAD": "dead",
 }
+TOP_NUMBERS = ("MESSAGES", "SIZE")
 RED, END = "\x1b[31m", "\x1b[0m"
 INDEXES = ("commit", "applied", "snapshot")
 LONG = 10**12
@@ -365,7 +366,7 @@ def aligned(cells: Sequence[Sequence[str]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     for row in cells:
         yield "  ".join(
-            cell.rjust(width) if name in NUMBERS or name in JOB_NUMBERS else cell.ljust(width)
+            cell.rjust(width) if name in (*NUMBERS, *JOB_NUMBERS, *TOP_NUMBERS) else cell.ljust(width)
             for name, cell, width in zip(cells[0], row, widths, strict=True)
         ).rstrip()
 
@@ -380,6 +381,13 @@ def job_rows(classes: Mapping[str, Mapping[str, Any]]) -> list[tuple[str, ...]]:
 
     lines = [(name, *(cell(of, key) for key in JOB_NUMBERS.values())) for name, of in classes.items()]
     return [("CLASS", *JOB_NUMBERS), *lines]
+
+
+def top_rows(top: Mapping[str, Any]) -> dict[str, list[tuple[str, ...]]]:
+    """The header and the cells of the "busiest" and of the "largest" replicated actors."""
+    busiest = [(printable(address), _number(count)) for address, count in top["busiest"]]
+    largest = [(printable(address), in_units(size)) for address, size in top["largest"]]
+    return {"busiest": [("ACTOR", "MESSAGES"), *busiest], "largest": [("ACTOR", "SIZE"), *largest]}
 
 
 # --------------------------------------------------------------------------------------------- what it means

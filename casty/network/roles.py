@@ -69,7 +69,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
-    "$replicas": dict.fromkeys(("show", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
+    "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | {"keys": CLIENT},
 }
 

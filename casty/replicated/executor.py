@@ -41,6 +41,7 @@ from casty.replicated.requests import (
     failure,
 )
 from casty.replicated.store import Writes
+from casty.replicated.top import Busiest
 from casty.replicated.transaction import Owner, Transaction, UnreadableError
 from casty.runtime.no_await import run_without_await
 from casty.values.packing import broken_rule, pack, unpack
@@ -94,6 +95,7 @@ class Executor:
             self.classes, types, states, replies, node.tracing, bytes_max, self._invoke_asked, cluster_id
         )
         self.failures = Failures(node, self.environment)
+        self.busiest = Busiest(node)
         self._node = node
         self._built_in: dict[str, ActorClass] = {}
         self._tracing = node.tracing
@@ -200,6 +202,8 @@ class Executor:
 
     def _invoke(self, invocation: Invocation, data: bytes) -> Response:
         """Runs one message of a transaction. The caller gives it context variables of its own."""
+        if invocation.name in self.classes:
+            self.busiest.counts[invocation.address] += 1
         meter = self._node.registry.meter
         if meter is None or (actor_class := self.classes.get(invocation.name)) is None:
             return self._run(invocation, data)

@@ -32,6 +32,7 @@ from casty.replicated.scheduler import Scheduler
 from casty.replicated.sender import RequestSender
 from casty.replicated.store import Store
 from casty.replicated.timers import Timers
+from casty.replicated.top import Largest
 from casty.runtime.message_types import class_name
 
 
@@ -63,6 +64,7 @@ class Replicas:
         self._expiry = Expiry(node, leader, scheduler)
         self._indexes = IndexBuilder(node, leader, scheduler)
         self.leases = HeldLeases(node, store, leader, executor)
+        self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
         self.reads = Reads(
             node,
@@ -117,6 +119,15 @@ class Replicas:
         """The class of the replicated actor with that address; None if this node has none."""
         actor_class = self.executor.classes.get(address.partition("/")[0])
         return None if actor_class is None else class_name(actor_class.kind)
+
+    async def top(self) -> dict[str, Any]:
+        """The busiest and the largest actors on this node, as the op `top` answers (spec REPLICA-12)."""
+        largest = await self._largest.ranking()
+        return {
+            "node": self._node.known_as,
+            "busiest": list(map(list, self.executor.busiest.ranking())),
+            "largest": list(map(list, largest)),
+        }
 
     def end(self, error: CastyError) -> None:
         """Ends the leader's work, and the requests that this node has given itself."""

@@ -83,6 +83,9 @@ class ReplicaService(Service):
                 case {"op": "outbox"}:
                     self._host.proposals.require_leading()
                     return await self._read(self._outbox)
+                case {"op": "top"}:
+                    await self._replicas.reads.barrier()
+                    return await self._replicas.top()
                 case {"op": "jobs", "class": str() | None as name}:
                     return await self._read(partial(self._jobs, name))
                 case {"op": "cancel", "id": str(name)}:
@@ -92,7 +95,7 @@ class ReplicaService(Service):
                 case {"op": "retry" | "drop" as op, "id": str(name)}:
                     return {"found": await self._change(name, is_retry=op == "retry")}
                 case _:
-                    ops = "keys, show, outbox, jobs, cancel, retry and drop with their fields"
+                    ops = "keys, show, top, outbox, jobs, cancel, retry and drop with their fields"
                     raise SerializationError(f"{ACTOR} takes the ops {ops}, not {shown(request)}")
         except CastyError as error:
             return refusal_of(error)

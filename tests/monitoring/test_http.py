@@ -27,6 +27,7 @@ from casty.types import NodeHealth
 from tests.cli.test_jobs import Ship, enqueue, setup
 from tests.cluster.harness import cluster, durable, leader_of, node, others, within
 from tests.processes import nodes as processes
+from tests.replicated import scripts
 from tests.support.browser import page_at
 
 
@@ -55,8 +56,10 @@ async def test_the_port_answers_from_before_the_start_to_the_end(tmp_path: Path)
     system = node(size=1, node_id="n1", persistence_dir=tmp_path)
     port = await system.serve_http(0)
     assert port.host == "127.0.0.1"
-    answers = [(await get(port, path))[0] for path in ("/livez", "/metrics", "/status", "/", "/cluster")]
-    assert answers == [200, 200, 200, 200, 503]
+    answers = [
+        (await get(port, path))[0] for path in ("/livez", "/metrics", "/status", "/", "/cluster", "/top")
+    ]
+    assert answers == [200, 200, 200, 200, 503, 503]
     assert await get(port, "/readyz") == (503, "it has not started yet\n")
     async with system:
         await system.wait_ready()
@@ -133,9 +136,11 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
     async with cluster(each=durable(tmp_path)) as systems:
         for each in systems:
             setup(each)
+            scripts.setup(each)
         leader = await leader_of(systems)
         await enqueue(leader, 1, Ship(), Ship())
         system, release, name = others(systems, leader)[0], asyncio.Event(), "<img src=x onerror=alert(1)>"
+        await leader.ref(f"it/{name}", scripts.Scripted).ask(scripts.note(bytes(5000)))
         async with page_at(f"http://{await system.serve_http(0)}/") as page:
             await expect(page.locator("#health")).to_have_text("ready")
             await expect(page.locator("#conclusions")).to_contain_text("3 of 3 voters")
@@ -150,6 +155,9 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
             await expect(page.locator("#mailboxes")).to_contain_text(name)
             await expect(page.locator("#actors")).to_contain_text("Stuck")
             await expect(page.locator("#jobs")).to_contain_text("shop:Ship200")
+            await expect(page.locator("#largest")).to_contain_text(f"it/{name}", timeout=30_000)
+            await system.ref(f"it/{name}", scripts.Scripted).ask(scripts.COUNT)
+            await expect(page.locator("#busiest")).to_contain_text(f"it/{name}", timeout=30_000)
             await page.screenshot(path=tmp_path / "page.png", full_page=True)
             await page.set_viewport_size({"width": 380, "height": 700})
             assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")

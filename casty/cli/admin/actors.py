@@ -14,7 +14,7 @@ from casty.cli.console import complain
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
 from casty.log.log_service import checked
-from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary
+from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
 from casty.replicated.layout import KEPT, address_of
 from casty.replicated.requests import ACTOR
 from casty.replicated.service import DEAD_MARK, Message
@@ -55,6 +55,8 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
         if actor["version"] is None:
             raise ActorNotFoundError(f"no replicated actor {arguments.actor!r} is stored")
         _print({"actor": arguments.actor, **_decoded_actor(actor)}, _actor_lines, arguments)
+    elif arguments.action == "top":
+        _print(await _ask(system, {"op": "top"}, arguments.timeout), _top_lines, arguments)
     elif arguments.action == "jobs":
         await _jobs(system, arguments)
     else:
@@ -166,6 +168,14 @@ def _actor_lines(actor: Message) -> Iterator[str]:
         again = f", then every {timer['interval'] / 1000:,g} s" if timer["interval"] else ""
         yield f"  {timer['id']}  at {timer['time']}{again}: {clipped(timer['message'])}"
     yield from _more("  ", actor["timer_count"] - len(actor["timers"]))
+
+
+def _top_lines(top: Message) -> Iterator[str]:
+    tables = top_rows(top)
+    yield f"The busiest actors on {top['node']}, in the last minute:"
+    yield from aligned(tables["busiest"]) if top["busiest"] else ["None."]
+    yield from ("", "The largest actors, with their rows and timers:")
+    yield from aligned(tables["largest"]) if top["largest"] else ["None."]
 
 
 def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:

@@ -1,0 +1,61 @@
+"""REPLICA-12: `casty actors top` names the busiest and the largest replicated actors."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from random import Random
+
+import pytest
+
+from casty.cluster.system import parts_of
+from casty.replicated import top
+from casty.testing import Cluster
+from tests.cli.test_actors import casty
+from tests.replicated.scripts import ADD, COUNT, Do, Scripted, do, setup
+
+
+def store(rows: int, attribute: int) -> Do:
+    """A message that stores so many kilobytes in rows, and so many in an attribute."""
+
+    def script(self: Scripted, _: object) -> None:
+        self.rows.update(dict.fromkeys(range(rows), bytes(1000)))
+        self.value = bytes(1000 * attribute)
+
+    return do(script)
+
+
+@pytest.mark.parametrize("step_keys", [1, 7, 1000])
+async def test_the_largest_are_found_with_any_steps(
+    step_keys: int, cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Many keys are prefixes of others, and the rows of one actor take several steps."""
+    monkeypatch.setattr(top, "STEP_KEYS", step_keys)
+    system, random = await cluster.start(1, setup), Random(step_keys)
+    sizes = dict(zip((f"it/{key}" for key in range(25)), random.sample(range(0, 75, 3), 25), strict=True))
+    for address, size in sizes.items():
+        rows = random.randint(0, size)
+        await system.ref(address, Scripted).ask(store(rows, size - rows))
+    largest = json.loads(await casty(system, "casty actors top --json"))["largest"]
+    assert [address for address, _ in largest] == sorted(sizes, key=sizes.__getitem__, reverse=True)[:10]
+    assert all(0 < size - 1000 * sizes[address] < 3000 for address, size in largest)
+
+
+async def test_the_busiest_are_those_of_the_last_minute(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(top, "KEPT_PER_TICK", 5)
+    system = await cluster.start(1, setup)
+    for second in range(3):
+        cold = [system.ref(f"it/{second}-{key}", Scripted).ask(ADD) for key in range(30)]
+        hot = [system.ref("it/hot", Scripted).ask(each) for each in (ADD, COUNT) * 10]
+        await asyncio.gather(*cold, *hot)
+        await asyncio.sleep(1)
+    lines = (await casty(system, "casty actors top")).splitlines()
+    assert lines[0] == "The busiest actors on n1, in the last minute:"
+    assert lines[2].split() == ["it/hot", "60"]
+    busiest = parts_of(cluster.systems["n1"]).replicas.executor.busiest
+    assert not busiest.counts
+    assert sum(len(kept) for _, kept in busiest._ticks) <= 15
+    await asyncio.sleep(61)
+    assert json.loads(await casty(system, "casty actors top --json"))["busiest"] == []
