@@ -12,6 +12,8 @@ from collections.abc import Generator
 import pytest
 from hypothesis import HealthCheck, settings
 
+from casty.base import logs
+from casty.base.exceptions import line_of
 from tests import support
 from tests.support import run
 
@@ -63,6 +65,22 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.fixture(autouse=True)
+def lost_log_lines() -> Generator[list[str]]:
+    """Casty's log calls never raise. So this fails a test in which one has failed, as for a wrong format."""
+    lost: list[str] = []
+    report = logs.report_loss
+
+    def note(text: object, arguments: tuple[object, ...], error: BaseException) -> None:
+        lost.append(f"{text}: {line_of(error)}")
+        report(text, arguments, error)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(logs, "report_loss", note)
+        yield lost
+    assert lost == []
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

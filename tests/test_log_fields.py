@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,7 @@ import pytest
 
 from casty import Actor, ActorFailedError, ActorSystem, Context, ReplicatedActor, ReplicatedContext
 from casty.base import platform
-from casty.base.logs import current_node
+from casty.base.logs import current_node, logger_of
 from casty.testing import Cluster
 from casty.testing.sim.process import Process
 from tests.cluster import harness
@@ -102,3 +103,76 @@ async def test_the_format_of_the_page_fits_all_records(capsys: pytest.CaptureFix
     first, second, *_ = capsys.readouterr().err.splitlines()
     assert first == "WARNING node=None actor=None peer=None sold out"
     assert second.startswith("ERROR node=None actor=shop peer=None actor shop ")
+
+
+@pytest.fixture
+def root() -> Iterator[logging.Handler]:
+    """A handler of the root logger. The test may also replace the record factory."""
+    handler, factory = logging.Handler(), logging.getLogRecordFactory()
+    vars(handler)["emit"] = lambda record: handler.format(record)
+    logging.getLogger().addHandler(handler)
+    yield handler
+    logging.getLogger().removeHandler(handler)
+    logging.setLogRecordFactory(factory)
+
+
+async def fail_twice(cluster: Cluster) -> None:
+    """Lets a cluster form, and a replicated and an ordinary actor fail. Both askers must get their errors."""
+    system = await cluster.start(3, lambda system: system.replicate("shop", Refusing))
+    with pytest.raises(ActorFailedError, match="KeyError"):
+        await system.ref("shop/1", Refusing).ask("buy")
+    with pytest.raises(ActorFailedError, match="KeyError"):
+        await (await system.spawn(Failing)).ask("buy")
+
+
+@pytest.mark.usefixtures("root")
+async def test_the_fields_of_the_application_stay(cluster: Cluster, caplog: pytest.LogCaptureFixture) -> None:
+    old = logging.getLogRecordFactory()
+
+    def factory(*arguments: Any, **keywords: Any) -> logging.LogRecord:
+        record = old(*arguments, **keywords)
+        vars(record).update(node="pod", actor="user", peer="browser")
+        return record
+
+    logging.setLogRecordFactory(factory)
+    with caplog.at_level(logging.DEBUG, "casty"):
+        await fail_twice(cluster)
+    assert fields(caplog) == fields(caplog, "failed in receive") == {("pod", "user", "browser")}
+    assert {record.filename for record in caplog.records}.isdisjoint({"logs.py", "limited_logger.py"})
+
+
+@pytest.mark.parametrize("error", [ValueError, asyncio.CancelledError])
+@pytest.mark.parametrize("part", ["factory", "filter", "emit", "format"])
+async def test_logging_never_raises_into_casty(
+    part: str,
+    error: type[BaseException],
+    cluster: Cluster,
+    root: logging.Handler,
+    lost_log_lines: list[str],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def broken(*arguments: object, **keywords: object) -> Any:
+        raise error
+
+    vars(root)[part] = broken
+    if part == "factory":
+        logging.setLogRecordFactory(broken)
+    with caplog.at_level(logging.DEBUG, "casty"):
+        await fail_twice(cluster)
+    root.setLevel(logging.CRITICAL)
+    logging.setLogRecordFactory(logging.LogRecord)
+    assert any("failed in receive" in line for line in lost_log_lines)
+    lost_log_lines.clear()
+
+
+@pytest.mark.usefixtures("root")
+def test_a_line_that_cannot_be_written_goes_to_stderr(
+    lost_log_lines: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    class Unprintable:
+        def __repr__(self) -> str:
+            raise OSError("no text")
+
+    logger_of("casty.test").error("%s has %r", "n1", Unprintable())
+    assert "raised OSError('no text') for this line: '%s has %r', 'n1', Unprintable" in capsys.readouterr().err
+    lost_log_lines.clear()

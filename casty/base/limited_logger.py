@@ -7,7 +7,7 @@ import logging
 from typing import Unpack
 
 from casty.base.log_limiter import Key, LogLimiter
-from casty.base.logs import Fields
+from casty.base.logs import Fields, Logger
 
 
 class Options(Fields, total=False):
@@ -22,7 +22,7 @@ class LimitedLogger:
     the last one; do not use that if a peer chooses the text. Call it in the event loop.
     """
 
-    def __init__(self, logger: logging.Logger, limiter: LogLimiter | None = None) -> None:
+    def __init__(self, logger: Logger, limiter: LogLimiter | None = None) -> None:
         self._logger = logger
         self._limiter = limiter or LogLimiter()
 

@@ -2,17 +2,28 @@
 
 A field comes from `extra=`, else from an argument of the line that is a `Subject`. Otherwise `node` is the node
 whose task or thread is running, and the others are None. The work is done only for records that are written.
+If the application has given the record a field of the same name, its value stays.
+
+What must never happen: a log call raises. It runs the application's record factory, filters, handlers and
+formatters, often in the middle of a step that must end.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
-from typing import Final, TypedDict
+from typing import Any, Final, TypedDict
+
+from casty.base.exceptions import ENDS_PROGRAM, line_of
 
 current_node: Final = ContextVar[Callable[[], str | None]]("casty.node", default=lambda: None)
 """Gives the id of the node. It is a function, because a node reads its id from its directory at its start."""
+
+_GIVEN: Final = "casty_fields"
+"""Carries `extra` to the filter, because `logging` refuses a name that the record already has."""
 
 
 class Fields(TypedDict, total=False):
@@ -32,11 +43,34 @@ class Subject:
         raise NotImplementedError
 
 
-def logger_of(name: str) -> logging.Logger:
+class Logger(logging.LoggerAdapter[logging.Logger]):
+    """A logger whose calls raise only KeyboardInterrupt and SystemExit."""
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        try:
+            if self.logger.isEnabledFor(level):
+                kwargs["extra"] = {_GIVEN: kwargs.get("extra") or {}}
+                kwargs["stacklevel"] = kwargs.get("stacklevel", 1) + 1
+                self.logger.log(level, msg, *args, **kwargs)
+        except ENDS_PROGRAM:
+            raise
+        except BaseException as error:
+            report_loss(msg, args, error)
+
+
+def report_loss(text: object, arguments: tuple[object, ...], error: BaseException) -> None:
+    """Writes a line to stderr instead, as `logging` does for the errors of its own handlers."""
+    if logging.raiseExceptions:
+        with suppress(Exception):
+            parts = ", ".join(map(line_of, (text, *arguments)))
+            sys.stderr.write(f"casty: logging has raised {line_of(error)} for this line: {parts}\n")
+
+
+def logger_of(name: str) -> Logger:
     """The logger with that name. Each needs its own filter, because loggers do not inherit filters."""
     logger = logging.getLogger(name)
     logger.addFilter(_add_fields)
-    return logger
+    return Logger(logger)
 
 
 def _add_fields(record: logging.LogRecord) -> bool:
@@ -44,6 +78,6 @@ def _add_fields(record: logging.LogRecord) -> bool:
     for argument in record.args or ():
         if isinstance(argument, Subject):
             fields |= argument.log_fields()
-    for name, value in fields.items():
+    for name, value in (fields | vars(record).pop(_GIVEN, {})).items():
         vars(record).setdefault(name, value)
     return True
