@@ -8,10 +8,9 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, cast
 
 from casty.base.arguments import shown_value
-from casty.base.histogram import Histogram
 from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.monitoring.exposition import BaseCollector, families
-from casty.monitoring.metrics import METRICS, Sample, measure, of_actors, of_node
+from casty.monitoring.exposition import BaseCollector, all_families, families
+from casty.monitoring.metrics import Sample, measure, of_actors, of_node
 from casty.runtime.host import running_loop
 from casty.system import ActorSystem, registry_of
 
@@ -43,7 +42,7 @@ class Collector(BaseCollector):
 
     def describe(self) -> Iterable[Metric]:
         """All families, so that a registry knows their names."""
-        return families({name: Histogram() if of.kind == "histogram" else {} for name, of in METRICS.items()})
+        return all_families()
 
     def collect(self) -> Iterable[Metric]:
         """The present values."""

@@ -2,21 +2,37 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import accumulate
+from typing import Final
 
+from casty.base.exceptions import line_of
+from casty.base.futures import resolve
 from casty.base.histogram import BOUNDS, Histogram
+from casty.base.limited_logger import LimitedLogger
+from casty.base.log_limiter import LogLimiter
+from casty.base.logs import logger_of
 from casty.monitoring.metrics import METRICS, Sample
 
 try:
-    from prometheus_client import ProcessCollector, generate_latest
+    from prometheus_client import REGISTRY, ProcessCollector, generate_latest
     from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
     from prometheus_client.registry import Collector
 except ImportError as error:
     raise ImportError("metrics need prometheus_client: install the extra casty[prometheus]") from error
 
+logger = logger_of(__name__)
 
 BaseCollector = Collector
+
+COLLECT_SECONDS = 2.0
+"""How long a scrape waits for the application's collectors. Prometheus waits 10 s by default."""
+
+_SUFFIXES: Final = ("", "_total", "_created", "_bucket", "_count", "_sum", "_info")
+"""A family may have samples with these, so it takes all such names."""
 
 
 def families(sample: Sample) -> Iterator[Metric]:
@@ -34,14 +50,53 @@ def families(sample: Sample) -> Iterator[Metric]:
             yield family
 
 
+def all_families() -> Iterator[Metric]:
+    """Each family that a node may have, without values."""
+    return families({name: Histogram() if of.kind == "histogram" else {} for name, of in METRICS.items()})
+
+
 class _Page(Collector):
-    def __init__(self, sample: Sample) -> None:
-        self._sample = sample
+    def __init__(self, *listed: Metric) -> None:
+        self._listed = listed
 
     def collect(self) -> Iterable[Metric]:
-        return [*families(self._sample), *ProcessCollector(registry=None).collect()]
+        return self._listed
 
 
-def text_of(sample: Sample) -> bytes:
-    """The sample, and the usual metrics of the process, in the text format 0.0.4."""
-    return generate_latest(_Page(sample))
+class Exposition:
+    """The text of `/metrics`. The application's collectors run in a thread, because they may block."""
+
+    def __init__(self, limiter: LogLimiter) -> None:
+        self._log = LimitedLogger(logger, limiter)
+        self._collected: asyncio.Future[str | None] | None = None
+        """The end of the last thread, with its error. While one hangs, no other begins."""
+
+    async def text_of(self, sample: Sample) -> bytes:
+        """The sample, the usual metrics of the process, and the default registry, in the text format 0.0.4."""
+        process, texts = list(ProcessCollector(registry=None).collect()), list[bytes]()
+        own = generate_latest(_Page(*families(sample), *process))
+        if self._collected is None or self._collected.done():
+            self._collected = asyncio.get_running_loop().create_future()
+            taken = {each.name + suffix for each in (*all_families(), *process) for suffix in _SUFFIXES}
+            arguments = taken, texts, self._collected
+            threading.Thread(target=_collect, args=arguments, name="casty-metrics", daemon=True).start()
+            await asyncio.wait([self._collected], timeout=COLLECT_SECONDS)
+        if problem := self._collected.result() if self._collected.done() else "has not returned in time":
+            text = f"/metrics lacks metrics of the application, because a collector {problem}"
+            self._log.warning(text, key=("collector",))
+        return b"".join([own, *texts])
+
+
+def _collect(taken: set[str], texts: list[bytes], collected: asyncio.Future[str | None]) -> None:
+    """Adds the families of the default registry to `texts`. One whose name is taken would spoil the scrape."""
+    problem = None
+    try:
+        for family in REGISTRY.collect():
+            names = {family.name, *(sample.name for sample in family.samples)}
+            if taken.isdisjoint(names):
+                taken |= names
+                texts.append(generate_latest(_Page(family)))
+    except BaseException as error:
+        problem = f"has raised {line_of(error)}"
+    with suppress(RuntimeError):  # the event loop may be closed
+        collected.get_loop().call_soon_threadsafe(resolve, collected, problem)

@@ -13,7 +13,7 @@ import json
 from collections import deque
 from http import HTTPStatus
 from importlib import resources
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from casty.base import platform
 from casty.base.logs import logger_of
@@ -23,6 +23,9 @@ from casty.monitoring.metrics import class_label, measure, of_node
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
+
+if TYPE_CHECKING:
+    from casty.monitoring.exposition import Exposition
 
 logger = logger_of(__name__)
 
@@ -79,6 +82,7 @@ class HttpPort:
         self._events: deque[dict[str, object]] = deque(maxlen=EVENTS_MAX)
         self._shared: dict[str, asyncio.Task[Answer]] = {}
         self._paused_until: dict[str, float] = {}
+        self._exposition: Exposition | None = None
 
     async def open(self, address: Address) -> Address:
         """Listens, and returns the real address. Raises OSError."""
@@ -159,19 +163,21 @@ class HttpPort:
         began = now()
         try:
             if path == "/metrics":
-                return self._metrics()
+                return await self._metrics()
             if path == "/top":
                 return _json(top_rows(await self._parts.replicas.top()))
             return _json(self._status() if path == "/status" else await self._cluster())
         finally:
             self._paused_until[path] = now() + min(PAUSE_FACTOR * (now() - began), PAUSE_SECONDS_MAX)
 
-    def _metrics(self) -> Answer:
+    async def _metrics(self) -> Answer:
         try:
-            from casty.monitoring.exposition import text_of  # it needs an extra
+            from casty.monitoring.exposition import Exposition  # it needs an extra
         except ImportError as error:
             return _text(HTTPStatus.NOT_IMPLEMENTED, str(error))
-        return Answer(HTTPStatus.OK, text_of(of_node(self._parts)), "text/plain; version=0.0.4; charset=utf-8")
+        self._exposition = self._exposition or Exposition(self._parts.node.log_limiter)
+        text = await self._exposition.text_of(of_node(self._parts))
+        return Answer(HTTPStatus.OK, text, "text/plain; version=0.0.4; charset=utf-8")
 
     def _status(self) -> dict[str, object]:
         parts, sample = self._parts, of_node(self._parts)

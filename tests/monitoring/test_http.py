@@ -7,6 +7,8 @@ import json
 import signal
 import socket
 import sys
+import threading
+from collections.abc import Iterator
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
@@ -15,12 +17,15 @@ from uuid import uuid4
 
 import pytest
 from playwright.async_api import expect
+from prometheus_client import CollectorRegistry, Counter, ProcessCollector
+from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from casty import Actor, Context, SystemStoppedError
 from casty.cli.node import notify
 from casty.cluster.parts import Parts
-from casty.monitoring import http
+from casty.metrics import Collector
+from casty.monitoring import exposition, http
 from casty.monitoring.metrics import Sample, of_node
 from casty.network.address import Address, parse_address
 from casty.types import NodeHealth
@@ -128,6 +133,47 @@ async def test_a_flood_leaves_the_event_loop_to_the_node(path: str, monkeypatch:
             assert {status for status, _ in answers} == {200}
     assert 2 <= len(began) < 10
     assert min(later - earlier for earlier, later in pairwise(began)) > 0.24
+
+
+@pytest.mark.parametrize("fault", ["none", "raises", "hangs", "clashes", "has no number"])
+async def test_the_metrics_of_the_application_never_break_ours(
+    fault: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    registry, release, calls = CollectorRegistry(), threading.Event(), list[None]()
+
+    class Faulty(exposition.BaseCollector):
+        def collect(self) -> Iterator[Metric]:
+            calls.append(None)
+            if fault == "raises":
+                raise SystemExit
+            if fault == "hangs":
+                release.wait()
+            if fault == "clashes":
+                yield GaugeMetricFamily("casty_raft_has_leader", "", 7)
+                yield GaugeMetricFamily("orders_total", "", 7)
+            if fault == "has no number":
+                yield GaugeMetricFamily("text", "", "text")  # type: ignore[arg-type]  # the fault
+
+    monkeypatch.setattr(exposition, "REGISTRY", registry)
+    monkeypatch.setattr(exposition, "COLLECT_SECONDS", 0.2 if fault == "hangs" else 60)
+    async with node(size=1) as system:
+        await system.wait_ready()
+        port = await system.serve_http(0)
+        Counter("orders", "Orders.", registry=registry).inc(3)
+        ProcessCollector(registry=registry)
+        registry.register(Faulty())
+        registry.register(Collector(system))
+        try:
+            answers = [await get(port, "/metrics") for _ in range(2)]
+        finally:
+            release.set()
+    for status, text in answers:
+        names = [line.split()[2] for line in text.splitlines() if line.startswith("# TYPE")]
+        assert (status, len(names)) == (200, len(set(names)))
+        assert "\ncasty_raft_has_leader 1.0\n" in text
+        assert "\norders_total 3.0\n" in text or fault == "hangs"
+    assert len(calls) <= 1 if fault == "hangs" else len(calls) == 2
+    assert ("lacks metrics of the application" in caplog.text) == (fault not in ("none", "clashes"))
 
 
 @pytest.mark.slow
