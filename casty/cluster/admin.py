@@ -281,6 +281,7 @@ def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
         "log_ahead": replicas.clock.ahead_seconds,
         "stale": mesh.refusals.stale,
         "expires": mesh.certificates and mesh.certificates.expires,
+        "warns": mesh.certificates and mesh.certificates.warns,
         "expiring": mesh.certificates and mesh.certificates.warning,
         "leader": host.peers.leader_id,
         "role": "none",

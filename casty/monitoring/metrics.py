@@ -52,6 +52,7 @@ METRICS: Final = {
     "disk_low": Metric("gauge", "1 if the free space comes near the reserve."),
     "clock_skew_seconds": Metric("gauge", "How far this clock is ahead of those of the voters."),
     "certificate_expiry_timestamp_seconds": Metric("gauge", "When a certificate expires.", ("certificate",)),
+    "certificate_warning_timestamp_seconds": Metric("gauge", "When it needs a renewal.", ("certificate",)),
     "sessions": Metric("gauge", "Open sessions of clients and members."),
     "leases": Metric("gauge", "Leases that are held."),
     "outbox_messages": Metric("gauge", "Messages of replicated actors that wait for delivery."),
@@ -149,6 +150,7 @@ def of_node(parts: Parts) -> Sample:
     sample["replicated_failures_total"] = failures
     sample["loop_lag_seconds"] = parts.loop_lag
     sample["certificate_expiry_timestamp_seconds"] = now.get("expires") or {}
+    sample["certificate_warning_timestamp_seconds"] = now.get("warns") or {}
     return sample | _of_member(parts, now) | _of_jobs(now.get("jobs", {})) | _of_disk(parts, now)
 
 

@@ -94,7 +94,14 @@ SETTLED_AFTER = 2.0
 """Seconds after which every change of a file shows in its times. Younger files are read each time."""
 
 WARNING_DAYS = 14
+WARNING_SHARE = 0.25
+"""The warning begins so many days before the expiry, but only in this last part of the lifetime. Tools such as
+cert-manager renew when a third is left."""
 DAY_SECONDS = 86_400
+
+
+def _expiry(certificate: Certificate) -> float:
+    return certificate.expires
 
 
 class _Contexts(NamedTuple):
@@ -139,23 +146,39 @@ class Certificates:
         """This process, as its peers see it."""
         return Caller.of(self._in_use.own)
 
+    def _first_to_expire(self) -> dict[str, Certificate]:
+        """The own certificate ("node"), and the one of its "authority" that ends its chain first."""
+        _, _, own, trusted = self._in_use
+        signers = [each for each in trusted.values() if each.subject == own[-1].issuer]
+        root = max(signers or trusted.values(), key=_expiry)
+        return {"node": own[0], "authority": min([root, *own[1:]], key=_expiry)}
+
     @property
     def expires(self) -> dict[str, float]:
         """When the own certificate ("node") and its "authority" expire, in seconds since 1970."""
-        _, _, own, trusted = self._in_use
-        signers = [each.expires for each in trusted.values() if each.subject == own[-1].issuer]
-        root = max(signers or [each.expires for each in trusted.values()], default=own[-1].expires)
-        return {"node": own[0].expires, "authority": min([root, *(each.expires for each in own[1:])])}
+        return {which: each.expires for which, each in self._first_to_expire().items()}
+
+    @property
+    def warns(self) -> dict[str, float]:
+        """When the warning for each of them begins."""
+        return {
+            which: each.expires - min(WARNING_DAYS * DAY_SECONDS, WARNING_SHARE * (each.expires - each.begins))
+            for which, each in self._first_to_expire().items()
+        }
 
     @property
     def warning(self) -> str | None:
-        """What expires within WARNING_DAYS; None if nothing does."""
-        which, end = min(reversed(self.expires.items()), key=lambda item: item[1])
-        days = (end - platform.current().time()) / DAY_SECONDS
+        """What expires soon; None if nothing does."""
+        now, expires = platform.current().time(), self.expires
+        if not (due := [which for which, time in self.warns.items() if time < now]):
+            return None
+        which = min(reversed(due), key=expires.__getitem__)
+        end = expires[which]
+        days = (end - now) / DAY_SECONDS
         what = "a TLS certificate that" if which == "node" else "a TLS certificate whose authority"
         when = f"expires in less than {int(days) + 1} d" if days > 0 else "has expired"
         date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(end))
-        return f"has {what} {when} ({date})" if days < WARNING_DAYS else None
+        return f"has {what} {when} ({date})"
 
     def check(self) -> None:
         """Reads the files if they have changed, and warns once a day before the expiry. Call it regularly."""

@@ -24,8 +24,9 @@ class Certificate(NamedTuple):
     """All that its issuer has signed. It identifies the certificate."""
     issuer: bytes
     subject: bytes
+    begins: float
     expires: float
-    """Seconds since 1970."""
+    """Both in seconds since 1970."""
 
     def values(self, kind: bytes) -> list[str]:
         """The attributes of one kind in the subject."""
@@ -80,10 +81,13 @@ def read_der(data: bytes) -> Certificate:
     _, _, (_, issuer), (_, validity), (_, subject), *_ = (
         each for each in _items(signed) if each[0] != _VERSION
     )
-    _, (tag, end) = _items(validity)
-    century = "" if tag != _UTC_TIME else "20" if end < b"50" else "19"
-    expires = datetime.strptime(century + end.decode(), "%Y%m%d%H%M%S%z").timestamp()
-    return Certificate(signed, issuer, subject, expires)
+    begins, expires = (_seconds(*each) for each in _items(validity))
+    return Certificate(signed, issuer, subject, begins, expires)
+
+
+def _seconds(tag: int, time: bytes) -> float:
+    century = "" if tag != _UTC_TIME else "20" if time < b"50" else "19"
+    return datetime.strptime(century + time.decode(), "%Y%m%d%H%M%S%z").timestamp()
 
 
 def _items(data: bytes) -> list[tuple[int, bytes]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
@@ -73,10 +74,10 @@ def test_mistakes_are_explained(
 
 
 @pytest.mark.processes
-async def test_the_commands_obey_the_roles(tmp_path: Path) -> None:
-    """HELLO-9, HELLO-15: they need no node id. The status shows a certificate that expires."""
+async def test_the_commands_obey_the_roles(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """HELLO-9, HELLO-15: they need no node id. The status shows a short-lived certificate only near its end."""
     folder, file = tmp_path / "tls", str(tmp_path / "backup")
-    assert make(folder, "--member n1 --client web --administrator ops --days 3") == 0
+    assert make(folder, "--member n1 --client web --administrator ops --days 7") == 0
 
     def tls(name: str) -> list[str]:
         files = {"cert": f"{name}.pem", "key": f"{name}.key", "ca": "ca.pem"}
@@ -84,6 +85,9 @@ async def test_the_commands_obey_the_roles(tmp_path: Path) -> None:
 
     async with node(tmp_path, *ALONE, *tls("n1"), "--tls-check-node-id") as n1:
         await n1.ready()
+        await casty_until(0, "status", n1.listen, *tls("web"))
+        monkeypatch.setattr("casty.cli.admin.certificates.EARLY", timedelta(6))
+        assert make(folder, "--member n1 --days 1") == 0
         status = await casty_until(1, "status", n1.listen, *tls("web"))
         assert "n1 needs a new certificate. It has a TLS certificate that expires in" in status.out
         refused, done = [await casty("backup", file, "--seeds", n1.listen, *tls(who)) for who in ("web", "ops")]

@@ -403,7 +403,7 @@ async def test_a_light_client_leaves_a_member_that_it_no_longer_trusts(tmp_path:
 
 @pytest.mark.parametrize(
     ("own", "signer", "text"),
-    [(13, 60, "that expires in less than 13 d"), (30, 5, "whose authority expires in less than 5 d")],
+    [(9, 60, "that expires in less than 9 d"), (30, 5, "whose authority expires in less than 5 d")],
 )
 async def test_the_expiry_is_in_the_log_and_in_the_status(
     own: int, signer: int, text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -426,6 +426,17 @@ async def test_the_expiry_is_in_the_log_and_in_the_status(
         renew(mine, other.issue("n1"))
         tick(a)
         assert status(a._parts.raft_host, a._parts.replicas)["expiring"] is None
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "left", "warns"),
+    [(7, 6.9, False), (7, 2, False), (7, 1.5, True), (365, 15, False), (365, 13, True)],
+)
+def test_the_warning_fits_the_lifetime(lifetime: int, left: float, warns: bool, tmp_path: Path) -> None:
+    until = NOW + left * DAY
+    tls = authority(tmp_path).issue("n1", since=until - lifetime * DAY, until=until)
+    certificates = Certificates(tls, lambda *_: None)
+    assert (certificates.warning is not None) == (certificates.warns["node"] < NOW.timestamp()) == warns
 
 
 def test_dates_and_names_are_read_as_openssl_reads_them() -> None:

@@ -42,14 +42,19 @@ class Authority(NamedTuple):
         return self.directory / "ca.pem"
 
     def issue(
-        self, *names: str, until: datetime.datetime = NOW + 30 * DAY, common: str = "", role: str = "member"
+        self,
+        *names: str,
+        since: datetime.datetime = NOW - 30 * DAY,
+        until: datetime.datetime = NOW + 30 * DAY,
+        common: str = "",
+        role: str = "member",
     ) -> TLS:
         """A certificate for these names, with its key. An empty role is none."""
         key = ec.generate_private_key(ec.SECP256R1())
         units = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, f"casty-{role}")] if role else []
         subject = x509.Name([*_name(common or names[0]), *units])
         certificate = (
-            _builder(subject, self.name, key, until)
+            _builder(subject, self.name, key, since, until)
             .add_extension(x509.SubjectAlternativeName([x509.DNSName(name) for name in names]), critical=False)
             .sign(self.key, hashes.SHA256())
         )
@@ -70,7 +75,11 @@ def _name(common: str) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, until: datetime.datetime
+    subject: x509.Name,
+    issuer: x509.Name,
+    key: ec.EllipticCurvePrivateKey,
+    since: datetime.datetime,
+    until: datetime.datetime,
 ) -> x509.CertificateBuilder:
     return (
         x509.CertificateBuilder()
@@ -78,7 +87,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(NOW - 30 * DAY)
+        .not_valid_before(since)
         .not_valid_after(until)
     )
 
@@ -89,7 +98,7 @@ def authority(directory: Path, name: str = "authority", until: datetime.datetime
     key = ec.generate_private_key(ec.SECP256R1())
     constraints = x509.BasicConstraints(ca=True, path_length=None)
     certificate = (
-        _builder(_name(name), _name(name), key, until)
+        _builder(_name(name), _name(name), key, NOW - 30 * DAY, until)
         .add_extension(constraints, critical=True)
         .sign(key, hashes.SHA256())
     )

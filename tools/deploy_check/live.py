@@ -15,12 +15,15 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from unittest.mock import patch
 from urllib.parse import quote
 from urllib.request import ProxyHandler, build_opener
 
 from casty import TLS, DistributedActorSystem
+from casty.cli.main import main
 from deploy_check.files import rules
 from deploy_check.programs import free_address, run, server
 from stress.nodes import CheckError, Nodes
@@ -48,10 +51,10 @@ class Cluster:
         """The certificate, the key and the authority."""
         return [str(self.nodes.folder / "tls" / file) for file in (f"{name}.pem", f"{name}.key", "ca.pem")]
 
-    def certify(self, name: str, role: str, days: int = 365) -> None:
+    def certify(self, name: str, role: str) -> None:
         """Makes a certificate, or replaces it."""
         folder = self.nodes.folder / "tls"
-        run(sys.executable, "-m", "casty", "certificates", folder, f"--{role}={name}", f"--days={days}")
+        run(sys.executable, "-m", "casty", "certificates", folder, f"--{role}={name}")
 
     async def start(self, name: str) -> None:
         directory = str(self.nodes.folder / f"disk-{name}" / "data")
@@ -154,7 +157,8 @@ async def nearly_full_disk(cluster: Cluster) -> AsyncIterator[None]:
 @asynccontextmanager
 async def expiring_certificate(cluster: Cluster) -> AsyncIterator[None]:
     """The files of a running node are replaced."""
-    cluster.certify("n2", "member", days=5)
+    with patch("casty.cli.admin.certificates.EARLY", timedelta(days=30)):  # it must be near its end
+        main(["certificates", str(cluster.nodes.folder / "tls"), "--member=n2", "--days=5"])
     yield
     cluster.certify("n2", "member")
 

@@ -37,8 +37,8 @@ tests:
       - {series: 'casty_snapshot_failures_total{instance="good"}', values: 1x40} # long ago
       - {series: 'casty_clock_skew_seconds{instance="bad"}', values: -3x40}
       - {series: 'casty_clock_skew_seconds{instance="good"}', values: 2x40}
-      - {series: 'casty_certificate_expiry_timestamp_seconds{instance="bad"}', values: 1209600x40}
-      - {series: 'casty_certificate_expiry_timestamp_seconds{instance="good"}', values: 1296000x40}
+      - {series: 'casty_certificate_warning_timestamp_seconds{instance="bad"}', values: 0x40}
+      - {series: 'casty_certificate_warning_timestamp_seconds{instance="good"}', values: 1200x40}
       - {series: 'casty_outbox_age_seconds{instance="bad"}', values: 0+30x40}
       - {series: 'casty_outbox_age_seconds{instance="good"}', values: 60x40}
       - {series: 'casty_outbox_dead_letters{instance="bad"}', values: 1x40}

@@ -120,11 +120,11 @@ groups:
           remedy: Check the time service of that machine.
 
       - alert: CastyCertificateExpires
-        expr: casty_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: casty_certificate_warning_timestamp_seconds < time()
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires within 14 days"
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} expires soon"
           reason: The other nodes refuse an expired certificate. Certificates from one day all expire on one day.
           remedy: Make a new one with `casty certificates`, and replace the files. The node needs no restart.
 
