@@ -36,7 +36,7 @@ from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
 from casty.replicated.jobs.stored_queue import figures_of_jobs
 from casty.replicated.replicas import Replicas
-from casty.replicated.service import outbox_status
+from casty.replicated.service import waiting_work
 
 type MemberRole = Literal["voter", "incoming", "outgoing", "learner", "newcomer"]
 
@@ -310,7 +310,7 @@ def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
             "snapshot_failure": applier.snapshotter.failure,
             "callback": applier.callbacks.apply is not None,
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
-            "outbox": outbox_status(replicas.store.data, replicas.clock.now()),
+            "outbox": waiting_work(replicas),
             "jobs": figures_of_jobs(replicas.store.data, replicas.clock.now()),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,

@@ -56,8 +56,9 @@ METRICS: Final = {
     "sessions": Metric("gauge", "Open sessions of clients and members."),
     "leases": Metric("gauge", "Leases that are held."),
     "outbox_messages": Metric("gauge", "Messages of replicated actors that wait for delivery."),
-    "outbox_age_seconds": Metric("gauge", "The age of the oldest of them."),
+    "outbox_age_seconds": Metric("gauge", "The age of the oldest of them; results of jobs count, too."),
     "outbox_dead_letters": Metric("gauge", "Messages of the outbox that have failed and wait for an operator."),
+    "timer_overdue_seconds": Metric("gauge", "How long the oldest timer has been due; 0 except on the leader."),
     "jobs": Metric("gauge", "Jobs that are waiting, running, paused, or dead letters.", (*_JOB, "state")),
     "job_age_seconds": Metric("gauge", "The age of the oldest job that has not ended.", _JOB),
     "job_unattended_seconds": Metric("gauge", "How long jobs have waited while no attempt has run.", _JOB),
@@ -177,6 +178,7 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "outbox_messages": now["outbox"]["waiting"],
         "outbox_age_seconds": now["outbox"]["age"],
         "outbox_dead_letters": now["outbox"]["dead"],
+        "timer_overdue_seconds": now["outbox"]["overdue"],
         "commit_duration_seconds": host.proposals.durations or Histogram(),
     }
 

@@ -23,7 +23,7 @@ STUCK_SECONDS: Final = 5.0
 SKEW_SECONDS: Final = 2.0
 """A clock that is off by more is reported."""
 OUTBOX_SECONDS: Final = 60.0
-"""The outbox needs attention if a message has waited so long."""
+"""The outbox needs attention if a message or a timer has waited so long."""
 UNATTENDED_SECONDS: Final = 60.0
 """A class of jobs has no worker if its jobs have waited so long while no attempt has run."""
 FAILING_SECONDS: Final = 900.0
@@ -156,7 +156,8 @@ class Report:
         """The figures of the outbox, and whether it needs attention; None if no node tells them."""
         if (outbox := (self.newest or {}).get("outbox")) is None:
             return None
-        return {**outbox, "needs_attention": outbox["dead"] > 0 or outbox["age"] >= OUTBOX_SECONDS}
+        seconds = max(outbox["age"], outbox.get("overdue", 0))
+        return {**outbox, "needs_attention": outbox["dead"] > 0 or seconds >= OUTBOX_SECONDS}
 
     @property
     def jobs(self) -> dict[str, dict[str, Any]]:
@@ -439,10 +440,12 @@ def _notes(report: Report) -> Iterator[str]:
 
 
 def outbox_summary(outbox: Mapping[str, Any]) -> str:
-    """The size of the outbox, the age of its oldest message, and the number of dead letters."""
+    """The size of the outbox, the age of its oldest message and timer, and the number of dead letters."""
     age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["waiting"] else ""
     waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
-    return f"The outbox has {waiting}{age} and {dead}."
+    overdue = outbox.get("overdue", 0)
+    timer = f" A timer is {duration(overdue)} overdue." if overdue >= 1 else ""
+    return f"The outbox has {waiting}{age} and {dead}.{timer}"
 
 
 def job_findings(name: str, figures: Mapping[str, Any]) -> Iterator[str]:

@@ -58,6 +58,12 @@ def outbox_status(data: SortedMap, now: Millis) -> Message:
     }
 
 
+def waiting_work(replicas: Replicas) -> Message:
+    """The `outbox_status` of a member, with the seconds for which its oldest timer has been due."""
+    now = replicas.clock.now()
+    return outbox_status(replicas.store.data, now) | {"overdue": replicas.timers.overdue_seconds(now)}
+
+
 class ReplicaService(Service):
     """Works on many requests at the same time."""
 
@@ -143,8 +149,7 @@ class ReplicaService(Service):
         waiting = sorted(
             [*self._waiting_timers(), *self._channels()], key=lambda item: (not item["problem"], item["time"])
         )
-        status = outbox_status(self._data, self._replicas.clock.now())
-        return status | {"channels": waiting[:ITEMS_MAX], "letters": _letters(dead)}
+        return waiting_work(self._replicas) | {"channels": waiting[:ITEMS_MAX], "letters": _letters(dead)}
 
     def _jobs(self, name: str | None) -> Message:
         """The figures of all classes, and the first jobs of one."""

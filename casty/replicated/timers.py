@@ -6,10 +6,13 @@ are not in the past, and their stamps are higher. So a position in the keys is e
 
 from __future__ import annotations
 
+from collections import OrderedDict
+from itertools import islice
 from math import inf
 
 from casty.base.timer import Timer as LoopTimer
 from casty.network.node import Node
+from casty.raft.types import Millis
 from casty.replicated import layout
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
@@ -33,11 +36,14 @@ class Timers(StoredMessages, SliceObserver):
         """The timers of all lower due keys wait."""
         self._starts: dict[str, bytes] = {}
         """The same for the keys of one actor, if one of its timers waits."""
+        self._skipped: OrderedDict[bytes, None] = OrderedDict()
+        """The keys of the timers that wait, in the order of their times."""
         self._alarm = LoopTimer(self._wake)
         scheduler.subscribe(self)
 
     def pending_state_begins(self) -> None:
         self.problems.clear()
+        self._skipped.clear()
         self._starts.clear()
         self._start = DUE
         self.next_time = 0
@@ -45,6 +51,13 @@ class Timers(StoredMessages, SliceObserver):
 
     def end(self) -> None:
         self._alarm.cancel()
+
+    def overdue_seconds(self, now: Millis) -> float:
+        """How long the oldest timer has been due. Only the leader knows it; on other members it is 0."""
+        if not self._leader.is_ready:
+            return 0.0
+        skipped = [layout.due_time(key) for key in islice(self._skipped, 1)]
+        return (now - min(now, self.next_time or now, *skipped)) / 1000
 
     def _tick(self) -> None:
         super()._tick()
@@ -78,6 +91,7 @@ class Timers(StoredMessages, SliceObserver):
             self._run_timer(key)
         if key in self.problems:
             self._start = due + b"\0"
+            self._skipped[key] = None
         return True
 
     def run_due(self, address: str, time: int) -> bool:
@@ -90,6 +104,8 @@ class Timers(StoredMessages, SliceObserver):
 
     def _retry(self, waiting: bytes) -> None:
         self._run_timer(waiting)
+        if waiting not in self.problems:
+            self._skipped.pop(waiting, None)
 
     def _run_timer(self, key: bytes) -> None:
         pending = self._leader.pending

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, suppress
@@ -12,10 +13,12 @@ from typing import Any
 import pytest
 
 from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Job, JobContext
+from casty.cli.admin.status import look, shown
 from casty.metrics import Collector
 from casty.otel import Spans
 from casty.replicated import messages
 from casty.testing import Cluster
+from tests.cli.test_actors import casty
 from tests.monitoring.test_metrics import scrape
 from tests.replicated.scripts import ADD, COUNT, Context, Scripted, do, read
 from tests.replicated.test_admission import fill
@@ -63,6 +66,7 @@ class Watched:
         self.actor: Any = Scripted
         self.collectors: dict[object, Collector] = {}
         self.client: Client
+        self.system: DistributedActorSystem
 
     def setup(self, system: DistributedActorSystem) -> None:
         system.replicate("it", self.actor, changes=True)
@@ -73,6 +77,12 @@ class Watched:
         with suppress(CastyError, RefusedError):
             await ref.ask(message, **options)
 
+    async def deploy(self, actor: type[Scripted]) -> None:
+        self.actor = actor
+        for node in list(self.cluster.systems):
+            await self.cluster.restart(node)
+        await self.cluster.leader()
+
     async def counts(self, metric: str) -> Counter[str]:
         """The sum of all nodes, by the labels."""
 
@@ -82,31 +92,34 @@ class Watched:
         total = Counter[str]()
         for node in self.cluster.systems:
             for name, value in (await self.cluster.run_on(node, here)).items():
-                if name.startswith(f"{metric} "):
-                    total[name.removeprefix(f"{metric} ")] += int(value)
+                if name.partition(" ")[0] == metric:
+                    total[name.partition(" ")[2]] += int(value)
         return total
 
 
 @pytest.fixture
 async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
     watched = Watched(cluster)
-    await cluster.start(3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17)
+    watched.system = await cluster.start(
+        3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17
+    )
     async with cluster.connect(interceptor=watched.traces.spans) as watched.client:
         watched.client.register_type(Unknown, "shop:Unknown")
         await watched.ask(ADD, idempotency_key="first")
         yield watched
 
 
-async def unreadable_state(watched: Watched) -> None:
-    class Renamed(Scripted):
-        def __init__(self) -> None:
-            self.other = 0
+class Renamed(Scripted):
+    """The next version of `Scripted`, with the same label. It cannot read its states."""
 
-    watched.actor = Renamed
-    Renamed.__module__, Renamed.__qualname__ = Scripted.__module__, Scripted.__qualname__
-    for node in list(watched.cluster.systems):
-        await watched.cluster.restart(node)
-    await watched.cluster.leader()
+    __module__, __qualname__ = Scripted.__module__, Scripted.__qualname__
+
+    def __init__(self) -> None:
+        self.other = 0
+
+
+async def unreadable_state(watched: Watched) -> None:
+    await watched.deploy(Renamed)
     await watched.ask(COUNT)
 
 
@@ -158,6 +171,7 @@ CASES: dict[str, tuple[Callable[[Watched], Awaitable[None]], str]] = {
 
 @pytest.mark.parametrize("case", CASES)
 async def test_a_failure_counts_once_and_continues_its_trace(case: str, watched: Watched) -> None:
+    """[ACTOR-93]."""
     cause, labels = CASES[case]
     await watched.ask(REFUSE)  # an answer, and no failure
     with watched.traces.span("request") as request:
@@ -185,3 +199,25 @@ async def test_a_tracer_that_raises_costs_no_response(
     monkeypatch.setattr(Spans, "failed", None)
     with pytest.raises(CastyError, match="ZeroDivisionError"):
         await watched.client.ref("it/1", Scripted).ask(FAIL)
+
+
+async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) -> None:
+    """[ACTOR-93], REPLICA-12: the figure is that of the oldest timer, and follows a drop and a repair."""
+
+    async def overdue() -> int:
+        return (await watched.counts("timer_overdue_seconds")).total()
+
+    await watched.ask(do(lambda self, ctx: [ctx.send_after(each, ADD) for each in (200, 100, 9000)] and None))
+    began = watched.cluster.now
+    await watched.deploy(Renamed)
+    assert await overdue() == 0
+    await asyncio.sleep(400 - (watched.cluster.now - began).total_seconds())
+    assert await overdue() == pytest.approx(300, abs=2)
+    assert "A timer is 5 min overdue. It needs attention" in shown(await look(watched.system), "")
+    oldest, _ = json.loads(await casty(watched.system, "casty actors outbox --json"))["channels"]
+    await casty(watched.system, f"casty actors outbox --drop {oldest['id']}")
+    await asyncio.sleep(2)
+    assert await overdue() == pytest.approx(203, abs=3)
+    await watched.deploy(Scripted)
+    await asyncio.sleep(2)
+    assert (await overdue(), await watched.counts("replicated_failures_total")) == (0, {})

@@ -39,6 +39,8 @@ tests:
       - {series: 'casty_clock_skew_seconds{instance="good"}', values: 2x40}
       - {series: 'casty_certificate_warning_timestamp_seconds{instance="bad"}', values: 0x40}
       - {series: 'casty_certificate_warning_timestamp_seconds{instance="good"}', values: 1200x40}
+      - {series: 'casty_timer_overdue_seconds{instance="bad"}', values: 0+30x40}
+      - {series: 'casty_timer_overdue_seconds{instance="good"}', values: 60x15 3600x4 0x20} # after an outage
       - {series: 'casty_outbox_age_seconds{instance="bad"}', values: 0+30x40}
       - {series: 'casty_outbox_age_seconds{instance="good"}', values: 60x40}
       - {series: 'casty_outbox_dead_letters{instance="bad"}', values: 1x40}
@@ -67,6 +69,7 @@ tests:
           - {labels: '{alertname="CastyClockSkew",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyCertificateExpires",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOutboxStuck",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}

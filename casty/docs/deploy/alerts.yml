@@ -140,6 +140,19 @@ groups:
           remedy: >-
             `casty actors outbox` shows the message and the error. Deploy a version that can read it, or drop it.
 
+      - alert: CastyTimerOverdue
+        expr: casty_timer_overdue_seconds > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A timer on {{ $labels.instance }} is overdue"
+          reason: >-
+            No member can read the timer or its actor, or the disks are full, or timers are due faster than the
+            leader runs them.
+          remedy: >-
+            `casty actors outbox` shows a timer that cannot run, and the error. Deploy a version that can read it,
+            or drop it. If it shows none, `casty actors top` names the busiest actors.
+
       - alert: CastyDeadLetters
         expr: casty_outbox_dead_letters > 0
         for: 1m
