@@ -4,6 +4,7 @@ CastyError                    effect
 ├── NotExecutedError          no     try again later: no leader took the call, or one of these
 │   ├── OverloadedError       no     the leader, or an outbox, has too much to do
 │   ├── DiskFullError         no     the disks of the cluster are full; it resumes when they have space
+│   ├── StoreFullError        no     the store has reached its limit of memory; it resumes when data is deleted
 │   ├── MailboxFullError      no     the actor's mailbox is full. Also an ActorUnavailableError
 │   └── NotSentError          no     the actor's node, or a leader, was not reached. Also a NodeUnreachableError
 ├── ActorFailedError          maybe  the actor raised; "no" for a replicated actor
@@ -247,6 +248,10 @@ class ChangeRefusedError(CastyError):
 
 class DiskFullError(NotExecutedError):
     """No majority of the voters has disk space beyond its reserve. The command has no effect."""
+
+
+class StoreFullError(NotExecutedError):
+    """The store has reached `max_store_size` on a member, and the message would add data. It has no effect."""
 
 
 class CommitUncertainError(CastyError, TimeoutError):

@@ -22,6 +22,7 @@ from typing import cast
 
 from casty.base.arguments import shown_value
 from casty.base.disk import Disk, Sizes
+from casty.base.memory import memory_bytes
 
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stands still while the computer is suspended. On macOS it does not."""
@@ -52,6 +53,10 @@ class Platform:
     def pid(self) -> int:
         """The id of this process."""
         return os.getpid()
+
+    def memory(self) -> int:
+        """The bytes of memory that this process may take."""
+        return memory_bytes()
 
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         """A daemon thread that has not been started. It has the caller's context variables."""

@@ -8,10 +8,15 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
+from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 LEAF_SIZE: Final = 256
 """A leaf with more keys is split."""
+
+KEY_BYTES: Final = 112
+"""What a key and its value take in memory besides their bytes: two objects, and their places in a leaf."""
 
 type Leaf = tuple[list[bytes], list[bytes], object]
 """The keys, their values, and the owner."""
@@ -26,9 +31,11 @@ def end_of(prefix: bytes) -> bytes:
 class SortedMap:
     """A range of keys includes its start and excludes its stop."""
 
-    __slots__ = ("_leaves", "_owner", "_starts")
+    __slots__ = ("_leaves", "_owner", "_starts", "size")
 
     def __init__(self) -> None:
+        self.size = 0
+        """About the bytes of memory that the content takes. It means nothing in a draft."""
         self._owner = object()
         self._leaves: list[Leaf] = [([], [], self._owner)]
         """Only the first one may be empty."""
@@ -42,6 +49,7 @@ class SortedMap:
         """An independent map with the same content. It costs two pointers for each leaf."""
         other, self._owner = SortedMap(), object()
         other._leaves, other._starts = self._leaves.copy(), self._starts.copy()
+        other.size = self.size
         return other
 
     def draft(self, ranges: Iterable[tuple[bytes, bytes]]) -> SortedMap:
@@ -106,8 +114,10 @@ class SortedMap:
         keys, values = self._own(place)
         at = bisect_left(keys, key)
         if at < len(keys) and keys[at] == key:
+            self.size += len(value) - len(values[at])
             values[at] = value
             return
+        self.size += len(key) + len(value) + KEY_BYTES
         keys.insert(at, key)
         values.insert(at, value)
         if len(keys) > LEAF_SIZE:
@@ -120,16 +130,21 @@ class SortedMap:
         """Deletes a range. Without `stop`, it deletes one key."""
         stop = start + b"\0" if stop is None else stop
         first, last = bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop) - 1
-        del self._leaves[first + 1 : last], self._starts[first + 1 : last]
+        if last > first + 1:
+            self.size -= _size_of(self._leaves[first + 1 : last])
+            del self._leaves[first + 1 : last], self._starts[first + 1 : last]
         for place in (first + 1, first) if last > first else (first,):
             keys, values = self._own(place)
             inside = slice(bisect_left(keys, start), bisect_left(keys, stop))
+            gone = keys[inside]
+            self.size -= sum(map(len, gone + values[inside]), KEY_BYTES * len(gone))
             del keys[inside], values[inside]
             if place and not keys:
                 del self._leaves[place], self._starts[place]
 
     def extend(self, keys: list[bytes], values: list[bytes]) -> None:
         """Adds sorted keys that are all higher than those of the map."""
+        self.size += _size_of([(keys, values, None)])
         for at in range(0, len(keys), LEAF_SIZE):
             self._starts.append(keys[at])
             self._leaves.append((keys[at : at + LEAF_SIZE], values[at : at + LEAF_SIZE], self._owner))
@@ -140,3 +155,9 @@ class SortedMap:
             keys, values = keys.copy(), values.copy()
             self._leaves[place] = keys, values, self._owner
         return keys, values
+
+
+def _size_of(leaves: list[Leaf]) -> int:
+    """It runs no Python code for a key or a leaf, because there may be millions."""
+    keys, values = list(map(itemgetter(0), leaves)), list(map(itemgetter(1), leaves))
+    return sum(map(len, chain.from_iterable(keys + values))) + KEY_BYTES * sum(map(len, keys))

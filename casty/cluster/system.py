@@ -34,6 +34,7 @@ from casty.network.address import Address, parse_address
 from casty.network.node import CancelScope, to_the_end
 from casty.network.options import (
     NodeOptions,
+    default_store_size,
     listen_address,
 )
 from casty.network.tls import TLS
@@ -80,6 +81,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
       as many as the last snapshot had if that is more. An apply callback needs snapshot callbacks for
       this. None means never.
     - `kept_entries` is how many entries stay in the log behind a snapshot, for nodes that lack only a few.
+    - `max_store_size` limits the memory of all replicated actors, in bytes. Beyond it, a message that adds data
+      raises StoreFullError. None means a quarter of the container's or the machine's memory.
     - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
       Otherwise `change_members` does that. Without directories the cluster always does it.
     - `scrub_rate` is how many bytes a second of the stored data are verified; None means never.
@@ -119,6 +122,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         election_timeout: float = 1.0,
         snapshot_every: int | None = SNAPSHOT_ENTRIES,
         kept_entries: int = 5000,
+        max_store_size: int | None = None,
         replace_lost_disks: bool = False,
         scrub_rate: int | None = 1 << 20,
         skip_entries: Iterable[str] = (),
@@ -142,6 +146,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             election_timeout=election_timeout,
             snapshot_every=snapshot_every,
             kept_entries=kept_entries,
+            max_store_size=default_store_size() if max_store_size is None else max_store_size,
             replace_lost_disks=replace_lost_disks,
             scrub_rate=scrub_rate,
             random_seed=platform.current().seed,

@@ -1,7 +1,8 @@
 """`Health`: what members tell each other once a second, and what follows from it (spec PEER-21).
 
-They tell their clocks, the room on their disks, and whether they are impaired. A member is impaired if it lacks
-the callback for its next entry or snapshot. It then takes no users' values, and hands over (spec REQUEST-8).
+They tell their clocks, the room on their disks, the limit of their stores, and whether they are impaired. A
+member is impaired if it lacks the callback for its next entry or snapshot. It then takes no users' values, and
+hands over (spec REQUEST-8).
 """
 
 from __future__ import annotations
@@ -123,6 +124,7 @@ class Health(MeshObserver):
             room=None if room is None else max(0, room),
             shortfall=None if room is None or room >= 0 else -room,
             margin=margin,
+            max_store_size=self._node.options.max_store_size,
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:

@@ -50,6 +50,8 @@ METRICS: Final = {
     "disk_size_bytes": Metric("gauge", "The size of that disk."),
     "disk_reserve_bytes": Metric("gauge", "Commands are refused if a majority has less free space."),
     "disk_low": Metric("gauge", "1 if the free space comes near the reserve."),
+    "store_size_bytes": Metric("gauge", "The memory that replicated actors, jobs and sessions take."),
+    "store_limit_bytes": Metric("gauge", "Messages that add data are refused if the store takes more."),
     "clock_skew_seconds": Metric("gauge", "How far this clock is ahead of those of the voters."),
     "certificate_expiry_timestamp_seconds": Metric("gauge", "When a certificate expires.", ("certificate",)),
     "certificate_warning_timestamp_seconds": Metric("gauge", "When it needs a renewal.", ("certificate",)),
@@ -85,7 +87,7 @@ METRICS: Final = {
     "actor_receive_seconds_total": Metric("counter", "Time in receive, including its awaits.", _CLASS),
 }
 
-REFUSALS: Final = ("disk_full", "mailbox_full", "overloaded", "role")
+REFUSALS: Final = ("disk_full", "mailbox_full", "overloaded", "role", "store_full")
 """These begin at 0, so that a rate shows the first refusal."""
 
 type Value = float | Histogram | Mapping[str, float] | Mapping[tuple[str, ...], float]
@@ -172,6 +174,8 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "raft_elections_total": host.notices[Campaigning],
         "raft_leader_changes_total": host.notices[Leading] + host.notices[Following],
         "snapshot_failures_total": host.applier.snapshotter.failures,
+        "store_size_bytes": now["memory"]["size"],
+        "store_limit_bytes": now["memory"]["limit"],
         "clock_skew_seconds": now["skew"],
         "sessions": parts.replicas.store.data.count(layout.SESSIONS),
         "leases": len(parts.replicas.leases.grants),

@@ -41,6 +41,7 @@ class State(StrEnum):
     LOST = "lost its data"
     TWICE = "runs twice"
     FULL = "has a full disk"
+    STORE_FULL = "has a full store"
     HANGS = "waits for its disk"
     IMPAIRED = "is impaired"
     MISSING_CODE = "lacks code"
@@ -48,6 +49,7 @@ class State(StrEnum):
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
     LOW = "is low on disk space"
+    STORE_LOW = "is low on memory"
     SLOW = "has a slow disk"
     SKEWED = "has a wrong clock"
     EXPIRING = "needs a new certificate"
@@ -189,14 +191,16 @@ class Report:
         }
         is_late = self.lag(member.node_id) and not any(causes.values())
         space: dict[str, Any] = status.get("space") or {}
+        memory: dict[str, Any] = status.get("memory") or {}
         found = (
-            {State.FULL: space.get("is_full")}
+            {State.FULL: space.get("is_full"), State.STORE_FULL: memory.get("is_full")}
             | causes
             | {
                 State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
                 State.DAMAGED: status.get("damage"),
                 State.UNSAVED: status.get("snapshot_failure"),
                 State.LOW: space.get("is_low") and not space.get("is_full"),
+                State.STORE_LOW: memory.get("is_low") and not memory.get("is_full"),
                 State.SLOW: (status.get("fsync") or 0) >= SLOW_SECONDS and not causes[State.HANGS],
                 State.SKEWED: abs(status.get("skew", 0)) > SKEW_SECONDS,
                 State.EXPIRING: status.get("expiring"),
@@ -512,6 +516,11 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
         case State.FULL | State.LOW:
             free, reserve = (in_units(status["space"][name]) for name in ("free", "reserve"))
             return f"It has {free} free, and its reserve is {reserve}. Free space, or grow the disk."
+        case State.STORE_FULL | State.STORE_LOW:
+            size, limit = (in_units(status["memory"][name]) for name in ("size", "limit"))
+            return (
+                f"Its store takes {size} of {limit}. Delete data, or give it more memory and --max-store-size."
+            )
         case State.SLOW:
             return f"A recent write has taken {status['fsync']:,.1f} s. Check the disk, and what else uses it."
         case State.MISSING_CODE:

@@ -34,6 +34,13 @@ its own, which costs each node as much as the entries do."""
 INTERVAL_SECONDS_MAX = 3600.0
 """An hour. A longer election timeout is probably in the wrong unit."""
 
+STORE_BYTES_MAX = 1 << 62
+"""A report can tell such a limit."""
+
+STORE_SHARE = 0.25
+"""By default the store may take this share of the memory. While a member saves or installs a snapshot, it may
+hold the store twice. The rest is for the newest entries of the log, the connections and the application."""
+
 CLUSTER_BYTES_MAX = 255
 """A hello has at most 4096 bytes (spec limit hello_bytes_max), and an error may quote the name."""
 
@@ -64,6 +71,7 @@ class NodeOptions:
     election_timeout: float
     snapshot_every: int | None
     kept_entries: int
+    max_store_size: int
     replace_lost_disks: bool
     scrub_rate: int | None
     random_seed: int | None
@@ -82,6 +90,7 @@ class NodeOptions:
             "max_frame_size", self.max_frame_size, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes"
         )
         checked_count("kept_entries", self.kept_entries, least=0)
+        checked_count("max_store_size", self.max_store_size, least=1, most=STORE_BYTES_MAX, unit=" bytes")
         if self.snapshot_every is not None:
             checked_count("snapshot_every", self.snapshot_every, least=1)
         if self.scrub_rate is not None:
@@ -101,6 +110,11 @@ class NodeOptions:
             batch_bytes_max=min(p.BATCH_BYTES_MAX, self.max_frame_size // 2),
             chunk_bytes_max=min(p.CHUNK_BYTES_MAX, self.max_frame_size // 2),
         )
+
+
+def default_store_size() -> int:
+    """The value of `max_store_size` for a node that has got none."""
+    return int(STORE_SHARE * platform.current().memory())
 
 
 def listen_address(host: str, port: int) -> Address:

@@ -20,13 +20,16 @@ from casty.errors import (
     ProtocolError,
     ResultLostError,
     SerializationError,
+    StoreFullError,
     UnknownTypeError,
 )
 from casty.raft.types import NodeId
 from casty.values.value_codec import ValueCodec
 from casty.wire.messages import AskResponse
 
-_NOT_EXECUTED: Final = {kind.__name__: kind for kind in (DiskFullError, NotSentError, OverloadedError)}
+_NOT_EXECUTED: Final = {
+    kind.__name__: kind for kind in (DiskFullError, NotSentError, OverloadedError, StoreFullError)
+}
 """MAILBOX_FULL is the one code for "no effect, try later". A replicated actor has these other reasons."""
 
 

@@ -25,6 +25,7 @@ from typing import Final
 
 from casty.base import platform
 from casty.base.futures import fail, settle
+from casty.base.sorted_map import KEY_BYTES
 from casty.base.timer import Timer
 from casty.errors import CastyError, DiskFullError, NotExecutedError
 from casty.log.host import RaftHost
@@ -42,6 +43,7 @@ from casty.replicated.requests import Answer, Response, failure, refusal
 from casty.replicated.scheduler import Kind, Scheduler, SliceObserver
 from casty.replicated.sessions import Sessions
 from casty.replicated.store import Store, Writes, stamps
+from casty.replicated.store_limit import StoreLimit
 
 BATCH_BYTES = 1 << 20
 """A batch ends at this size, so that a follower applies it in a few milliseconds. A larger transaction has its
@@ -65,6 +67,9 @@ NO_GROWTH_SHARE: Final = 0.5
 
 QUEUE_SHARE: Final = NO_GROWTH_SHARE / 2
 """For attempts and results of jobs, so that a backlog can drain."""
+
+QUEUE_STORE_SHARE: Final = 1.125
+"""For the same reason, job queues may fill the store up to this share of its limit."""
 
 LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)
@@ -120,6 +125,7 @@ class Leader(SliceObserver):
         self.is_ready = False
         self.bytes_max = host.proposals.bytes_max - BOOKKEEPING_BYTES
         """The limit for the writes and the reply of one transaction."""
+        self.limit = StoreLimit(node, host, store)
         self._node = node
         self._host = host
         self._store = store
@@ -250,14 +256,19 @@ class Leader(SliceObserver):
         return failure("MessageTooLargeError", text)
 
     def admission(self, address: str, writes: Writes, size: int, reply: bytes = b"") -> NotExecutedError | None:
-        """Why the disks do not take this transaction now; None if they do (spec REQUEST-9).
+        """Why this transaction is refused now; None if it is not (spec REQUEST-9, REQUEST-10).
 
-        `size` is that of the writes and the reply. With full disks, only a transaction that adds nothing is
-        admitted. Job queues may add a little. So deleting, expiring and draining go on.
+        `size` is that of the writes and the reply. With a full store or full disks, only a transaction that
+        adds nothing is admitted. Job queues may add a little. So deleting, expiring and draining go on.
         """
+        stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
+        if self.pending.data.size >= self.limit.least and not address.startswith(LEASES):
+            share = QUEUE_STORE_SHARE if address.startswith(QUEUES) else 1.0
+            error = self.limit.refusal(self.pending.data.size, share)
+            if error is not None and self.pending.adds_more_than(writes, -stored_reply, KEY_BYTES):
+                return error
         if self._host.disks.has_room(self.pending.size + size):
             return None
-        stored_reply = len(reply) if len(reply) > SMALL_REPLY_BYTES else 0
         if address.startswith(LEASES) or not self.pending.adds_more_than(writes, -stored_reply - size):
             return self.way_out_refusal(size, NO_GROWTH_SHARE)
         if not self.pending.adds_more_than(writes, -stored_reply):

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from casty.base.text import shown
-from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError
+from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError, StoreFullError
 from casty.network.node import Node
 from casty.replicated import layout
 from casty.replicated.callers import Caller, OpenFrame
@@ -29,6 +29,7 @@ from casty.replicated.requests import (
     OPEN,
     OUTDATED,
     OVERLOADED,
+    STORE_FULL,
     Response,
     failure,
     refusal,
@@ -175,6 +176,9 @@ class Messages:
         if failed := leader.too_large(size + len(data)) or (self._outbox_failure(sent) if sent else None):
             return self._fail(failed)
         if (refused := self._admission(address, message, writes, size + len(data), data)) is not None:
+            if isinstance(refused, StoreFullError):
+                self._node.refused["store_full"] += 1
+                return self._fail(failure(STORE_FULL, str(refused)))
             if not isinstance(refused, DiskFullError):
                 raise refused
             failed = self._fail(failure(DISK_FULL, str(refused)))

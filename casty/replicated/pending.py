@@ -114,20 +114,23 @@ class PendingState(View):
         self.size = 0
         return batch
 
-    def adds_more_than(self, writes: Writes, limit: int) -> bool:
-        """Whether these writes add more bytes to the users' data than `limit`, which may be negative."""
+    def adds_more_than(self, writes: Writes, limit: int, key_bytes: int = 0) -> bool:
+        """Whether these writes add more bytes to the users' data than `limit`, which may be negative.
+
+        Each key counts `key_bytes` more than it has.
+        """
+
+        def size_of(key: bytes, value: bytes | None) -> int:
+            return 0 if value is None else len(key) + len(value) + key_bytes
+
         added = 0
         for key, value in writes.keys.items():
             if key[0] in _OF_USERS:
                 is_deleted = any(start <= key < stop for start, stop in writes.ranges)
-                added += _size_of(key, value) - (0 if is_deleted else _size_of(key, self.data.get(key)))
+                added += size_of(key, value) - (0 if is_deleted else size_of(key, self.data.get(key)))
         for start, stop in writes.ranges:
             for key, value in self.data.items(start, stop) if start[0] in _OF_USERS else ():
                 if added <= limit:  # the range may have millions of keys
                     return False
-                added -= _size_of(key, value)
+                added -= size_of(key, value)
         return added > limit
-
-
-def _size_of(key: bytes, value: bytes | None) -> int:
-    return 0 if value is None else len(key) + len(value)

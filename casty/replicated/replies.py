@@ -15,6 +15,7 @@ from casty.errors import (
     OverloadedError,
     ResultLostError,
     SerializationError,
+    StoreFullError,
 )
 from casty.remote.ask_errors import application_error
 from casty.replicated.requests import (
@@ -27,6 +28,7 @@ from casty.replicated.requests import (
     OK,
     OVERLOADED,
     REJECTED,
+    STORE_FULL,
     Response,
 )
 from casty.values.packing import unpack
@@ -36,6 +38,7 @@ _ERRORS: Final[dict[str, type[CastyError]]] = {
     NOT_FOUND: ActorNotFoundError,
     OVERLOADED: OverloadedError,
     DISK_FULL: DiskFullError,
+    STORE_FULL: StoreFullError,
     NOT_PERMITTED: NotPermittedError,
     KEY_REUSED: IdempotencyKeyReusedError,
 }

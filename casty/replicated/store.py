@@ -28,6 +28,9 @@ TIME_BYTES: Final = 8
 WRITE_BYTES: Final = 11
 """The most that msgpack adds to a key and its value, or to a range."""
 
+CHUNK_BYTES: Final = 1 << 20
+"""A snapshot copies about so much of the store at a time."""
+
 
 def stamps(first_index: Index) -> Iterator[bytes]:
     """All stamps of the leader whose term begins with this entry (spec REPLICA-4).
@@ -159,10 +162,7 @@ class Store:
         if not self.stamp:
             return None
         head = pack_values([self.stamp, self.time.to_bytes(TIME_BYTES)])
-        parts = self.data.copy().parts()
-        return chain(
-            [head], (pack_values(list(chain.from_iterable(zip(*part, strict=True)))) for part in parts)
-        )
+        return chain([head], _chunks(self.data.copy()))
 
     def load(self, chunks: Iterator[bytes]) -> Callable[[], None]:
         """See `BatchStore`."""
@@ -186,6 +186,16 @@ class Store:
         self.time = time
         for changed in self._subscribers:
             changed(None)
+
+
+def _chunks(data: SortedMap) -> Iterator[bytes]:
+    """The keys and values of a leaf at a time, or one by one if a copy of the leaf would take much memory."""
+    for keys, values in data.parts():
+        pairs = zip(keys, values, strict=True)
+        if sum(map(len, values)) <= CHUNK_BYTES:
+            yield pack_values(list(chain.from_iterable(pairs)))
+        else:
+            yield from (pack_values(list(pair)) for pair in pairs)
 
 
 def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:

@@ -125,6 +125,8 @@ class Peers(NamedTuple):
     """The bytes that its reserve lacks, if the room is 0."""
     margin: int | None = None
     """The bytes of its reserve that are not for the next snapshot."""
+    max_store_size: int | None = None
+    """The bytes of memory that the member's store may take (REQUEST-10)."""
 
 
 class LookupRequest(NamedTuple):

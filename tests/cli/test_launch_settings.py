@@ -275,6 +275,7 @@ KEYWORDS: dict[str, Any] = {
     "election_timeout": 2.5,
     "snapshot_every": 7,
     "kept_entries": 0,
+    "max_store_size": 1 << 30,
     "replace_lost_disks": True,
     "skip_entries": ("5:1:9a0b1c2d", "6:1:9a0b1c2d"),
 }

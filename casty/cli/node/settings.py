@@ -30,6 +30,7 @@ from casty.network.address import parse_address
 from casty.network.options import (
     INTERVAL_SECONDS_MAX,
     INTERVAL_SECONDS_MIN,
+    STORE_BYTES_MAX,
     checked_cluster_name,
     checked_node_id,
 )
@@ -224,6 +225,12 @@ class Settings:
         _number(0, COUNT_MAX),
         "N",
         "log entries to keep behind a snapshot, for nodes that need only a few",
+    )
+    max_store_size: int | None = _row(
+        None,
+        _number(1, STORE_BYTES_MAX),
+        "BYTES",
+        "memory for replicated actors (default: a quarter of the container's or the machine's)",
     )
     replace_lost_disks: bool = _row(
         False, _switch, "", "as leader, replace members that come back with an empty directory"

@@ -101,6 +101,15 @@ groups:
             Enlarge the disk, delete other files on it, or let replicated actors delete data. The cluster then resumes
             by itself.
 
+      - alert: CastyStoreNearLimit
+        expr: casty_store_size_bytes >= 0.8 * casty_store_limit_bytes
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The store of {{ $labels.instance }} is near its limit of memory"
+          reason: At the limit of any member, all that adds data fails with `StoreFullError`.
+          remedy: Let replicated actors delete data, or give the node more memory and raise `--max-store-size`.
+
       - alert: CastySnapshotsFail
         expr: increase(casty_snapshot_failures_total[1h]) > 0
         for: 1m

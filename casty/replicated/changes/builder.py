@@ -27,7 +27,8 @@ class IndexBuilder(LeaderObserver):
         assert pending.stamps is not None, "only a query has none"
         for name in sorted(self.declared | {each.decode() for each in pending.indexed}):
             if writes := index.build(pending.data, name, pending.stamps):
-                if leader.disk_refusal(size := writes.size(), 0.0) is not None:
+                size = writes.size()
+                if leader.limit.refusal(pending.data.size) or leader.disk_refusal(size, 0.0):
                     return False
                 leader.make_room(size)
                 leader.write(writes, size)

@@ -32,6 +32,9 @@ from casty.testing.sim.threads import (
 SIZES = Sizes(segment_bytes_max=64 << 10, room_bytes=4 << 10, step_bytes=8 << 10)
 """Small, so that a short run fills several segments."""
 
+MEMORY_BYTES = 1 << 40
+"""Of each simulated computer, so that no test depends on the real one."""
+
 _STEPS = ("async_generator_asend", "async_generator_athrow")
 
 
@@ -135,6 +138,9 @@ class Process(Platform):
 
     def pid(self) -> int:
         return self.host.boots
+
+    def memory(self) -> int:
+        return MEMORY_BYTES
 
     def thread(self, run: Callable[[], object], name: str) -> Thread:
         return SimulatedThread(self.threads, run, name)

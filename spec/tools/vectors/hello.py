@@ -153,6 +153,7 @@ HELLO = Group(
                 room=uint(0),
                 shortfall=uint(1 << 20),
                 margin=uint(64 << 20),
+                max_store_size=uint(1 << 30),
             ),
             "A report of an impaired member that has used 1 MiB of its margin",
             "PEER-21",
