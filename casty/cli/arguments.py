@@ -148,9 +148,11 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
     backup = command("backup", help="save the state of a running cluster in a file")
     backup.add_argument("file")
     backup.add_argument("--verify", action="store_true", help="only check the file, and show what it holds")
+    erase = command("erase", help="remove deleted data from the disks of all members")
+    erase.add_argument("--timeout", type=float, default=300.0, help="seconds to wait for all members (300)")
     for parser in (add, replace, remove, promote, demote, transfer):
         parser.add_argument("--timeout", type=float, default=30.0, help="seconds to wait (30)")
-    for parser in (status, add, replace, remove, promote, demote, transfer, backup):
+    for parser in (status, add, replace, remove, promote, demote, transfer, backup, erase):
         _add_connection(parser)
 
 

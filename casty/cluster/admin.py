@@ -313,6 +313,7 @@ def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
             "outbox": waiting_work(replicas),
             "jobs": figures_of_jobs(replicas.store.data, replicas.clock.now()),
+            "erasure": replicas.file_erasure.status(),
             "stuck": host.health.stuck_seconds,
             "writing": writer.busy_seconds if writer is not None else 0.0,
             "damage": host.log_storage.damage,

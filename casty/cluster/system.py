@@ -83,6 +83,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     - `kept_entries` is how many entries stay in the log behind a snapshot, for nodes that lack only a few.
     - `max_store_size` limits the memory of all replicated actors, in bytes. Beyond it, a message that adds data
       raises StoreFullError. None means a quarter of the container's or the machine's memory.
+    - `erase_every` lets the leader remove deleted data from the disks of all members every so many seconds, as
+      `casty erase` does. None means never. Give all members the same value.
     - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
       Otherwise `change_members` does that. Without directories the cluster always does it.
     - `scrub_rate` is how many bytes a second of the stored data are verified; None means never.
@@ -123,6 +125,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         snapshot_every: int | None = SNAPSHOT_ENTRIES,
         kept_entries: int = 5000,
         max_store_size: int | None = None,
+        erase_every: float | None = None,
         replace_lost_disks: bool = False,
         scrub_rate: int | None = 1 << 20,
         skip_entries: Iterable[str] = (),
@@ -147,6 +150,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             snapshot_every=snapshot_every,
             kept_entries=kept_entries,
             max_store_size=default_store_size() if max_store_size is None else max_store_size,
+            erase_every=erase_every,
             replace_lost_disks=replace_lost_disks,
             scrub_rate=scrub_rate,
             random_seed=platform.current().seed,

@@ -41,6 +41,9 @@ STORE_SHARE = 0.25
 """By default the store may take this share of the memory. While a member saves or installs a snapshot, it may
 hold the store twice. The rest is for the newest entries of the log, the connections and the application."""
 
+ERASE_SECONDS_MIN = 10
+"""An erasure takes some seconds, and a snapshot on each member."""
+
 CLUSTER_BYTES_MAX = 255
 """A hello has at most 4096 bytes (spec limit hello_bytes_max), and an error may quote the name."""
 
@@ -72,6 +75,7 @@ class NodeOptions:
     snapshot_every: int | None
     kept_entries: int
     max_store_size: int
+    erase_every: float | None
     replace_lost_disks: bool
     scrub_rate: int | None
     random_seed: int | None
@@ -93,6 +97,8 @@ class NodeOptions:
         checked_count("max_store_size", self.max_store_size, least=1, most=STORE_BYTES_MAX, unit=" bytes")
         if self.snapshot_every is not None:
             checked_count("snapshot_every", self.snapshot_every, least=1)
+        if self.erase_every is not None:
+            checked_seconds("erase_every", self.erase_every, least=ERASE_SECONDS_MIN)
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
         _ = self.raft  # the core checks how its options fit together

@@ -117,6 +117,12 @@ class SnapshotTaken(NamedTuple):
     """False if the disk has no space for `Options.kept_entries`."""
 
 
+class ErasureRequested(NamedTuple):
+    """The disk shall keep no state from before this entry, and no entries behind the snapshot."""
+
+    clean_index: Index
+
+
 class ChunkLoaded(NamedTuple):
     """The store has read what `LoadChunk` asked for."""
 
@@ -160,6 +166,7 @@ type Event = (
     | TransferRequested
     | ReadRequested
     | SnapshotTaken
+    | ErasureRequested
     | ChunkLoaded
     | BarrierSet
     | BarrierLifted

@@ -28,6 +28,7 @@ from casty.raft.events import (
     Disconnected,
     Discovered,
     EntriesLoaded,
+    ErasureRequested,
     Event,
     FollowerStatus,
     Persisted,
@@ -80,7 +81,7 @@ from casty.raft.old_entries import on_entries_loaded
 from casty.raft.options import Options
 from casty.raft.read_index import on_read_requested
 from casty.raft.roles import adopt_term, restart_election_timer
-from casty.raft.snapshot import on_chunk_loaded, on_snapshot_response, on_snapshot_taken
+from casty.raft.snapshot import on_chunk_loaded, on_erasure_requested, on_snapshot_response, on_snapshot_taken
 from casty.raft.state import State
 from casty.raft.transfer import on_transfer_requested
 from casty.raft.types import (
@@ -309,6 +310,8 @@ class Raft:
                 on_read_requested(state, event)
             case SnapshotTaken(snapshot, keeps_entries):
                 on_snapshot_taken(state, snapshot, keeps_entries=keeps_entries)
+            case ErasureRequested(index):
+                on_erasure_requested(state, index)
             case ChunkLoaded(load, data):
                 on_chunk_loaded(state, load, data)
             case BarrierSet(key, via):

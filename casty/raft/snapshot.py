@@ -26,6 +26,25 @@ def on_snapshot_taken(state: State, snapshot: Snapshot, *, keeps_entries: bool) 
         state.configurations.compact(index)
 
 
+def on_erasure_requested(state: State, index: Index) -> None:
+    """Writes the latest snapshot again, without the entries behind it. The store then removes its older files.
+
+    Transfers of a snapshot from before `index` begin again, because a follower that is away would keep it.
+    """
+    snapshot = state.snapshot
+    if snapshot is None or snapshot.last_included_index < index:
+        return
+    for progress in state.leadership.progress.values() if state.leadership is not None else ():
+        if progress.transfer is not None and progress.transfer.snapshot.last_included_index < index:
+            progress.transfer = None
+            progress.probe(progress.next)
+    if state.incoming is not None and state.incoming.snapshot.last_included_index < index:
+        state.drop_incoming()
+    sent = dict.fromkeys(transfer.snapshot for transfer in _transfers(state))
+    state.disk.snapshot_changed(snapshot, kept=tuple(sent))
+    state.log.compact(Index(_first_kept(state, snapshot, keeps_entries=False) - 1))
+
+
 def _first_kept(state: State, snapshot: Snapshot, keeps_entries: bool) -> Index:
     """The first entry that stays in the log.
 

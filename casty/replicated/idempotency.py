@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, cast
 from casty.replicated import causes, layout
 from casty.replicated.executor import Executor, Result
 from casty.replicated.pending import View
-from casty.replicated.requests import KEY_REUSED, OK, REJECTED, failure
+from casty.replicated.requests import KEY_REUSED, LOST, OK, REJECTED, failure
 from casty.replicated.store import Writes
 from casty.replicated.transaction import Owner
 from casty.values.packing import pack, unpack
@@ -26,6 +26,18 @@ class First(NamedTuple):
     def decode(cls, value: bytes) -> First:
         return cls(*cast("list[Any]", unpack(value)))
 
+    @property
+    def is_erased(self) -> bool:
+        return not self.message
+
+    def erased(self) -> First:
+        """The record without the message and the response. It still tells whether the message had an effect."""
+        if self.status == OK:
+            response = failure(LOST, "a message with this key has taken effect, but its reply was erased")
+        else:
+            response = failure("ApplicationError", "a message with this key was rejected; the error was erased")
+        return First(self.expires, b"", *response)
+
 
 def run_once(
     executor: Executor, view: View, address: str, message: bytes, context: bytes | None, sender: Owner, key: str
@@ -35,7 +47,8 @@ def run_once(
     stored = view.data.get(place)
     first = None if stored is None else First.decode(stored)
     if first is not None and first.expires > view.now:
-        if first.message == message or executor.are_equal(view, address, first.message, message):
+        is_same = first.is_erased or first.message == message
+        if is_same or executor.are_equal(view, address, first.message, message):
             return Result(first.status, first.data, Writes())
         return Result(*failure(KEY_REUSED, f"the key {key!r} came with another message before"), Writes())
     cause = causes.derive("key", address, key, causes.fingerprint(message))

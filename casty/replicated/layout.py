@@ -17,6 +17,7 @@ s session                                  its owner, its last serial, and when 
 p session serial                           the replies of one batch, up to that serial
 k                                          the last token of any lease
 h code                                     when a leader with this code last handed over
+w                                          when the last erasure began, and the index of its state
 """
 
 from __future__ import annotations
@@ -47,6 +48,7 @@ SESSIONS: Final = b"s"
 REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
 HAND_OVERS: Final = b"h"
+ERASURE: Final = b"w"
 
 KEPT: Final = "?"
 """Follows the name of an attribute that the class did not have when the actor was last saved."""

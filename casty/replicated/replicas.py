@@ -17,8 +17,10 @@ from casty.replicated.actor import ReplicatedActor
 from casty.replicated.changes.builder import IndexBuilder
 from casty.replicated.clock import LogClock
 from casty.replicated.deploys import Deploys
+from casty.replicated.erasure import Erasure
 from casty.replicated.executor import Executor
 from casty.replicated.expiry import Expiry
+from casty.replicated.file_erasure import FileErasure
 from casty.replicated.handler import RequestHandler
 from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs.queue import JobQueue
@@ -63,6 +65,8 @@ class Replicas:
         self.outbox = Outbox(node, leader, scheduler, executor, deploys)
         self._expiry = Expiry(node, leader, scheduler)
         self._indexes = IndexBuilder(node, leader, scheduler)
+        self.erasure = Erasure(node, leader, store, executor, clock.now)
+        self.file_erasure = FileErasure(node, host, store)
         self.leases = HeldLeases(node, store, leader, executor)
         self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)

@@ -94,6 +94,8 @@ class ReplicaService(Service):
                     return await self._replicas.top()
                 case {"op": "jobs", "class": str() | None as name}:
                     return await self._read(partial(self._jobs, name))
+                case {"op": "erase"}:
+                    return await self._replicas.erasure.run()
                 case {"op": "cancel", "id": str(name)}:
                     self._host.proposals.require_leading()
                     await self._replicas.reads.barrier()
@@ -101,7 +103,7 @@ class ReplicaService(Service):
                 case {"op": "retry" | "drop" as op, "id": str(name)}:
                     return {"found": await self._change(name, is_retry=op == "retry")}
                 case _:
-                    ops = "keys, show, top, outbox, jobs, cancel, retry and drop with their fields"
+                    ops = "keys, show, top, outbox, jobs, erase, cancel, retry and drop with their fields"
                     raise SerializationError(f"{ACTOR} takes the ops {ops}, not {shown(request)}")
         except CastyError as error:
             return refusal_of(error)

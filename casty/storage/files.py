@@ -150,6 +150,27 @@ class FileStorage:
                 log += disk.size(path / name) if name.endswith((".log", ".open")) else 0
         return Space(*disk.space(path), log, snapshot.size if snapshot is not None else 0)
 
+    def begin_erasure(self, index: Index) -> tuple[list[str], Index]:
+        """The files that may hold a state from before this entry, and the entry that a snapshot must cover to
+        free them (STORE-29). If the open segment is among them, it ends soon.
+
+        Any thread may call it. Raises OSError and UnusableStorageError.
+        """
+        assert self._log is not None, "a store is loaded before it is read"
+        headers = recovery.read_headers(self._directory)
+        old = [
+            name
+            for name, header in headers.items()
+            if header.snapshot is None or header.snapshot.last_included_index < index
+        ]
+        ends = [header.last_index for name, header in headers.items() if name not in old]
+        if not ends:
+            self._log.end_segment(index)
+        names = [*old, *snapshots.older_than(self._directory, index)]
+        if not names:
+            self._directory.sync()  # the remover may not have synced its last removal yet
+        return names, ends[0] if old and ends else index
+
     def load(self, log_bytes_max: int = UNLIMITED) -> Recovered:
         """See `Storage.load`."""
         self._require_running()
@@ -384,7 +405,7 @@ class FileStorage:
 
     def _require_saved(self, snapshot: Snapshot) -> None:
         with self._saved_changed:
-            if snapshot not in self._saved:
+            if snapshot not in self._saved and snapshot != self._metadata.snapshot:
                 raise ValueError(f"the data of {snapshot} was not saved")
             end = snapshot.last_included_index  # another one may replace it, if it is damaged
             self._saved = {each for each in self._saved if each.last_included_index >= end} - {snapshot}

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -77,13 +78,28 @@ def read_owner(directory: Directory) -> Owner | None:
     names = [name for name in directory.names() if _SEGMENT.fullmatch(name)]
     if not names:
         return None
-    path = directory.path / names[0]
+    header = _read_header(directory, names[0])
+    return Owner(header.node_id, header.store_id)
+
+
+def read_headers(directory: Directory) -> dict[str, SegmentHeader]:
+    """The header of each segment by its name, oldest first. Another thread may write meanwhile.
+
+    Raises UnusableStorageError and OSError.
+    """
+    while True:
+        with suppress(FileNotFoundError):  # a segment was closed or removed just now
+            names = sorted(filter(_SEGMENT.fullmatch, directory.names()))
+            return {name: _read_header(directory, name) for name in names}
+
+
+def _read_header(directory: Directory, name: str) -> SegmentHeader:
+    path = directory.path / name
     try:
-        record, _ = scan_one(directory.read(names[0]))
+        record, _ = scan_one(directory.read(name, 0, PIECE_BYTES))
     except ValueError as error:
         raise _corrupt(path, 0, str(error)) from error
-    header = _segment_header(path, record)
-    return Owner(header.node_id, header.store_id)
+    return _segment_header(path, record)
 
 
 def read_log(

@@ -36,7 +36,7 @@ class Remover:
         if not self._threaded:
             self._remove(names)
             return
-        if names:
+        if names or self._left:
             self._names.put(names)
         if names and self._thread is None:
             self._thread = platform.current().thread(self._run, "casty-remover")

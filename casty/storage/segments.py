@@ -156,6 +156,12 @@ class SegmentedLog:
         self._segment = segment
         self._oldest = oldest
         self._entry_index = entry_index
+        self._ends_after = Index(0)
+        """If it is not 0, the segment ends as soon as a snapshot covers this entry."""
+
+    def end_segment(self, index: Index) -> None:
+        """The first append after a snapshot of this entry begins a new segment. Any thread may call this."""
+        self._ends_after = index
 
     def append(self, changes: Sequence[Change], before: Metadata) -> None:
         """Makes the changes durable as one record, so that a crash keeps all of them or none.
@@ -165,6 +171,9 @@ class SegmentedLog:
         payload = pack(changes)
         end = self._segment.chain.offset + len(payload) + 2 * ALIGNMENT_BYTES
         rolls = end > self._sizes.segment_bytes_max and self._segment.holds_changes
+        if self._ends_after and self._ends_after <= before.covered_index:
+            self._ends_after = Index(0)
+            rolls = True
         grows, claims = rolls or end > self._segment.size, self._directory.claims
         with claims.claim(len(payload) + self._sizes.room_bytes) if grows else _NO_CLAIM:
             if rolls:

@@ -231,6 +231,12 @@ def superseded(directory: Directory, snapshot: Snapshot, kept: Iterable[Snapshot
     return [name for name in _names(directory) if name[:_DIGITS] <= newest[:_DIGITS] and name not in needed]
 
 
+def older_than(directory: Directory, index: int) -> list[str]:
+    """The names of the snapshots that end before this entry, also of unfinished ones."""
+    names = [name for name in directory.names() if name[:_DIGITS].isdecimal() and _SUFFIX in name]
+    return [name for name in names if int(name[:_DIGITS]) < index]
+
+
 def unreferenced(directory: Directory, snapshot: Snapshot | None) -> list[str]:
     """The names of all snapshots except the one in the log. Do not call it while one is being saved."""
     kept = None if snapshot is None else name_of(snapshot)

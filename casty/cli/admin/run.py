@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from casty.base import platform
 from casty.cli.admin.actors import run_actors
 from casty.cli.admin.backup import back_up
+from casty.cli.admin.erase import erase
 from casty.cli.admin.members import change_members, transfer
 from casty.cli.admin.status import look, rendered, show_status
 from casty.cli.console import complain
@@ -35,6 +36,7 @@ COMMANDS = {
     "members": change_members,
     "transfer": transfer,
     "backup": back_up,
+    "erase": erase,
     "actors": run_actors,
 }
 

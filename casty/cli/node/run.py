@@ -93,6 +93,7 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         snapshot_every=settings.snapshot_every or None,
         kept_entries=settings.kept_entries,
         max_store_size=settings.max_store_size,
+        erase_every=settings.erase_every,
         replace_lost_disks=settings.replace_lost_disks,
         skip_entries=settings.skip_entries,
         tls=settings.tls,

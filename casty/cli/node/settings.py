@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, cast
 
 from casty.base import platform
 from casty.base._protocol import MEMBERS_MAX
+from casty.base.arguments import SECONDS_MAX
 from casty.base.node_ids import is_node_id
 from casty.base.platform import absolute
 from casty.cli.node import application
@@ -28,6 +29,7 @@ from casty.log.snapshotter import SNAPSHOT_ENTRIES
 from casty.monitoring.http import http_address
 from casty.network.address import parse_address
 from casty.network.options import (
+    ERASE_SECONDS_MIN,
     INTERVAL_SECONDS_MAX,
     INTERVAL_SECONDS_MIN,
     STORE_BYTES_MAX,
@@ -231,6 +233,12 @@ class Settings:
         _number(1, STORE_BYTES_MAX),
         "BYTES",
         "memory for replicated actors (default: a quarter of the container's or the machine's)",
+    )
+    erase_every: int | None = _row(
+        None,
+        _number(ERASE_SECONDS_MIN, int(SECONDS_MAX)),
+        "SECONDS",
+        "remove deleted data from the disks of all members so often (default: never)",
     )
     replace_lost_disks: bool = _row(
         False, _switch, "", "as leader, replace members that come back with an empty directory"

@@ -118,6 +118,10 @@ def cancel(stamp: bytes) -> bytes:
     return pack(["cancel", stamp])
 
 
+def due(stamp: bytes) -> bytes:
+    return pack(["due", stamp])
+
+
 def take(count: int) -> bytes:
     return pack(["take", count])
 

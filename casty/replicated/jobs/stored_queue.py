@@ -43,6 +43,15 @@ class StoredQueue:
         records = data.with_prefix(layout.actor_key(PREFIX))
         return [cls(data, key[len(ACTORS) :].decode(), record) for key, record in records]
 
+    @property
+    def entries_prefix(self) -> bytes:
+        """That of the rows of all jobs, also of those that have ended."""
+        return self._prefix("entries")
+
+    @staticmethod
+    def stamp_in(row: bytes) -> bytes:
+        return cast("bytes", unpack(split_row(row)[0]))
+
     def figures(self, now: int) -> dict[str, Any]:
         """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
         counts, oldest = self._value("counts"), [progress for _, progress in self._oldest()]
