@@ -104,10 +104,14 @@ class SortedMap:
 
     def count(self, prefix: bytes) -> int:
         """How many keys begin with the prefix."""
-        stop, leaves = end_of(prefix), self._leaves
-        first, last = bisect_right(self._starts, prefix) - 1, bisect_left(self._starts, stop) - 1
+        return self.count_range(prefix, end_of(prefix))
+
+    def count_range(self, start: bytes, stop: bytes) -> int:
+        """How many keys a range has."""
+        leaves = self._leaves
+        first, last = bisect_right(self._starts, start) - 1, bisect_left(self._starts, stop) - 1
         before_last = sum([len(keys) for keys, _, _ in leaves[first:last]])
-        return before_last - bisect_left(leaves[first][0], prefix) + bisect_left(leaves[last][0], stop)
+        return before_last - bisect_left(leaves[first][0], start) + bisect_left(leaves[last][0], stop)
 
     def set(self, key: bytes, value: bytes) -> None:
         place = bisect_right(self._starts, key) - 1

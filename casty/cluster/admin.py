@@ -35,6 +35,7 @@ from casty.raft.types import Millis, NodeId, ServerId
 from casty.remote.messaging import RemoteMessaging
 from casty.remote.service import Service
 from casty.replicated.jobs.stored_queue import figures_of_jobs
+from casty.replicated.pauses import Pauses
 from casty.replicated.replicas import Replicas
 from casty.replicated.service import waiting_work
 
@@ -312,6 +313,7 @@ def status(host: RaftHost, replicas: Replicas) -> dict[str, Any]:
             "callback": applier.callbacks.apply is not None,
             "classes": {name: kind.name for name, kind in sorted(host.compatibility.here.classes.items())},
             "outbox": waiting_work(replicas),
+            "paused": dict(Pauses.of(replicas.store.data)),
             "jobs": figures_of_jobs(replicas.store.data, replicas.clock.now()),
             "erasure": replicas.file_erasure.status(),
             "stuck": host.health.stuck_seconds,

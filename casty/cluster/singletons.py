@@ -49,6 +49,8 @@ LATE_SECONDS: Final = 0.1
 PAUSE_SECONDS: Final = 0.1
 """Until an ask looks again for an actor that does not run yet."""
 
+LEASE_PREFIX = "$singleton/"
+
 
 class SingletonRef[M](ActorRef[M]):
     """A ref that follows the actor from node to node. It works on nodes that have the log."""
@@ -273,4 +275,4 @@ class Singletons:
 
 
 def _lease_of(name: str) -> str:
-    return f"$singleton/{name}"
+    return LEASE_PREFIX + name

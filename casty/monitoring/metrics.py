@@ -1,6 +1,6 @@
 """The metrics: their names, their meaning, and where their values come from. No library is needed here.
 
-Names and units follow the conventions of Prometheus. A label is never the key or the name of an actor.
+Names and units follow the conventions of Prometheus. A label is never the key or the address of an actor.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ METRICS: Final = {
     "outbox_age_seconds": Metric("gauge", "The age of the oldest of them; results of jobs count, too."),
     "outbox_dead_letters": Metric("gauge", "Messages of the outbox that have failed and wait for an operator."),
     "timer_overdue_seconds": Metric("gauge", "How long the oldest timer has been due; 0 except on the leader."),
+    "paused": Metric("gauge", "1 for each name of replicated actors that is paused; * is all.", ("name",)),
     "jobs": Metric("gauge", "Jobs that are waiting, running, paused, or dead letters.", (*_JOB, "state")),
     "job_age_seconds": Metric("gauge", "The age of the oldest job that has not ended.", _JOB),
     "job_unattended_seconds": Metric("gauge", "How long jobs have waited while no attempt has run.", _JOB),
@@ -183,6 +184,7 @@ def _of_member(parts: Parts, now: Mapping[str, Any]) -> Sample:
         "outbox_age_seconds": now["outbox"]["age"],
         "outbox_dead_letters": now["outbox"]["dead"],
         "timer_overdue_seconds": now["outbox"]["overdue"],
+        "paused": {"*": 0} | {name or "*": 1 for name in now["paused"]},
         "commit_duration_seconds": host.proposals.durations or Histogram(),
     }
 

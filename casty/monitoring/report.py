@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import in_units, printable
 from casty.log.disk_watch import SLOW_SECONDS
 from casty.raft.quorum import majority
+from casty.replicated.pauses import BY_RESTORE
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.admin.status`)."""
@@ -167,6 +168,11 @@ class Report:
         classes: dict[str, dict[str, Any]] = (self.newest or {}).get("jobs", {})
         return {name: {**of, "needs_attention": any(job_findings(name, of))} for name, of in classes.items()}
 
+    @property
+    def paused(self) -> dict[str, str]:
+        """The cause of each pause, by the name of its actors. The empty name is that of all."""
+        return dict((self.newest or {}).get("paused", {}))
+
     def duplicates_of(self, node_id: str) -> list[str]:
         """The addresses of the processes that some node has refused, because another one has this node id."""
         seen = chain(self.duplicates, *(status.get("twins", ()) for status in self.nodes.values() if status))
@@ -292,7 +298,7 @@ class Report:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}
         conclusion: dict[str, Any] = {"leader": self.leader, "spare": self.spare, "troubles": troubles}
-        conclusion |= {"outbox": self.outbox, "jobs": self.jobs}
+        conclusion |= {"outbox": self.outbox, "jobs": self.jobs, "paused": self.paused}
         if len(self.clusters) > 1:
             conclusion = dict.fromkeys(conclusion)
         return {**conclusion, "clusters": len(self.clusters), "nodes": self.nodes}
@@ -415,6 +421,7 @@ def conclusions(report: Report, options: str) -> Iterator[str]:
             advice = _finding(report, node_id, state) or _advice(report, node_id, state, others, options)
             yield f"\n{node_id} {state}. {advice}"
     yield from (f"\n{note}" for note in _notes(report))
+    yield from (f"\n{text}" for text in pause_findings(report.paused, options))
     if (outbox := report.outbox) is not None and outbox["needs_attention"]:
         yield f"\n{outbox_summary(outbox)} It needs attention:\n  casty actors outbox{options}"
     elif outbox is not None and outbox["waiting"]:
@@ -443,9 +450,18 @@ def _notes(report: Report) -> Iterator[str]:
         yield f"The time of the log is {ahead:,.0f} s ahead of the clocks. It runs slower until they catch up."
 
 
+def pause_findings(paused: Mapping[str, str], options: str) -> Iterator[str]:
+    """What is paused, and the command that ends each pause."""
+    for name, cause in paused.items():
+        what = f"The actors {name!r} are" if name else "All replicated actors are"
+        why = ", because the cluster was restored from a backup" if cause == BY_RESTORE else ""
+        command = f"casty actors resume {shlex.quote(name)}" if name else "casty actors resume"
+        yield f"{what} paused{why}. Their timers, sent messages and jobs wait until:\n  {command}{options}"
+
+
 def outbox_summary(outbox: Mapping[str, Any]) -> str:
     """The size of the outbox, the age of its oldest message and timer, and the number of dead letters."""
-    age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["waiting"] else ""
+    age = f" (the oldest for {outbox['age']:,.0f} s)" if outbox["age"] else ""
     waiting, dead = counted(outbox["waiting"], "waiting message"), counted(outbox["dead"], "dead letter")
     overdue = outbox.get("overdue", 0)
     timer = f" A timer is {duration(overdue)} overdue." if overdue >= 1 else ""

@@ -26,7 +26,7 @@ from casty.wire.messages import ActorMessage, AskRequest, AskResponse, ErrorFram
 
 logger = logger_of(__name__)
 
-LOGGED: Final = ("add", "learn", "remove", "to", "actor", "id")
+LOGGED: Final = ("add", "learn", "remove", "to", "actor", "id", "name", "prefix", "attribute", "token")
 """The fields of a call that the log shows. Others may hold data of the application."""
 
 

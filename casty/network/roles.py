@@ -69,9 +69,9 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$log": {"read": CLIENT},
     "$probes": {"spawn": ADMINISTRATOR},
     "$raft": dict.fromkeys(("log", "digest", "snapshot"), ADMINISTRATOR) | {"status": CLIENT},
-    "$replicas": dict.fromkeys(
-        ("show", "top", "outbox", "jobs", "erase", "cancel", "retry", "drop"), ADMINISTRATOR
-    )
+    "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
+    | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
+    | dict.fromkeys(("pause", "resume", "leases", "break", "erase"), ADMINISTRATOR)
     | {"keys": CLIENT},
 }
 

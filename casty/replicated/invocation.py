@@ -15,7 +15,7 @@ from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from itertools import count, islice
+from itertools import count
 from typing import Any, Final, NoReturn, cast, get_origin
 
 from casty.actor import ActorRef, Operation, Timer
@@ -38,7 +38,6 @@ from casty.replicated.layout import (
     LAST_TOKEN,
     ONCE,
     REPEATING,
-    ROWS,
     TIMERS,
     Attributes,
     Channel,
@@ -56,9 +55,6 @@ from casty.runtime.tracing import Tracing
 from casty.values.packing import pack
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
-
-DUE_KEYS_MAX: Final = 100
-"""`stop` deletes so many due keys, so that it fits an entry. The leader deletes the others at their times."""
 
 _IDLE: Final = IDLE.encode()
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -483,17 +479,7 @@ class Invocation(ReplicatedContext[Any]):
     def _delete_actor(self) -> None:
         writes = self.writes
         writes.keys = {key: None for key, value in writes.keys.items() if value is None}
-        timers = layout.prefix_of(TIMERS, self.address)
-        writes.keys[self.actor_key] = None
-        for prefix in (
-            layout.prefix_of(ROWS, self.address),
-            layout.prefix_of(JOBS, self.address),
-            timers,
-            self._repeating,
-        ):
-            writes.delete_prefix(prefix)
-        for key, _ in islice(self.data.with_prefix(timers), DUE_KEYS_MAX):
-            writes.keys[layout.due_key(key)] = None
+        layout.delete_actor(writes, self.address, self.data)
 
     def _restart_idle_timers(self) -> None:
         if self.data.first(idle := self._repeating + _IDLE) is not None:

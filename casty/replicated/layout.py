@@ -17,15 +17,18 @@ s session                                  its owner, its last serial, and when 
 p session serial                           the replies of one batch, up to that serial
 k                                          the last token of any lease
 h code                                     when a leader with this code last handed over
+u name                                     why the actors of this name are paused; all, without a name
+v queue                                    the place in its line before which all jobs are held
 w                                          when the last erasure began, and the index of its state
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
-from casty.base.sorted_map import end_of
+from casty.base.sorted_map import SortedMap, end_of
 from casty.raft.types import Millis
 from casty.replicated.causes import derive
 from casty.replicated.store import STAMP_BYTES, TIME_BYTES, Writes
@@ -48,10 +51,15 @@ SESSIONS: Final = b"s"
 REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
 HAND_OVERS: Final = b"h"
+PAUSES: Final = b"u"
+LINE_STARTS: Final = b"v"
 ERASURE: Final = b"w"
 
 KEPT: Final = "?"
 """Follows the name of an attribute that the class did not have when the actor was last saved."""
+
+BUILT_IN: Final = ("$jobs", "$lease")
+"""The names of the replicated actors that belong to no application, in order."""
 
 TIMER_TYPE: Final = "casty:Timer"
 """The name of the dataclass by which a state refers to a timer."""
@@ -59,6 +67,10 @@ TIMER_TYPE: Final = "casty:Timer"
 ADDRESS_BYTES_MAX: Final = 255
 OWN_ADDRESS_BYTES_MAX: Final = ADDRESS_BYTES_MAX + 32
 """The address of a lease has a prefix before a user's name."""
+
+DUE_KEYS_MAX: Final = 100
+"""Deleting an actor deletes so many due keys, so that it fits an entry. The leader deletes the others at their
+times."""
 
 type Attributes = dict[str, bytes | int]
 """The encoded value of each attribute, or the number of its table."""
@@ -110,6 +122,22 @@ def ranges_of(address: str) -> list[tuple[bytes, bytes]]:
     return [(key := actor_key(address), key + b"\0"), *[(prefix, end_of(prefix)) for prefix in prefixes]]
 
 
+def ranges_with(space: bytes, name: str, prefix: str) -> list[tuple[bytes, bytes]]:
+    """The ranges of one space for the actors with this name whose keys begin with the prefix, in order."""
+    alone, others = space + name.encode(), space + f"{name}/{prefix}".encode()
+    return [*([] if prefix else [(alone, alone + b"\1")]), (others, end_of(others))]
+
+
+def delete_actor(writes: Writes, address: str, data: SortedMap) -> None:
+    """Adds the writes that delete an actor with its rows, timers and job keys (spec REPLICA-14)."""
+    writes.keys[actor_key(address)] = None
+    for space in (ROWS, JOBS, TIMERS, REPEATING):
+        if data.first(prefix := prefix_of(space, address)) is not None:
+            writes.delete_prefix(prefix)
+    for key, _ in islice(data.with_prefix(prefix_of(TIMERS, address)), DUE_KEYS_MAX):
+        writes.keys[due_key(key)] = None
+
+
 def job_key(address: str, stamp: bytes) -> bytes:
     return prefix_of(JOBS, address) + stamp
 
@@ -159,6 +187,7 @@ EVERY: Final = "e"
 IDLE: Final = "i"
 
 _ORDER_BYTES: Final = TIME_BYTES + STAMP_BYTES
+DUE_ADDRESS_START: Final = len(DUE) + _ORDER_BYTES
 
 
 class Timer(NamedTuple):

@@ -47,10 +47,16 @@ class Outbox(StoredMessages):
         if (key := self._leader.pending.data.first(OUTBOX, self._unseen)) is None:
             return False
         self._unseen = end_of(key[:-STAMP_BYTES])
-        self.message_sent(Channel.of(key))
+        channel = Channel.of(key)
+        if self._leader.pending.pauses.holds(channel.receiver):  # its name may have a million channels
+            name, slash, _ = channel.receiver.partition("/")
+            self._unseen = end_of(OUTBOX + f"{name}/".encode() if slash else layout.prefix_of(OUTBOX, name))
+        self.message_sent(channel)
         return True
 
     def message_sent(self, channel: Channel) -> None:
+        if (pauses := self._leader.pending.pauses) and pauses.holds(channel.receiver):
+            return
         if not self.problems or channel.prefix() not in self.problems:
             self._ready[channel] = None
             self._scheduler.add(Kind.OUTBOX, self._run_next)

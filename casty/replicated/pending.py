@@ -11,6 +11,7 @@ from casty.base.sorted_map import SortedMap
 from casty.raft.types import Index, Millis
 from casty.replicated.changes import index
 from casty.replicated.layout import ACTORS, IDEMPOTENCY, JOBS, OUTBOX, ROWS, TIMERS
+from casty.replicated.pauses import Pauses
 from casty.replicated.store import WRITE_BYTES, Batch, Store, Writes
 
 _OF_USERS: Final = frozenset(ACTORS + ROWS + TIMERS + OUTBOX + JOBS + IDEMPOTENCY)
@@ -35,7 +36,7 @@ class View:
 class PendingState(View):
     """A copy of the store, and the writes that are in no batch yet."""
 
-    __slots__ = ("_previous", "_writes", "indexed", "size")
+    __slots__ = ("_previous", "_writes", "indexed", "pauses", "size")
 
     def __init__(self, store: Store, stamps: Iterator[bytes]) -> None:
         super().__init__(store.data.copy(), store.time)
@@ -44,6 +45,7 @@ class PendingState(View):
         """The most bytes that the next batch takes."""
         self.indexed = index.names_in(store.data)
         """The names that have a feed of changes."""
+        self.pauses = Pauses.of(store.data)
         self._previous = store.stamp
         self._writes = Writes()
 
@@ -52,6 +54,10 @@ class PendingState(View):
         self.now = max(self.now, now)
         self.began = self.began or self.now
         self.commit_index = commit_index
+
+    def read_pauses(self) -> None:
+        """Call it after a write has changed them."""
+        self.pauses = Pauses.of(self.data)
 
     def new_stamp(self) -> bytes:
         assert self.stamps is not None, "only a query has none"

@@ -29,6 +29,7 @@ from casty.replicated.lease_expiry import HeldLeases
 from casty.replicated.messages import Messages
 from casty.replicated.outbox import Outbox
 from casty.replicated.reads import Reads
+from casty.replicated.repairs import Repairs
 from casty.replicated.route import NodeRoute
 from casty.replicated.scheduler import Scheduler
 from casty.replicated.sender import RequestSender
@@ -63,6 +64,7 @@ class Replicas:
         self.deploys = deploys = Deploys(node, host, leader, executor)
         self.timers = Timers(node, leader, scheduler, executor, deploys)
         self.outbox = Outbox(node, leader, scheduler, executor, deploys)
+        self.repairs = Repairs(node, host, leader, executor, (self.timers, self.outbox))
         self._expiry = Expiry(node, leader, scheduler)
         self._indexes = IndexBuilder(node, leader, scheduler)
         self.erasure = Erasure(node, leader, store, executor, clock.now)

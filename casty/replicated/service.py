@@ -1,11 +1,11 @@
 """`$replicas`, an actor on every member: it lists the keys of replicated actors, and answers operators (spec
-REPLICA-11, REPLICA-12)."""
+REPLICA-11, REPLICA-12, REPAIR-1)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from typing import Any, Final
 
 from casty.actor import Context
@@ -14,18 +14,33 @@ from casty.base.text import shown
 from casty.errors import CastyError, SerializationError
 from casty.log.host import RaftHost
 from casty.log.log_service import refusal_of
+from casty.network.roles import OPERATIONS
 from casty.raft.types import Millis
 from casty.remote.service import Service
 from casty.replicated import causes, layout
 from casty.replicated.jobs import messages as job_messages
 from casty.replicated.jobs.stored_queue import OpenJob, StoredQueue, figures_of_jobs
-from casty.replicated.layout import DEAD, OUTBOX, TIMERS, Channel, DeadLetter, OutboxMessage, Timer
-from casty.replicated.pending import PendingState
+from casty.replicated.layout import (
+    ACTORS,
+    BUILT_IN,
+    DEAD,
+    OUTBOX,
+    TIMERS,
+    Channel,
+    DeadLetter,
+    OutboxMessage,
+    Timer,
+)
+from casty.replicated.leader import Job
+from casty.replicated.lease_actor import PREFIX as LEASES
+from casty.replicated.pauses import Pauses
+from casty.replicated.repairs import Ranges
 from casty.replicated.replicas import Replicas
 from casty.replicated.requests import ACTOR
 from casty.replicated.scheduler import Kind
-from casty.replicated.store import STAMP_BYTES, Writes
+from casty.replicated.store import STAMP_BYTES
 from casty.replicated.table import split_row
+from casty.values.packing import unpack
 
 PAGE_SIZE = 1000
 """So many keys are one step of the scheduler, and one answer."""
@@ -48,8 +63,9 @@ type Message = dict[str, Any]
 
 def outbox_status(data: SortedMap, now: Millis) -> Message:
     """How many messages, timers and dead letters are stored, and the seconds since the oldest message was
-    sent."""
-    oldest = min((min(values) for _, values in data.parts(OUTBOX, end_of(OUTBOX)) if values), default=None)
+    sent that is not held."""
+    parts = chain.from_iterable(starmap(data.parts, Pauses.of(data).free_ranges(OUTBOX)))
+    oldest = min((min(values) for _, values in parts if values), default=None)
     return {
         "waiting": data.count(OUTBOX),
         "age": 0.0 if oldest is None else max(0, now - layout.time_of(oldest)) / 1000,
@@ -80,6 +96,7 @@ class ReplicaService(Service):
         self.reply_later(ctx, self._answer(msg))
 
     async def _answer(self, request: Message) -> Message:
+        repairs = self._replicas.repairs
         try:
             match request:
                 case {"op": "keys", "name": str(name), "prefix": str(prefix), "after": str() | None as after}:
@@ -97,20 +114,74 @@ class ReplicaService(Service):
                 case {"op": "erase"}:
                     return await self._replicas.erasure.run()
                 case {"op": "cancel", "id": str(name)}:
-                    self._host.proposals.require_leading()
-                    await self._replicas.reads.barrier()
-                    return {"found": await self._replicas.leader.change(partial(self._cancel, name))}
+                    return {"found": await self._repair(partial(repairs.cancel, name))}
                 case {"op": "retry" | "drop" as op, "id": str(name)}:
                     return {"found": await self._change(name, is_retry=op == "retry")}
+                case {"op": "count"}:
+                    return await self._read(partial(self._count, request))
+                case {"op": "delete" | "retry_all" | "drop_all" as op, "start": bytes(start)}:
+                    return await self._change_all(op, request, start)
+                case {"op": "set", "actor": str(address), "attribute": str(name), "value": bytes(value)}:
+                    await self._require_leading()
+                    force = request.get("force") is True
+                    answer = await repairs.set(_of_user(address), name, value, force=force)
+                    return answer | {"old": answer.get("old") and _short(answer["old"], 64 * VALUE_BYTES_MAX)}
+                case {"op": "pause" | "resume" as op, "name": str(name)}:
+                    name = name and _checked_name(_of_user(name))
+                    return await self._repair(partial(repairs.pause, name, is_paused=op == "pause"))
+                case {"op": "leases", "prefix": str(prefix)}:
+                    return await self._read(partial(self._leases, prefix))
+                case {"op": "break", "name": str(name), "token": int(token)}:
+                    return {"found": await self._repair(partial(repairs.break_lease, name, token))}
                 case _:
-                    ops = "keys, show, top, outbox, jobs, erase, cancel, retry and drop with their fields"
-                    raise SerializationError(f"{ACTOR} takes the ops {ops}, not {shown(request)}")
+                    ops = ", ".join(OPERATIONS[ACTOR])
+                    raise SerializationError(
+                        f"{ACTOR} takes the ops {ops} with their fields, not {shown(request)}"
+                    )
         except CastyError as error:
             return refusal_of(error)
 
     async def _read(self, read: Callable[[], Message]) -> Message:
         await self._replicas.reads.barrier()
         return await self._replicas.scheduler.run(Kind.QUERIES, read)
+
+    async def _require_leading(self) -> None:
+        self._host.proposals.require_leading()
+        await self._replicas.reads.barrier()
+
+    async def _repair[T](self, job: Job[T]) -> T:
+        await self._require_leading()
+        return await self._replicas.leader.change(job)
+
+    def _count(self, request: Message) -> Message:
+        """How many actors and dead letters a request selects."""
+        data = self._data
+        actors, letters = (
+            sum(data.count_range(start, stop) for start, stop in _selected(space, request))
+            for space in (ACTORS, DEAD)
+        )
+        return {"actors": actors, "letters": letters, "until": self._replicas.store.stamp}
+
+    async def _change_all(self, op: str, request: Message, start: bytes) -> Message:
+        repairs, until = self._replicas.repairs, request.get("until")
+        if op == "delete":
+            _of_user(request.get("actor") or request.get("name"))
+            change, ranges, until = repairs.delete, _selected(ACTORS, request), None
+        elif isinstance(until, bytes):  # without it, a letter that fails again would be sent again without end
+            change, ranges = repairs.send_again if op == "retry_all" else repairs.drop, _selected(DEAD, request)
+        else:
+            raise SerializationError(f"until is {shown(until)}; expected that of the answer to the op count")
+        await self._require_leading()
+        return (await repairs.change_all(change, ranges, start, until))._asdict()
+
+    def _leases(self, prefix: str) -> Message:
+        data, head = self._data, layout.actor_key(LEASES)
+        leases: list[Message] = []
+        for key, record in islice(data.with_prefix(head + prefix.encode()), ITEMS_MAX):
+            state: dict[str, Any] = layout.attributes_of(record)
+            fields = {name: unpack(state[name]) for name in ("holder", "token", "millis")}
+            leases.append({"name": key[len(head) :].decode(), **fields})
+        return {"leases": leases, "count": data.count(head + prefix.encode())}
 
     def _keys(self, name: str, prefix: str, after: str | None) -> Message:
         """The next page of keys."""
@@ -172,6 +243,7 @@ class ReplicaService(Service):
     def _channels(self) -> list[Message]:
         """The first message of each channel. Those with a problem come first, then the oldest."""
         data, problems = self._data, self._replicas.outbox.problems
+        pauses = Pauses.of(data)
         prefixes, start = dict.fromkeys(islice(problems, ITEMS_MAX)), OUTBOX
         while len(prefixes) < CHANNELS_MAX and (key := data.first(OUTBOX, start)) is not None:
             prefixes[key if key in problems else key[:-STAMP_BYTES]] = None
@@ -181,17 +253,20 @@ class ReplicaService(Service):
         return [
             _item(key, OutboxMessage.decode(value))
             | {"timer": False, "size": data.count(prefix), "problem": problems.get(prefix, "")}
+            | {"held": pauses.holds(layout.address_in(key))}
             for prefix, key, value in firsts[:ITEMS_MAX]
         ]
 
     async def _change(self, name: str, *, is_retry: bool) -> bool:
         """Sends a dead letter again, or drops it, a waiting message or a timer."""
-        self._host.proposals.require_leading()
-        await self._replicas.reads.barrier()
+        await self._require_leading()
         spaces = (DEAD,) if name.startswith(DEAD_MARK) else () if is_retry else (OUTBOX, TIMERS)
         if (key := await self._find(name.removeprefix(DEAD_MARK), spaces)) is None:
             return False
-        return await self._replicas.leader.change(partial(self._send_again if is_retry else self._drop, key))
+        repairs = self._replicas.repairs
+        return await self._replicas.leader.change(
+            partial(repairs.send_again if is_retry else repairs.drop, key)
+        )
 
     async def _find(self, name: str, spaces: tuple[bytes, ...]) -> bytes | None:
         if (stamp := layout.stamp_of(name)) is None:
@@ -206,67 +281,33 @@ class ReplicaService(Service):
                     return found[0]
         return None
 
-    def _drop(self, key: bytes, pending: PendingState) -> bool:
-        if (value := pending.data.get(key)) is None:
-            return False
-        writes = Writes()
-        if key.startswith(TIMERS):
-            timer = Timer.decode(key, value)
-            timer.delete_in(writes)
-            record = pending.data.get(layout.actor_key(timer.address))
-            layout.note_change(writes, timer.address, record, pending.new_stamp())
-        else:
-            writes.keys[key] = None
-            if (job_key := _job_key_of(key, value)) is not None:
-                writes.keys[job_key] = None
-                address = layout.address_in(job_key)
-                record = pending.data.get(layout.actor_key(address))
-                layout.note_change(writes, address, record, pending.new_stamp())
-        self._write(writes)
-        return True
 
-    def _send_again(self, key: bytes, pending: PendingState) -> bool:
-        """Puts a dead letter at the end of its channel."""
-        if (value := pending.data.get(key)) is None:
-            return False
-        letter, channel = DeadLetter.decode(value), Channel.of(key)
-        sent = OutboxMessage(pending.now, letter.message, letter.context, letter.cause)
-        writes = Writes()
-        writes.keys[key] = None
-        writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
-        self._write(writes, channel)
-        return True
-
-    def _cancel(self, name: str, pending: PendingState) -> bool:
-        """Sends the queue what `JobHandle.cancel` would."""
-        stamp = layout.stamp_of(name) or b""
-        for queue in StoredQueue.all_in(pending.data):
-            if (job := queue.find(stamp)) is not None:
-                channel, writes = Channel(queue.address, job.entry.actor), Writes()
-                sent = OutboxMessage(pending.now, job_messages.cancel(stamp), None, job.entry.id)
-                writes.keys[channel.prefix() + pending.new_stamp()] = sent.encode()
-                self._write(writes, channel)
-                return True
-        return False
-
-    def _write(self, writes: Writes, *sent: Channel) -> None:
-        leader = self._replicas.leader
-        size = leader.pending.complete(writes)
-        leader.make_room(size)
-        leader.write(writes, size, sent)
+def _of_user(address: object) -> str:
+    """Raises SerializationError for a lease, a job queue, and what no actor can be called."""
+    if not isinstance(address, str) or address.partition("/")[0] in BUILT_IN or not layout.is_address(address):
+        raise SerializationError(f"{shown(address)} is not the name of replicated actors of the application")
+    return address
 
 
-def _job_key_of(key: bytes, value: bytes) -> bytes | None:
-    """The key by which an actor waits for this message or dead letter; None if it is not about a job."""
-    receiver, sender = Channel.of(key)
-    if key.startswith(DEAD):
-        return (
-            layout.job_key(sender, key[-STAMP_BYTES:])
-            if receiver != sender and receiver.startswith("$")
-            else None
-        )
-    end = OutboxMessage.decode(value).job
-    return None if end is None else layout.job_key(receiver, end.stamp)
+def _checked_name(name: str) -> str:
+    if "/" in name or not layout.is_address(name):
+        raise SerializationError(f"the name is {shown(name)}; expected one that `replicate` got, without a key")
+    return name
+
+
+def _selected(space: bytes, request: Message) -> Ranges:
+    """The actors, or the dead letters for them: of one address, of a name and a prefix, or all."""
+    match request:
+        case {"actor": str(address)} if layout.is_address(address):
+            return [(key := space + address.encode(), key + b"\1")]
+        case {"name": str(name), "prefix": str(prefix)} if "\0" not in prefix and "actor" not in request:
+            return layout.ranges_with(space, _checked_name(name), prefix)
+        case _ if request.keys().isdisjoint(("actor", "name", "prefix")):
+            return [(space, end_of(space))]
+        case _:
+            raise SerializationError(
+                f"the request is {shown(request)}; expected an actor, or a name and a prefix"
+            )
 
 
 def _ending_with(keys: list[bytes], stamp: bytes) -> list[bytes]:

@@ -1,7 +1,8 @@
 """`Timers`: on the leader, it runs the timers of all actors in the order of their times (spec REPLICA-14).
 
 A timer that cannot run stays in the store, and holds up nothing. New timers always sort behind it: their times
-are not in the past, and their stamps are higher. So a position in the keys is enough to skip it.
+are not in the past, and their stamps are higher. So a position in the keys is enough to skip it. The
+same position skips the timers of paused actors, so the leader looks at each of them once.
 """
 
 from __future__ import annotations
@@ -9,7 +10,9 @@ from __future__ import annotations
 from collections import OrderedDict
 from itertools import islice
 from math import inf
+from typing import Final
 
+from casty.base.sorted_map import end_of
 from casty.base.timer import Timer as LoopTimer
 from casty.network.node import Node
 from casty.raft.types import Millis
@@ -19,8 +22,11 @@ from casty.replicated.executor import Executor
 from casty.replicated.layout import DEAD, DUE, TIMERS, Channel, Timer
 from casty.replicated.leader import Leader
 from casty.replicated.scheduler import Kind, Scheduler, SliceObserver
-from casty.replicated.store import Writes
+from casty.replicated.store import TIME_BYTES, Writes
 from casty.replicated.stored_messages import StoredMessages
+
+LOOK_AHEAD: Final = 32
+"""The leader wakes once for so many held timers. It looks at them after each time slice."""
 
 
 class Timers(StoredMessages, SliceObserver):
@@ -32,6 +38,8 @@ class Timers(StoredMessages, SliceObserver):
         super().__init__(node, leader, scheduler, executor, deploys)
         self.next_time = inf
         """No timer that can run is due before this time, except those of the present time slice."""
+        self._is_next_held = False
+        """Whether `next_time` is that of a held timer."""
         self._start = DUE
         """The timers of all lower due keys wait."""
         self._starts: dict[str, bytes] = {}
@@ -57,7 +65,8 @@ class Timers(StoredMessages, SliceObserver):
         if not self._leader.is_ready:
             return 0.0
         skipped = [layout.due_time(key) for key in islice(self._skipped, 1)]
-        return (now - min(now, self.next_time or now, *skipped)) / 1000
+        next_time = now if self._is_next_held else self.next_time or now
+        return (now - min(now, next_time, *skipped)) / 1000
 
     def _tick(self) -> None:
         super()._tick()
@@ -75,6 +84,12 @@ class Timers(StoredMessages, SliceObserver):
             return
         pending, loop = self._leader.pending, self._node.loop
         due = pending.data.first(DUE, self._start)
+        self._is_next_held = False
+        if pending.pauses and due is not None:
+            keys = next(pending.data.parts(due, end_of(DUE)))[0][:LOOK_AHEAD]
+            free = pending.pauses.first_free(keys)
+            self._is_next_held = free == len(keys)
+            due = keys[min(free, len(keys) - 1)]
         self.next_time = inf if due is None else layout.time_of(due[len(DUE) :])
         if self.next_time <= pending.now:
             self._wake()
@@ -87,6 +102,9 @@ class Timers(StoredMessages, SliceObserver):
         if due is None or layout.time_of(due[len(DUE) :]) > pending.now:
             return False
         key = layout.timer_key(due)
+        if pending.pauses and pending.pauses.holds(layout.address_in(key)):
+            self._skip_held(due)
+            return True
         if key not in self.problems:
             self._run_timer(key)
         if key in self.problems:
@@ -94,10 +112,16 @@ class Timers(StoredMessages, SliceObserver):
             self._skipped[key] = None
         return True
 
+    def _skip_held(self, due: bytes) -> None:
+        """Skips this timer, and the held ones that are due and follow it in its leaf of the store."""
+        pending = self._leader.pending
+        keys, _ = next(pending.data.parts(due, DUE + (pending.now + 1).to_bytes(TIME_BYTES)))
+        self._start = keys[pending.pauses.first_free(keys) - 1] + b"\0"
+
     def run_due(self, address: str, time: int) -> bool:
         """Runs the next timer of this actor that was due at that time. Returns False if there is none."""
         key = self._leader.pending.data.first(layout.prefix_of(TIMERS, address), self._starts.get(address, b""))
-        if key is None or layout.due_time(key) > time:
+        if key is None or layout.due_time(key) > time or self._leader.pending.pauses.holds(address):
             return False
         self._run_timer(key)
         return True

@@ -6,8 +6,8 @@ import time
 from itertools import count
 from typing import Any, Final
 
-from conformance.case import case
-from conformance.cases.replicas import succeed
+from conformance.case import Level, case
+from conformance.cases.replicas import counter, observe, stored, succeed, timer
 from conformance.cases.sessions import CAPS, COUNTER, Session, item, ok, open_session
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -149,3 +149,26 @@ async def failure_that_no_actor_takes_is_a_dead_letter(env: CaseEnv) -> None:
     await worker.report(1, "done", pack("receipt"))
     if letters := await _dead_letters(client):
         raise ExpectationFailed("no dead letter after a success (JOB-5)", said(letters))
+
+
+@case("Q-92", "REPAIR-2", level=Level.STRICT, capabilities=CAPS)
+async def new_leader_holds_paused_work(env: CaseEnv) -> None:
+    """A leader holds the timers, the stored messages and the jobs of a paused actor, but serves its clients.
+
+    given: n2 has written a counter with a due timer that adds 10, a stored message that adds 100, and a job.
+        It has paused all actors. Then n1 is elected
+    when: a client adds 1 and takes a job. It resumes all actors, takes again, and observes the counter
+    expect: 1 and no job; then the job, and the value 111
+    why: a restored cluster must not repeat a payment before its operator has looked at it
+    """
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0), b"u": b"restore"}
+    _, client = await succeed(env, keys | _queue(None) | timer(4, 2000, ["add", 10]) | stored(5, ["add", 100]))
+    session, worker = await open_session(client), _Worker(other := await open_session(client))
+    await session.expect(ok(1), item(1, ["add", 1]))
+    await other.expect(ok([]), worker.item("take", 10))
+    await _expect_status(client, 0, 0, 0, None, 0)
+    (await client.ask("$replicas", {"op": "resume", "name": ""})).expect(value={"found": True, "paused": {}})
+    await worker.take(1, 1)
+    version, value = await observe(client, None)
+    while value < 111:
+        version, value = await observe(client, version)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from conformance.case import case
+from conformance.case import Level, case
 from conformance.cases.replicas import observe
 from conformance.cases.sessions import CAPS, Session, expect_response, item, ok, open_session
 from conformance.cases.steps import alone
@@ -93,3 +93,21 @@ async def leader_frees_a_lease_after_its_holder_has_ended(env: CaseEnv) -> None:
         version, holder = await observe(client, version, LOOK)
     if (seconds := time.monotonic() - began) < 0.995:  # the node's clock may count in milliseconds
         raise ExpectationFailed("a free lease after 5/4 of 800 ms", f"after {seconds * 1000:.0f} ms")
+
+
+@case("Q-94", "REPAIR-5", "LEASE-1", level=Level.STRICT, capabilities=CAPS)
+async def broken_lease_gets_a_higher_token(env: CaseEnv) -> None:
+    """An operator frees a lease at once, but only with its token.
+
+    given: n1 leads a cluster of one, and a client holds a lease for an hour
+    when: it breaks the lease with its token, and takes it again. Then it repeats the first request
+    expect: found true; a higher token; found false
+    why: a request that is repeated must not break the lease of the next holder
+    """
+    _, client = await alone(env)
+    session = await open_session(client)
+    token = await expect_token(session, 1, take(), 0)
+    request = {"op": "break", "name": LEASE.partition("/")[2], "token": token}
+    (await client.ask("$replicas", request)).expect(value={"found": True})
+    await expect_token(session, 2, take(), token)
+    (await client.ask("$replicas", request)).expect(value={"found": False})

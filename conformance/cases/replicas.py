@@ -329,6 +329,33 @@ async def new_leader_runs_timers_and_the_outbox(env: CaseEnv) -> None:
             raise ExpectationFailed("an outbox with waiting 0, timers 1 and dead 1", repr(outbox))
 
 
+@case("Q-93", "REPAIR-1", "REPAIR-4", level=Level.STRICT, capabilities=CAPS)
+async def operator_sets_and_deletes_an_actor(env: CaseEnv) -> None:
+    """An operator sets an attribute, and deletes an actor with its timers.
+
+    given: n2 has written a counter with a timer for tomorrow. Then n1 is elected
+    when: a client sets its value to a str, and to 7. Then it deletes all counters
+    expect: a refusal; the old value 0, and then 7; one deleted actor, the value 0, and no timer
+    why: an operator repairs a cluster with the same command, whichever implementation leads
+    """
+    keys = {b"a" + COUNTER.encode(): counter(stamp(1, 1), 0)}
+    _, client = await succeed(env, keys | timer(2, now_ms() + 24 * 60 * MINUTE_MS, ["add", 1]))
+    request = {"op": "set", "actor": COUNTER, "attribute": "value", "force": False}
+    for value, answer in (("7", {"refusal": "type"}), (7, {"readable": True})):
+        (await client.ask("$replicas", request | {"value": pack(value)})).expect(
+            value=answer | {"old": pack(0)}
+        )
+    await expect_count(client, 7)
+    deletion = {"op": "delete", "name": "$counter", "prefix": "", "start": b""}
+    (await client.ask("$replicas", deletion)).expect(value={"done": 1, "next": None})
+    await expect_count(client, 0)
+    match outbox := await client.value("$replicas", {"op": "outbox"}):
+        case {"timers": 0}:
+            pass
+        case _:
+            raise ExpectationFailed("an outbox with timers 0", repr(outbox))
+
+
 @case("Q-76", "REPLICA-15", level=Level.STRICT, capabilities=CAPS)
 async def due_timers_come_before_a_message(env: CaseEnv) -> None:
     """A leader runs the due timers of an actor before the message of a client.

@@ -23,7 +23,7 @@ from conformance.wire.msgpack_reader import PackedError
 from conformance.wire.value import value_in
 
 _MALFORMED: Final = (ValueError, TypeError, LookupError, AttributeError, OverflowError, PackedError)
-_INDEXES: Final = (b"d", b"i", b"e", b"l")
+_INDEXES: Final = (b"d", b"i", b"e", b"l", b"v")
 """These keys only repeat what the line of another key says."""
 _QUEUE: Final = b"$jobs/"
 
@@ -103,6 +103,8 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
                 yield f"  serial {said(serial)}: {response_text(status, data)}"
         case b"h":
             yield f"{_key(key)} at {_time(int.from_bytes(value))}"
+        case b"u":
+            yield f"{_key(key)} by {_text(value)}"
         case b"k":
             yield f"{_key(key)} = {int.from_bytes(value)}"
         case _:
@@ -163,6 +165,8 @@ def _key(key: bytes) -> str:
             return f"replies of session {id_text(rest[:-8])} up to serial {int.from_bytes(rest[-8:])}"
         case b"h":
             return f"hand-over of the code {rest.hex()}"
+        case b"u":
+            return f"pause of {_text(rest) if rest else 'all actors'}"
         case b"k":
             return "last token"
         case _:
@@ -174,6 +178,8 @@ def _range(start: bytes, stop: bytes) -> str:
     match start[:1]:
         case b"p":
             return f"replies of session {id_text(start[1:])}"
+        case b"v":
+            return "the starts of all lines of jobs"
         case b"r" if table:
             return f"all rows of {_text(address)} table {int.from_bytes(table)}"
         case b"r" | b"t" | b"i" | b"j" if separator:

@@ -58,7 +58,10 @@ ADMINISTRATIVE = {
     "$probes": ("spawn",),
     "$cluster": ("change", "transfer", "snapshot"),
     "$raft": ("log", "digest", "snapshot"),
-    "$replicas": ("show", "top", "outbox", "jobs", "erase", "cancel", "retry", "drop"),
+    "$replicas": (
+        *("show", "top", "outbox", "jobs", "cancel", "retry", "drop", "count", "delete", "set", "retry_all"),
+        *("drop_all", "pause", "resume", "leases", "break", "erase"),
+    ),
 }
 CALLS = [(actor, op) for actor, ops in ADMINISTRATIVE.items() for op in ops]
 RAFT = [kind for kind, name in p.TYPE_NAMES.items() if any(w in name for w in ("VOTE", "APP", "SNAP", "NOW"))]

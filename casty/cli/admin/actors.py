@@ -9,14 +9,13 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from casty.base.text import clipped, printable
+from casty.cli.admin.repairs import ask, change_one, repair_for
 from casty.cli.admin.values import value_text
 from casty.cli.console import complain
-from casty.cluster.system import DistributedActorSystem, parts_of
-from casty.errors import ActorNotFoundError, ChangeRefusedError, CommitUncertainError, NotExecutedError
-from casty.log.log_service import checked
+from casty.cluster.system import DistributedActorSystem
+from casty.errors import ActorNotFoundError, ChangeRefusedError
 from casty.monitoring.report import aligned, counted, duration, job_findings, job_rows, outbox_summary, top_rows
 from casty.replicated.layout import KEPT, address_of
-from casty.replicated.requests import ACTOR
 from casty.replicated.service import DEAD_MARK, Message
 
 LAST_MILLIS: Final = 253_402_300_799_000
@@ -40,27 +39,30 @@ CHANGES: Final = {
 async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Runs one of the commands. Raises ActorNotFoundError, ChangeRefusedError, NotExecutedError if no leader
     answers, and CommitUncertainError."""
-    if ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
+    if (repair := repair_for(arguments)) is not None:
+        await repair(system, arguments)
+    elif ops := [op for op in CHANGES if getattr(arguments, op, None) is not None]:
         op, name = ops[0], getattr(arguments, ops[0])
         if arguments.action == "jobs" and op != "cancel" and not name.startswith(DEAD_MARK):
             raise ChangeRefusedError(
                 f"{name!r} is not the id of a dead letter; an open job takes only --cancel"
             )
-        await _change(system, op, name, arguments.timeout)
+        missing = f"no {CHANGES[op].target} has the id {name!r}"
+        await change_one(system, {"op": op, "id": name}, missing, arguments.timeout)
         _print({"op": op, "id": name}, lambda _: iter([f"{name} {CHANGES[op].done}"]), arguments)
     elif arguments.action == "list":
         await _list(system, arguments)
     elif arguments.action == "show":
-        actor = await _ask(system, {"op": "show", "actor": arguments.actor}, arguments.timeout)
+        actor = await ask(system, {"op": "show", "actor": arguments.actor}, arguments.timeout)
         if actor["version"] is None:
             raise ActorNotFoundError(f"no replicated actor {arguments.actor!r} is stored")
         _print({"actor": arguments.actor, **_decoded_actor(actor)}, _actor_lines, arguments)
     elif arguments.action == "top":
-        _print(await _ask(system, {"op": "top"}, arguments.timeout), _top_lines, arguments)
+        _print(await ask(system, {"op": "top"}, arguments.timeout), _top_lines, arguments)
     elif arguments.action == "jobs":
         await _jobs(system, arguments)
     else:
-        outbox = await _ask(system, {"op": "outbox"}, arguments.timeout)
+        outbox = await ask(system, {"op": "outbox"}, arguments.timeout)
         lists = {name: list(map(_decoded, outbox[name])) for name in ("channels", "letters")}
         _print(outbox | lists, lambda answer: _outbox_lines(answer, arguments.options), arguments)
     return 0
@@ -68,7 +70,7 @@ async def run_actors(system: DistributedActorSystem, arguments: argparse.Namespa
 
 async def _jobs(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
     name, options = arguments.name, arguments.options
-    answer = await _ask(system, {"op": "jobs", "class": name}, arguments.timeout)
+    answer = await ask(system, {"op": "jobs", "class": name}, arguments.timeout)
     classes = answer["classes"]
     if name is None:
         _print({"classes": classes}, lambda _: _class_lines(classes, options), arguments)
@@ -93,41 +95,6 @@ async def _list(system: DistributedActorSystem, arguments: argparse.Namespace) -
         print(json.dumps(address) if arguments.json else printable(address))
     if not count:
         complain(f"casty actors: no stored actor begins with {f'{arguments.name}/{arguments.prefix}'!r}")
-
-
-async def _ask(system: DistributedActorSystem, request: Message, seconds: float) -> Message:
-    leader = parts_of(system).leader
-
-    async def attempt() -> Message:
-        return checked(await leader.ask(ACTOR, request))
-
-    return await leader.retry(attempt, seconds)
-
-
-async def _change(system: DistributedActorSystem, op: str, name: str, seconds: float) -> None:
-    """Repeats the request until a leader answers. An attempt without an answer may have had its effect."""
-    leader, unanswered = parts_of(system).leader, 0
-
-    async def attempt() -> bool:
-        nonlocal unanswered
-        unanswered += 1
-        try:
-            is_found = bool(checked(await leader.ask(ACTOR, {"op": op, "id": name}))["found"])
-        except NotExecutedError:
-            unanswered -= 1
-            raise
-        unanswered -= 1
-        return is_found
-
-    try:
-        if await leader.retry(attempt, seconds):
-            return
-        why = f"no {CHANGES[op].target} has the id {name!r}"
-    except NotExecutedError as error:
-        why = str(error)
-    if unanswered:
-        raise CommitUncertainError(f"an attempt got no answer, and may have done it; now {why}")
-    raise ChangeRefusedError(why)
 
 
 # ------------------------------------------------------------------------------------- the answers as JSON
@@ -187,7 +154,8 @@ def _outbox_lines(outbox: Message, options: str) -> Iterator[str]:
         behind = f", {item['size'] - 1:,} more behind it" if item["size"] > 1 else ""
         yield f"  {item['id']}  {what} {item['time']}{behind}"
         yield f"    {clipped(item['message'])}"
-        yield f"    {item['problem'] or 'no error so far: it is on its way, or `receive` has not returned'}"
+        why = "its receiver is paused" if item.get("held") else item["problem"]
+        yield f"    {why or 'no error so far: it is on its way, or `receive` has not returned'}"
     listed = sum(item["size"] for item in outbox["channels"] if not item["timer"])
     yield from _more("  ", outbox["waiting"] - listed)
     yield from _letter_lines(outbox["letters"], outbox["dead"], "outbox", options)

@@ -22,8 +22,7 @@ async def change_members(system: DistributedActorSystem, arguments: argparse.Nam
     change = _requested(arguments, report.members)
     if arguments.change in ("remove", "demote") and (warning := loss_of_tolerance(report, arguments.node)):
         print(warning)
-        if not arguments.yes and not await run_in_thread(_is_confirmed):  # the connections must stay alive
-            raise ChangeRefusedError("not confirmed; nothing was changed. With --yes it does not ask")
+        await confirm(arguments)
     try:
         await system.change_members(**change, timeout=arguments.timeout)
     except ChangeRefusedError as error:
@@ -58,6 +57,12 @@ def loss_of_tolerance(report: Report, leaving: Collection[str]) -> str | None:
     outcome = f"{working - needed or 'none'} may fail" if working >= needed else "it accepts no commands"
     voters = f"{working} of {len(after)} voters and needs {needed}"
     return f"This lowers the fault tolerance. Afterwards the cluster has {voters}: {outcome}."
+
+
+async def confirm(arguments: argparse.Namespace) -> None:
+    """Asks the operator, unless --yes is given. Raises ChangeRefusedError."""
+    if not arguments.yes and not await run_in_thread(_is_confirmed):  # the connections must stay alive
+        raise ChangeRefusedError("not confirmed; nothing was changed. With --yes it does not ask")
 
 
 def _is_confirmed() -> bool:

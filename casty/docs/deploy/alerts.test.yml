@@ -47,6 +47,8 @@ tests:
       - {series: 'casty_timer_overdue_seconds{instance="good"}', values: 60x15 3600x4 0x20} # after an outage
       - {series: 'casty_outbox_age_seconds{instance="bad"}', values: 0+30x40}
       - {series: 'casty_outbox_age_seconds{instance="good"}', values: 60x40}
+      - {series: 'casty_paused{instance="bad"}', values: 1x40}
+      - {series: 'casty_paused{instance="good"}', values: 0x40}
       - {series: 'casty_outbox_dead_letters{instance="bad"}', values: 1x40}
       - {series: 'casty_outbox_dead_letters{instance="good"}', values: 0x40}
       - {series: 'casty_job_unattended_seconds{instance="bad",job_class="shop:Ship"}', values: 0+30x40}
@@ -75,6 +77,7 @@ tests:
           - {labels: '{alertname="CastyCertificateExpires",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOutboxStuck",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyPaused",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}

@@ -162,6 +162,16 @@ groups:
             `casty actors outbox` shows a timer that cannot run, and the error. Deploy a version that can read it,
             or drop it. If it shows none, `casty actors top` names the busiest actors.
 
+      - alert: CastyPaused
+        expr: casty_paused > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The replicated actors {{ $labels.name }} are paused"
+          reason: An operator or a restore holds their timers, sent messages and jobs. That work raises no other alert.
+          remedy: >-
+            `casty status` shows the command that ends the pause.
+
       - alert: CastyDeadLetters
         expr: casty_outbox_dead_letters > 0
         for: 1m

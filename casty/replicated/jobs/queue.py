@@ -5,7 +5,7 @@
                    └──←── paused ──←───┘
 
 A running job has a timer for its deadline, and a paused one for its next attempt. A waiting job is only two
-rows.
+rows. A waiting job of an actor that an operator has paused is held: it keeps its place, and `take` skips it.
 
 What must never happen: the actor gets `Done` or `Failed` while an attempt may still act. It would undo the job
 too early. So an outcome waits until the running attempt has ended.
@@ -13,6 +13,7 @@ too early. So an outcome waits until the running attempt has ended.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import batched, islice
@@ -34,7 +35,8 @@ from casty.replicated.jobs.messages import (
     Outcome,
     Status,
 )
-from casty.replicated.layout import DEAD, Channel, DeadLetter, JobEnd, OutboxMessage
+from casty.replicated.layout import DEAD, LINE_STARTS, Channel, DeadLetter, JobEnd, OutboxMessage
+from casty.replicated.pauses import ALL, Pauses
 from casty.replicated.store import TIME_BYTES
 from casty.replicated.table import Table
 from casty.values.application_errors import text_in
@@ -43,6 +45,9 @@ from casty.values.packing import check_msgpack, pack, record_of_packed
 TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
 """One `take` ends at so many jobs or bytes, or at half an entry. So it is short, and it always fits."""
+
+SKIP_MAX: Final = 256
+"""One `take` looks at so many jobs while a name is paused. The next one goes on behind the held ones."""
 
 PROBLEM_MAX: Final = 1000
 """Operators see so many characters of an error."""
@@ -136,11 +141,18 @@ class JobQueue(ReplicatedActor[list[Any]]):
             ctx.stop()
 
     def _status(self) -> Status:
-        first = next(iter(self.line), None)
-        since = None if first is None else layout.time_of(first)
-        return Status(
-            self.counts["waiting"], self.counts["running"], self.counts["paused"], since, self.attempts
-        )
+        first = next(self._places(Pauses.of(self._invocation.transaction.view.data)), None)
+        waiting, since = (0, None) if first is None else (self.counts["waiting"], layout.time_of(first))
+        return Status(waiting, self.counts["running"], self.counts["paused"], since, self.attempts)
+
+    def _places(self, pauses: Pauses) -> Iterator[bytes]:
+        """The places in the line, without those that are known to be held."""
+        if not pauses:
+            return iter(self.line)
+        if ALL in pauses:
+            return iter(())
+        start = self._invocation.transaction.view.data.get(line_start_key(self._invocation.address))
+        return (place for place, _ in self.line.range(start))
 
     # ------------------------------------------------------------------------------------------ the phases
 
@@ -186,12 +198,18 @@ class JobQueue(ReplicatedActor[list[Any]]):
     def _take(self, count: int) -> list[list[Any]]:
         taken, room = list[list[Any]](), min(TAKE_BYTES, self._invocation.environment.bytes_max // 2)
         key_bytes = 8 * (len(self._invocation.actor_key) + 64)  # of the rows and the timer of one job
-        for place in list(islice(self.line, count)):
+        pauses, skipped = Pauses.of(self._invocation.transaction.view.data), False
+        for place in list(islice(self._places(pauses), SKIP_MAX if pauses else count)):
             stamp = place[TIME_BYTES:]
             entry = Entry(*self.entries[stamp])
             room -= key_bytes + len(pack([entry, self.progress[stamp]]))
-            if taken and room < 0:
+            if len(taken) == count or ((taken or skipped) and room < 0):
                 break
+            if pauses and pauses.holds(entry.actor):
+                skipped = True
+                if layout.time_of(place) < self._now:  # another job may still get a place before a newer one
+                    self._invocation.writes.keys[line_start_key(self._invocation.address)] = place + b"\0"
+                continue
             progress = self._leave(stamp)
             progress.serial += 1
             progress.attempts += 1
@@ -318,6 +336,11 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _error(self, text: str) -> bytes:
         return self._invocation.environment.states.encode(ApplicationError(text))
+
+
+def line_start_key(queue: str) -> bytes:
+    """Its value is a place in the line of that queue. All jobs before it are held."""
+    return LINE_STARTS + queue.encode()
 
 
 def _done(entry: Entry, result: bytes) -> bytes:

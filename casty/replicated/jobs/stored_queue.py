@@ -6,11 +6,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
-from casty.base.sorted_map import SortedMap
+from casty.base.sorted_map import SortedMap, end_of
 from casty.replicated import layout
 from casty.replicated.jobs.messages import PREFIX, Entry
-from casty.replicated.jobs.queue import Progress
+from casty.replicated.jobs.queue import Progress, line_start_key
 from casty.replicated.layout import ACTORS, DEAD
+from casty.replicated.pauses import Pauses
+from casty.replicated.store import TIME_BYTES
 from casty.replicated.table import sort_key, split_row
 from casty.values.packing import unpack
 
@@ -54,10 +56,11 @@ class StoredQueue:
 
     def figures(self, now: int) -> dict[str, Any]:
         """See spec REPLICA-12. `now` is the time of the log in milliseconds."""
-        counts, oldest = self._value("counts"), [progress for _, progress in self._oldest()]
-        first = next(self._rows("line"), None)
-        since = [] if first is None else [layout.time_of(first[0])]
+        counts, oldest = self._value("counts"), dict(self._oldest())
+        pauses = Pauses.of(self._data)
+        since = [layout.time_of(place) for place in islice(self._free_places(pauses), 1)]
         unattended = [] if counts["running"] else [max(time, self._value("served")) for time in since]
+        failing = [(stamp, each) for stamp, each in oldest.items() if each.problem]
 
         def age(times: Sequence[int]) -> float:
             return max(0, now - min(times, default=now)) / 1000
@@ -67,10 +70,20 @@ class StoredQueue:
             "dead": self._data.count(layout.prefix_of(DEAD, self.address)),
             "attempts": self._value("attempts"),
             "failures": self._value("failures"),
-            "age": age([*since, *(each.enqueued for each in oldest)]),
+            "age": age([*since, *(each.enqueued for each in oldest.values())]),
             "unattended": age(unattended),
-            "failing": age([each.enqueued for each in oldest if each.problem]),
+            "failing": age([each.enqueued for stamp, each in failing if not self._is_held(stamp, pauses)]),
         }
+
+    def _free_places(self, pauses: Pauses) -> Iterator[bytes]:
+        """The first places in the line whose jobs are not held."""
+        line, start = self._prefix("line"), self._data.get(line_start_key(self.address))
+        rows = self._data.items(line + sort_key(start) if start else line, end_of(line))
+        places = (_decoded(row)[0] for _, row in islice(rows, OLDEST_MAX))
+        return (place for place in places if not self._is_held(place[TIME_BYTES:], pauses))
+
+    def _is_held(self, stamp: bytes, pauses: Pauses) -> bool:
+        return bool(pauses) and (job := self.find(stamp)) is not None and pauses.holds(job.entry.actor)
 
     def oldest(self) -> list[OpenJob]:
         """The first jobs that have not ended, in the order in which they were enqueued."""

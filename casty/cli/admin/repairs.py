@@ -1,0 +1,273 @@
+"""The repairs of `casty actors`: delete, set, pause and resume, dead letters in bulk, and leases."""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import json
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from casty.base.text import printable
+from casty.cli.admin.members import confirm
+from casty.cli.admin.values import value_text
+from casty.cli.console import complain
+from casty.cluster.singletons import LEASE_PREFIX
+from casty.cluster.system import DistributedActorSystem, parts_of
+from casty.errors import (
+    ActorNotFoundError,
+    ChangeRefusedError,
+    CommitUncertainError,
+    NotExecutedError,
+    SerializationError,
+)
+from casty.log.log_service import checked
+from casty.monitoring.report import aligned, counted, pause_findings
+from casty.replicated.jobs.messages import PREFIX as QUEUES
+from casty.replicated.layout import BUILT_IN
+from casty.replicated.lease_times import RENEW
+from casty.replicated.requests import ACTOR
+from casty.replicated.service import Message
+from casty.values.types import TypeRegistry
+from casty.values.value_codec import ValueCodec
+
+type Repair = Callable[[DistributedActorSystem, argparse.Namespace], Awaitable[None]]
+
+
+_CALLS: Final[dict[str, Callable[..., object]]] = {
+    "Decimal": Decimal,
+    "UUID": UUID,
+    "timedelta": timedelta,
+    "date": date.fromisoformat,
+    "datetime": datetime.fromisoformat,
+}
+
+
+def _encoded(text: str) -> bytes:
+    """The stored form of a Python literal, or of one of `_CALLS` with literals. Raises ValueError."""
+    try:
+        match node := ast.parse(text.strip(), mode="eval").body:
+            case ast.Call(ast.Name(name), arguments, keywords) if name in _CALLS:
+                named = {each.arg or "": ast.literal_eval(each.value) for each in keywords}
+                value = _CALLS[name](*map(ast.literal_eval, arguments), **named)
+            case _:
+                value = ast.literal_eval(node)
+        return ValueCodec(TypeRegistry(), stored=True).encode(value)
+    except (SyntaxError, ValueError, TypeError, ArithmeticError, AttributeError, SerializationError):
+        examples = "7, None, [1, 2], Decimal('1.5') or date('2027-01-04')"
+        quotes = """A text needs quotes inside those of the shell: "'ann'\""""
+        raise ValueError(f"the value is {text!r}; expected a literal such as {examples}. {quotes}") from None
+
+
+def repair_for(arguments: argparse.Namespace) -> Repair | None:
+    """The function for this command line; None if another module has it. Raises ValueError."""
+    is_bulk = any(getattr(arguments, name, None) for name in ("retry_all", "drop_all"))
+    if arguments.action == "outbox" and arguments.name is not None and not is_bulk:
+        raise ValueError("--name needs --retry-all or --drop-all")
+    if arguments.action == "outbox" and arguments.prefix is not None and arguments.name is None:
+        raise ValueError("--prefix needs --name")
+    repairs = {"delete": _delete, "set": _set, "pause": _pause, "resume": _pause, "leases": _leases}
+    return _change_letters if is_bulk else repairs.get(arguments.action)
+
+
+# ------------------------------------------------------------------------------------------------ requests
+
+
+async def ask(system: DistributedActorSystem, request: Message, seconds: float) -> Message:
+    """The answer of the leader to a request that changes nothing."""
+    leader = parts_of(system).leader
+
+    async def attempt() -> Message:
+        return checked(await leader.ask(ACTOR, request))
+
+    return await leader.retry(attempt, seconds)
+
+
+class _Outcome(NamedTuple):
+    answer: Message
+    is_repeated: bool
+    """An earlier attempt got no answer, and may have had its effect."""
+
+
+async def _change(system: DistributedActorSystem, request: Message, seconds: float) -> _Outcome:
+    """Repeats the request until a leader answers. Raises ChangeRefusedError and CommitUncertainError."""
+    leader, unanswered = parts_of(system).leader, 0
+
+    async def attempt() -> Message:
+        nonlocal unanswered
+        unanswered += 1
+        try:
+            answer = checked(await leader.ask(ACTOR, request))
+        except NotExecutedError:
+            unanswered -= 1
+            raise
+        unanswered -= 1
+        return answer
+
+    try:
+        return _Outcome(await leader.retry(attempt, seconds), unanswered > 0)
+    except NotExecutedError as error:
+        raise _failure(str(error), is_repeated=unanswered > 0) from None
+
+
+def _failure(why: str, *, is_repeated: bool) -> Exception:
+    if is_repeated:
+        return CommitUncertainError(f"an attempt got no answer, and may have done it; now {why}")
+    return ChangeRefusedError(why)
+
+
+async def change_one(system: DistributedActorSystem, request: Message, missing: str, seconds: float) -> None:
+    """Like `_change`. `missing` is the text of the error if the leader does not find the target."""
+    answer, is_repeated = await _change(system, request, seconds)
+    if not answer["found"]:
+        raise _failure(missing, is_repeated=is_repeated)
+
+
+async def _change_all(
+    system: DistributedActorSystem, request: Message, total: int, done: str, arguments: argparse.Namespace
+) -> None:
+    """Repeats a request for many keys until its end, and prints how many it has changed."""
+    thing = "actor" if request["op"] == "delete" else "dead letter"
+    count, start, is_exact = 0, b"", True
+    while True:
+        try:
+            answer, is_repeated = await _change(system, request | {"start": start}, arguments.timeout)
+        except (ChangeRefusedError, CommitUncertainError) as error:
+            if not count:
+                raise
+            text = f"{count:,} of {counted(total, thing)} {done}; repeat the command for the rest: {error}"
+            raise CommitUncertainError(text) from None
+        count += answer["done"]
+        is_exact &= not is_repeated
+        if sys.stderr.isatty():
+            progress = "" if answer["next"] is None else f"{count:,} of {total:,}"
+            print(f"\r\x1b[K{progress}", end="", file=sys.stderr, flush=True)
+        if answer["next"] is None:
+            break
+        start = answer["next"]
+    more = "" if is_exact else ", and perhaps more in an attempt that got no answer"
+    _print(
+        {"op": request["op"], "count": count, "exact": is_exact},
+        [f"{counted(count, thing)} {done}{more}"],
+        arguments,
+    )
+
+
+def _print(answer: Message, lines: Iterable[str], arguments: argparse.Namespace) -> None:
+    print(json.dumps(answer) if arguments.json else "\n".join(map(printable, lines)))
+
+
+async def _confirm(warning: str, arguments: argparse.Namespace) -> None:
+    if not arguments.json:
+        print("\n".join(map(printable, warning.split("\n"))))
+    elif not arguments.yes:
+        raise ValueError("--json needs --yes, because this command asks first")
+    await confirm(arguments)
+
+
+# ------------------------------------------------------------------------------------------------ commands
+
+
+async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    name, prefix = arguments.actor, arguments.prefix
+    if name.partition("/")[0] in BUILT_IN:
+        raise ChangeRefusedError(
+            f"{name!r} belongs to Casty; see `casty actors jobs` and `casty actors leases`"
+        )
+    selection = {"actor": name} if prefix is None else {"name": name, "prefix": prefix}
+    total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
+    what = name if prefix is None else f"{name}/{prefix}*"
+    if not total:
+        raise ActorNotFoundError(f"no replicated actor {what!r} is stored")
+    await _confirm(
+        f"This deletes {counted(total, 'actor')} for good, with all rows and timers: {what}", arguments
+    )
+    await _change_all(system, {"op": "delete", **selection}, total, "deleted", arguments)
+
+
+async def _change_letters(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    selection: Message = {}
+    if arguments.action == "jobs":
+        selection = {"actor": QUEUES + (arguments.retry_all or arguments.drop_all)}
+    elif arguments.name is not None:
+        selection = {"name": arguments.name, "prefix": arguments.prefix or ""}
+    found = await ask(system, {"op": "count", **selection}, arguments.timeout)
+    if arguments.drop_all and found["letters"]:
+        await _confirm(f"This deletes {counted(found['letters'], 'dead letter')} for good.", arguments)
+    op, done = ("drop_all", "dropped") if arguments.drop_all else ("retry_all", "sent again")
+    await _change_all(
+        system, {"op": op, "until": found["until"], **selection}, found["letters"], done, arguments
+    )
+
+
+async def _set(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    address, name, value = arguments.actor, arguments.attribute, _encoded(arguments.value)
+    request = {"op": "set", "actor": address, "attribute": name, "value": value, "force": arguments.force}
+    answer, is_repeated = await _change(system, request, arguments.timeout)
+    old, new = answer["old"] and value_text(answer["old"]), value_text(value)
+    if "refusal" in answer:
+        known = printable(", ".join(answer.get("attributes", ())))
+        reasons = {
+            "actor": f"no replicated actor {address!r} is stored",
+            "attribute": f"{address} has no attribute {name!r}; it has: {known}",
+            "table": f"{name} is a Table; only a message changes its rows",
+            "type": f"{name} is {old}, and {new} has another type. If the class expects that, add --force",
+            "size": f"the attributes of {address} would not fit an entry of the log",
+        }
+        raise _failure(reasons[answer["refusal"]], is_repeated=is_repeated)
+    result = {"actor": address, "attribute": name, "old": old, "new": new, "readable": answer["readable"]}
+    _print(result, [f"{address}: {name} was {old or 'not stored'}, and is now {new}"], arguments)
+    if is_repeated:
+        complain("casty actors: an earlier attempt got no answer, so the old value may be its result")
+    if not answer["readable"]:
+        complain(f"casty actors: the leader still cannot read {address}; see `casty actors show`")
+
+
+async def _pause(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    op, name = arguments.action, arguments.name
+    answer, is_repeated = await _change(system, {"op": op, "name": name}, arguments.timeout)
+    paused: dict[str, str] = answer["paused"]
+    if op == "pause" and name not in paused:
+        raise ActorNotFoundError(f"no replicated actors have the name {name!r}")
+    lines = [line for text in pause_findings(paused, arguments.options) for line in text.split("\n")]
+    is_still_held = paused and (not name or "" in paused)
+    if op == "resume" and not (answer["found"] or is_repeated) and is_still_held:
+        raise ChangeRefusedError("\n".join(["nothing was changed, because that is another pause.", *lines]))
+    _print({"paused": paused}, lines or ["Nothing is paused now."], arguments)
+
+
+async def _leases(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    singleton = arguments.break_singleton
+    name = arguments.lease if singleton is None else LEASE_PREFIX + singleton
+    answer = await ask(system, {"op": "leases", "prefix": name or ""}, arguments.timeout)
+    if name is None:
+        _print(answer, _lease_lines(answer), arguments)
+        return
+    if (lease := next((each for each in answer["leases"] if each["name"] == name), None)) is None:
+        raise ActorNotFoundError(f"the lease {name!r} is not held")
+    seconds = lease["millis"] / 1000
+    warning = (
+        f"{lease['holder']} holds {name} with the token {lease['token']}. Another node can take it at once.\n"
+        f"If the holder runs, it goes on until its next renewal, within {RENEW * seconds:,g} s.\n"
+        f"If it is cut off, it goes on for up to {seconds:,g} s.\n"
+        "Two holders may act in that time. Only a check of the token stops the old one."
+    )
+    await _confirm(warning, arguments)
+    request = {"op": "break", "name": name, "token": lease["token"]}
+    await change_one(system, request, f"the lease {name!r} no longer has that token", arguments.timeout)
+    _print({"op": "break", **lease}, [f"{name} is broken; its next token is higher"], arguments)
+
+
+def _lease_lines(answer: Message) -> list[str]:
+    rows = [
+        (each["name"], each["holder"], str(each["token"]), f"{each['millis'] / 1000:,g} s")
+        for each in answer["leases"]
+    ]
+    if not rows:
+        return ["No lease is held."]
+    more = [f"… and {answer['count'] - len(rows):,} more"] if answer["count"] > len(rows) else []
+    return [*aligned([("LEASE", "HOLDER", "TOKEN", "DURATION"), *rows]), *more]

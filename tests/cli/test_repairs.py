@@ -1,0 +1,422 @@
+"""The repairs of `casty actors`: whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from casty import (
+    Actor,
+    ApplicationError,
+    Context,
+    DiskFullError,
+    DistributedActorSystem,
+    Done,
+    Job,
+    LeaseLostError,
+    ReplicatedActor,
+    ReplicatedContext,
+)
+from casty.cli.admin.status import look, shown
+from casty.cluster.system import parts_of
+from casty.errors import ActorNotFoundError, ChangeRefusedError, SerializationError, StoreFullError
+from casty.monitoring import metrics
+from casty.replicated import repairs
+from casty.replicated.leases import Lease
+from casty.replicated.timers import Timers
+from casty.testing import Cluster
+from tests.cli.page import COMMAND
+from tests.cli.test_actors import Hold, Pay, casty, outbox, tell, with_events
+from tests.replicated.inside import calls_of, now, stored, until
+from tests.replicated.scripts import ADD, COUNT, NOTES, STOP, Scripted, do, note
+from tests.support import DOCS
+
+
+@dataclass(frozen=True)
+class Mail(Job[None]):
+    to: str
+
+
+class Sender(ReplicatedActor[int | Done[Mail]]):
+    def __init__(self) -> None:
+        self.done = 0
+
+    async def receive(self, msg: int | Done[Mail], ctx: ReplicatedContext[int | Done[Mail]]) -> None:
+        for _ in range(msg) if isinstance(msg, int) else ():
+            ctx.enqueue(Mail(ctx.key))
+        self.done += isinstance(msg, Done)
+        ctx.reply(self.done)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("it", Scripted, changes=True)
+    system.replicate("it-2", Scripted)
+    system.replicate("a", Sender)
+    system.replicate("b", Sender)
+
+
+@pytest.fixture
+async def system(cluster: Cluster) -> DistributedActorSystem:
+    return await cluster.start(3, setup)
+
+
+async def ask(system: DistributedActorSystem, address: str, message: object) -> Any:
+    return await system.ref(address).ask(message, timeout=30)
+
+
+async def leader_of(cluster: Cluster) -> DistributedActorSystem:
+    return cluster.systems[await cluster.leader()]
+
+
+async def fail_over(cluster: Cluster) -> None:
+    await cluster.kill(leader := await cluster.leader())
+    await asyncio.sleep(5)
+    await cluster.restart(leader)
+
+
+def answer(monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+    monkeypatch.setattr("builtins.input", lambda question: text)
+
+
+def test_the_commands_print_what_the_page_says() -> None:
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/2027-jazz", Hold("bob"))
+        await tell(system, "event/2026-gala", Hold("bob"))
+        await tell(system, "event/2027-opera", Hold("ann", 3))
+        page = (DOCS / "operations" / "repair.md").read_text()
+        commands = COMMAND.findall("".join(re.findall(r"```shell-session\n(.*?)```", page, re.S)))
+        assert len(commands) == 4
+        for _, line, expected in commands:
+            assert await casty(system, line) == expected
+
+    with_events(test)
+
+
+# ---------------------------------------------------------------------------------------------- delete and set
+
+
+def _fill(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
+    self.rows[1] = self.value = 1
+    ctx.send_after(100, ADD)
+    ctx.send_every(100, ADD)
+    ctx.enqueue(Mail("x"))
+
+
+async def test_delete_leaves_what_stop_leaves(cluster: Cluster, system: DistributedActorSystem) -> None:
+    """[ACTOR-89], REPAIR-1: observers and readers of changes see it, too."""
+    for address in ("it/stopped", "it/deleted", "it/deleted-not"):
+        await ask(system, address, do(_fill))
+    await ask(system, "it/stopped", STOP)
+    async with aclosing(system.ref("it/deleted", Scripted).observe(COUNT)) as counts:
+        assert await anext(counts) == 1
+        assert "1 actor deleted" in await casty(system, "casty actors delete it/deleted --yes")
+        async with asyncio.timeout(1):
+            assert await anext(counts) == 0
+    leader = await leader_of(cluster)
+    for space in (b"a", b"r", b"t", b"i", b"j", b"d"):
+        keys = [key for key in stored(leader, space) if b"it/" in key]
+        assert keys
+        assert all(b"it/deleted-not" in key for key in keys)
+    assert list(stored(leader, b"cit\0").values()) == [b"+deleted-not", b"-stopped", b"-deleted"]
+
+
+async def test_delete_by_prefix_asks_first_and_works_in_steps(
+    cluster: Cluster,
+    system: DistributedActorSystem,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    """[ACTOR-89], REPAIR-1"""
+    caplog.set_level(logging.INFO)
+    monkeypatch.setattr(repairs, "STEP_KEYS", 3)
+    monkeypatch.setattr(repairs, "REQUEST_STEPS", 2)
+    for address in ("it", "it/a", "it-2/b1", *(f"it/b{number}" for number in range(20))):
+        await ask(system, address, ADD)
+    answer(monkeypatch, "no")
+    with pytest.raises(ChangeRefusedError, match="not confirmed"):
+        await casty(system, "casty actors delete it --prefix b")
+    answer(monkeypatch, "yes")
+    steps = calls_of(monkeypatch, repairs.Repairs, "_step")
+    assert (await casty(system, "casty actors delete it --prefix b")).endswith("\n20 actors deleted\n")
+    assert len(steps) == 7
+    assert re.search(r"call of node \S+ at \S+ .*op='delete' name='it' prefix='b'", caplog.text)
+    assert list(stored(await leader_of(cluster), b"ait")) == [b"ait", b"ait-2/b1", b"ait/a"]
+    assert json.loads(await casty(system, "casty actors delete it --prefix '' --yes --json"))["count"] == 2
+    assert list(stored(await leader_of(cluster), b"ait")) == [b"ait-2/b1"]
+    with pytest.raises(ActorNotFoundError):
+        await casty(system, "casty actors delete it --yes")
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        *({"op": "delete", "start": b"", **each} for each in ({}, {"actor": "$lease/a"}, {"name": "it"})),
+        {"op": "delete", "start": b"", "name": "$jobs", "prefix": ""},
+        {"op": "drop_all", "start": b"", "name": 1, "until": b""},
+        {"op": "retry_all", "start": b""},
+        {"op": "set", "actor": "it", "attribute": "value", "value": b"\x92"},
+        {"op": "set", "actor": "$lease/a", "attribute": "token", "value": b"\0"},
+        *({"op": "pause", "name": name} for name in ("$jobs", "it/a", "a\0")),
+    ],
+    ids=str,
+)
+async def test_a_wrong_request_is_refused(cluster: Cluster, fields: dict[str, object]) -> None:
+    system = await cluster.start(1, setup)
+    assert (await system.ref("$replicas", node=await cluster.leader()).ask(fields))["code"] == "invalid"
+
+
+def test_a_state_that_cannot_be_read_is_repaired(capsys: pytest.CaptureFixture[str]) -> None:
+    """[ACTOR-89], REPAIR-4: the message that waits for it then runs."""
+
+    async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await tell(system, "event/a", Hold("ann"), Pay(1))
+        assert "cents was -1, and is now 5000" in await casty(system, "casty actors set wallet/ann cents 5000")
+        assert "still cannot read wallet/ann" in capsys.readouterr().err
+        assert (await outbox(system))["waiting"] == 1
+        assert "was not stored" in await casty(system, "casty actors set wallet/ann balance 0")
+        assert not capsys.readouterr().err
+        await asyncio.sleep(2)
+        assert (await outbox(system))["waiting"] == 0
+
+    async def delete(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await casty(system, "casty actors delete wallet/ann --yes")
+        assert not stored(await leader_of(cluster), b"awallet")
+
+    with_events(test)
+    with_events(delete)
+
+
+async def test_set_refuses_a_wrong_value(cluster: Cluster, system: DistributedActorSystem) -> None:
+    """[ACTOR-89], REPAIR-4"""
+    await ask(system, "it/a", ADD)
+    for line, error, text in (
+        ("it/b value 1", ChangeRefusedError, "no replicated actor 'it/b'"),
+        ("it/a valeu 1", ChangeRefusedError, "it has: notes, rows, value"),
+        ("it/a rows {}", ChangeRefusedError, "is a Table"),
+        ("it/a value \"'2'\"", ChangeRefusedError, "value is 1, and '2' has another type"),
+        ("it/a value True", ChangeRefusedError, "another type"),
+        ("it/a value ann", ValueError, "needs quotes"),
+        ("'$lease/a' token 1", SerializationError, "not the name of replicated actors"),
+    ):
+        with pytest.raises(error, match=text):
+            await casty(system, f"casty actors set {line}")
+    async with aclosing(system.ref("it/a", Scripted).observe(COUNT)) as values:
+        assert await anext(values) == 1
+        for text in (str(2**80), "Decimal('1.5')", "timedelta(days=1)"):
+            await casty(system, f'casty actors set it/a value "{text}"{"" if text.isdigit() else " --force"}')
+            async with asyncio.timeout(1):
+                assert repr(await anext(values)).endswith(text)
+    leader = await leader_of(cluster)
+    assert list(stored(leader, b"cit\0")) == [b"cit\0" + stored(leader, b"ait/a")[b"ait/a"][:16]]
+
+
+# ------------------------------------------------------------------------------------------------------ pauses
+
+
+@pytest.mark.parametrize("name", ["it", ""])
+async def test_a_pause_holds_timers_and_messages_through_a_failover(
+    cluster: Cluster, system: DistributedActorSystem, name: str
+) -> None:
+    """[ACTOR-90], REPAIR-2: a client's message runs, and does not run the due timers of its actor."""
+    addresses = ("it", "it/a", "it-2/a")
+
+    async def start(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
+        ctx.send_after(1, note("timer"))
+        await ctx.self_ref.send(note("sent"))
+
+    await casty(system, f"casty actors pause {name}")
+    for address in addresses:
+        await ask(system, address, do(start))
+    await asyncio.sleep(100)
+    await fail_over(cluster)
+    for address in addresses:
+        await ask(system, address, note("client"))
+    other = ["sent", "timer", "client"] if name else ["client"]
+    assert [await ask(system, each, NOTES) for each in addresses] == [["client"], ["client"], other]
+    report, parts = await look(system), parts_of(await leader_of(cluster))
+    assert f"casty actors resume {name}".strip() in shown(report, "")
+    assert "attention" not in shown(report, "")
+    assert "its receiver is paused" in await casty(system, "casty actors outbox")
+    metrics.measure(parts.node.registry, parts)
+    assert metrics.of_node(parts)["paused"] == {"*": 0} | {name or "*": 1}
+    with pytest.raises(ChangeRefusedError, match="another pause"):
+        await casty(system, f"casty actors resume {'' if name else 'it'}")
+    await casty(system, f"casty actors resume {name}")
+    await asyncio.sleep(0.1)
+    for address in addresses:
+        assert sorted(await ask(system, address, NOTES)) == ["client", "sent", "timer"]
+    with pytest.raises(ActorNotFoundError):
+        await casty(system, "casty actors pause typo")
+
+
+async def test_held_timers_are_skipped_once_and_in_bulk(
+    cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-90]: a timer of another name between them is on time."""
+    await casty(system, "casty actors pause it")
+    await ask(
+        system, "it/a", do(lambda self, ctx: len([ctx.send_after(1 + at / 500, ADD) for at in range(2000)]))
+    )
+
+    def start(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
+        self.value = ctx.time
+        ctx.send_after(3, do(lambda self, ctx: self.notes.append(ctx.time - self.value)))
+
+    await ask(system, "it-2", do(start))
+    skips = calls_of(monkeypatch, Timers, "_skip_held")
+    await asyncio.sleep(6)
+    assert await ask(system, "it-2", NOTES) == [pytest.approx(3, abs=0.005)]
+    assert len(skips) < 150
+    skips.clear()
+    await fail_over(cluster)
+    await asyncio.sleep(60)
+    assert 0 < len(skips) < 20
+
+
+@pytest.mark.parametrize("name", ["a", ""])
+async def test_no_worker_takes_a_held_job(cluster: Cluster, system: DistributedActorSystem, name: str) -> None:
+    """[ACTOR-90], REPAIR-2: the worker waits without requests, and the result of a running job waits, too."""
+    sent: list[str] = []
+
+    async def send(job: Mail, ctx: object) -> None:
+        sent.append(job.to)
+        await asyncio.sleep(job.to == "running")
+
+    await ask(system, "a/running", 1)
+    system.worker(Mail, send, concurrency=50)
+    await until(lambda: sent)
+    await casty(system, f"casty actors pause {name}")
+    for address, count in (("a/held", 300), ("b/free", 2), ("a/held", 1)):
+        await ask(system, address, count)
+    await fail_over(cluster)
+    await asyncio.sleep(30)
+    store = parts_of(await leader_of(cluster)).replicas.store
+    stamp = store.stamp
+    await asyncio.sleep(40)
+    assert store.stamp == stamp
+    assert sent == ["running", *["free"] * 2 * bool(name)]
+    assert await ask(system, "a/running", 0) == 0
+    assert not any(figures["needs_attention"] for figures in (await look(system)).jobs.values())
+    await casty(system, f"casty actors resume {name}")
+    await asyncio.sleep(2)
+    assert [await ask(system, each, 0) for each in ("a/running", "a/held", "b/free")] == [1, 301, 2]
+
+
+# ------------------------------------------------------------------------------- dead letters, leases, disks
+
+
+async def test_dead_letters_are_sent_again_and_dropped_in_bulk(
+    cluster: Cluster, system: DistributedActorSystem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """REPAIR-1: a letter that fails again is sent only once."""
+    monkeypatch.setattr(repairs, "STEP_KEYS", 2)
+    monkeypatch.setattr(repairs, "REQUEST_STEPS", 2)
+
+    async def start(self: Scripted, ctx: ReplicatedContext[Any]) -> None:
+        for number in range(5):
+            await ctx.self_ref.send(divide(number))
+
+    def divide(number: int) -> object:
+        return do(lambda self, ctx: self.notes.append(number // self.value))
+
+    for address in ("it/a1", "it/a2", "it/b", "it-2/a"):
+        await ask(system, address, do(start))
+    await asyncio.sleep(1)
+    assert await casty(system, "casty actors outbox --retry-all") == "20 dead letters sent again\n"
+    await ask(system, "it/a1", ADD)
+    assert "10 dead letters" in await casty(system, "casty actors outbox --retry-all --name it --prefix a")
+    assert await ask(system, "it/a1", NOTES) == [0, 1, 2, 3, 4]
+    answer(monkeypatch, "")
+    with pytest.raises(ChangeRefusedError, match="not confirmed"):
+        await casty(system, "casty actors outbox --drop-all")
+    assert "10 dead letters dropped" in await casty(system, "casty actors outbox --drop-all --name it --yes")
+    assert {each["receiver"] for each in (await outbox(system))["letters"]} == {"it-2/a"}
+
+
+async def test_failed_jobs_are_sent_again_in_bulk(system: DistributedActorSystem) -> None:
+    await ask(system, "a/1", 3)
+    is_broken = [True]
+
+    async def send(job: Mail, ctx: object) -> None:
+        if is_broken:
+            raise ApplicationError("no")
+
+    system.worker(Mail, send)
+    await asyncio.sleep(1)
+    is_broken.clear()
+    assert "3 dead letters" in await casty(system, f"casty actors jobs --retry-all {__name__}:Mail")
+    await asyncio.sleep(1)
+    assert await ask(system, "a/1", 0) == 3
+
+
+async def test_the_next_holder_of_a_broken_lease_has_a_higher_token(
+    cluster: Cluster, system: DistributedActorSystem
+) -> None:
+    """[ACTOR-89], REPAIR-5: the old holder hears of it at its next renewal."""
+    tokens: list[int] = []
+
+    async def hold() -> None:
+        async with system.lease("report", duration=100) as lease:
+            tokens.append(lease.token)
+            await asyncio.Event().wait()
+
+    holder = asyncio.create_task(hold())
+    await until(lambda: tokens)
+    began = now()
+    assert re.search(rf"report +\S+ +{tokens[0]} +100 s", await casty(system, "casty actors leases"))
+    assert "Two holders may act" in await casty(system, "casty actors leases --break report --yes")
+    async with cluster.connect() as client, client.lease("report", timeout=1) as lease:
+        assert lease.token > tokens[0]
+        again = {"op": "break", "name": "report", "token": tokens[0]}
+        assert await system.ref("$replicas", node=await cluster.leader()).ask(again) == {"found": False}
+    with pytest.raises(LeaseLostError):
+        await holder
+    assert now() - began < 26
+
+
+async def test_a_singleton_starts_again_after_a_break(cluster: Cluster, system: DistributedActorSystem) -> None:
+    tokens: list[int] = []
+
+    class Only(Actor[None]):
+        def __init__(self, lease: Lease) -> None:
+            tokens.append(lease.token)
+
+        async def receive(self, msg: None, ctx: Context[None]) -> None:
+            pass
+
+    await cluster.run_on(await cluster.leader(), lambda member: member.singleton("only", Only))
+    await until(lambda: tokens)
+    await casty(system, "casty actors leases --break-singleton only --yes")
+    await until(lambda: tokens[-1] > tokens[0], 10)
+
+
+@pytest.mark.parametrize("error", [DiskFullError, StoreFullError])
+async def test_repairs_work_with_full_disks_and_a_full_store(cluster: Cluster, error: type[Exception]) -> None:
+    """[ACTOR-89], REPAIR-1"""
+    system = await cluster.start(3, setup, max_store_size=1 << (20 if error is StoreFullError else 30))
+    for name in cluster.systems if error is DiskFullError else ():
+        cluster.resize_disk(name, 4_000_000)
+
+    async def fill() -> None:
+        for number in range(1000):
+            await ask(system, f"it/{number}", note(bytes(20_000)))
+            await asyncio.sleep(0.2)
+
+    with pytest.raises(error):
+        await fill()
+    for line in (
+        "pause",
+        "set it/0 value 1 --force",
+        "outbox --retry-all",
+        "delete it --prefix '' --yes",
+        "resume",
+    ):
+        await casty(system, f"casty actors {line}")
+    assert not stored(await leader_of(cluster), b"ait")
