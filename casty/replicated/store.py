@@ -175,10 +175,7 @@ class Store:
                 raise ValueError("the keys of the store are not in their order")
             data.extend(keys[1:], items[1::2])
             last = keys[-1]
-        if head and list(map(len, head)) != [STAMP_BYTES, TIME_BYTES]:
-            raise ValueError(f"the state of the store begins with {shown(head)}; expected a stamp and a time")
-        stamp, time = head or (b"", b"")
-        return partial(self._replace, data, stamp, Millis(int.from_bytes(time)))
+        return partial(self._replace, data, *_checked_head(head))
 
     def _replace(self, data: SortedMap, stamp: bytes, time: Millis) -> None:
         self.data = data
@@ -196,6 +193,18 @@ def _chunks(data: SortedMap) -> Iterator[bytes]:
             yield pack_values(list(chain.from_iterable(pairs)))
         else:
             yield from (pack_values(list(pair)) for pair in pairs)
+
+
+def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
+    """The stamp and the time in a snapshot of a store. It reads only the first chunks. Raises ValueError."""
+    return _checked_head(next((items[:2] for items in _pairs(chunks) if items), []))
+
+
+def _checked_head(head: list[bytes]) -> tuple[bytes, Millis]:
+    if head and list(map(len, head)) != [STAMP_BYTES, TIME_BYTES]:
+        raise ValueError(f"the state of the store begins with {shown(head)}; expected a stamp and a time")
+    stamp, time = head or (b"", b"")
+    return stamp, Millis(int.from_bytes(time))
 
 
 def _pairs(chunks: Iterator[bytes]) -> Iterator[list[bytes]]:

@@ -8,8 +8,12 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 from casty import DistributedActorSystem, Done, Failed, Job, JobHandle, ReplicatedActor, ReplicatedContext
 from casty.base import platform
+from casty.cli.admin.backup import log_of_restore
+from casty.cli.admin.status import look, shown
 from casty.log.new_cluster import begin_new_cluster
 from casty.raft.types import NodeId, Snapshot
 from casty.storage.files import FileStorage
@@ -76,13 +80,19 @@ def restore(snapshot: Snapshot, data: bytes) -> None:
     assert disk is not None, "virtual time has a disk in memory"
     for name in disk.names(DATA):
         disk.unlink(DATA / name)
-    begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, [data], ())
+    _, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size])
+    begin_new_cluster(DATA, NodeId("n1"), snapshot.last_included_term, snapshot, [data], [log] if log else ())
+
+
+async def resume(system: DistributedActorSystem) -> None:
+    await system.ref("$replicas", node="n1").ask({"op": "resume", "name": ""})
 
 
 async def ids_by_cause() -> dict[str, str]:
     ids: dict[str, str] = {}
     async with running() as system:
         system.worker(Pay, lambda job, ctx: ids.update({job.cause: ctx.id}))
+        await resume(system)
         await system.ref("invoice/1", Invoice).ask("key", idempotency_key="a")
         await system.ref("invoice/1", Invoice).ask("no key")
         await asyncio.sleep(20)
@@ -103,6 +113,30 @@ async def test_a_cause_that_happens_again_gives_its_job_the_same_id(virtual_time
     assert repeated == {"timer", "sent message", "job", "key"}
 
 
+async def test_a_restored_cluster_starts_paused(virtual_time: None, caplog: pytest.LogCaptureFixture) -> None:
+    """[ACTOR-90], REPAIR-3: also with a backup of a restored cluster that has appended nothing itself."""
+    async with running() as system:
+        for message in ("create", "open"):
+            await system.ref("invoice/1", Invoice).ask(message)
+        assert await system.create_snapshot()
+    await asyncio.sleep(60)
+    for _ in range(2):
+        await asyncio.to_thread(restore, *await asyncio.to_thread(back_up))
+        async with running() as system:
+            assert await system.create_snapshot()
+    causes: list[str] = []
+    async with running() as system:
+        system.worker(Pay, lambda job, ctx: causes.append(job.cause))
+        await asyncio.sleep(120)
+        assert not causes
+        for text in (shown(await look(system), ""), caplog.text):
+            assert "paused, because the cluster was restored from a backup" in text
+            assert "casty actors resume" in text
+        await resume(system)
+        await asyncio.sleep(1)
+    assert sorted(causes) == ["job", "open", "sent message", "timer"]
+
+
 async def test_a_job_of_a_backup_may_have_acted(virtual_time: None) -> None:
     """[ACTOR-81], JOB-5: the restore has forgotten its attempts."""
     async with running() as system:
@@ -111,6 +145,7 @@ async def test_a_job_of_a_backup_may_have_acted(virtual_time: None) -> None:
     backup = await asyncio.to_thread(back_up)
     for expected in (False, True):
         async with running() as system:
+            await resume(system)
             await system.ref("booking", Booking).ask("cancel")
             assert await system.ref("booking", Booking).ask("look") is expected
         await asyncio.to_thread(restore, *backup)

@@ -20,12 +20,14 @@ from casty.cli.exit_status import EXIT_CONFIG, EXIT_DISK, EXIT_REFUSED, EXIT_USA
 from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import CastyError, UnusableStorageError
 from casty.log.new_cluster import begin_new_cluster
-from casty.log.snapshot_data import read_chunks
+from casty.log.snapshot_data import Read, read_chunks, read_contents
 from casty.monitoring.report import GONE, Report, State
 from casty.monitoring.survey import ask_again
 from casty.network.options import checked_node_id
 from casty.raft.configuration import decode_configuration
-from casty.raft.types import Entry, Index, Snapshot, Term, base_after
+from casty.raft.types import Entry, EntryKind, Index, Snapshot, Term, base_after
+from casty.replicated.pauses import batch_of_restore
+from casty.replicated.store import head_of
 from casty.storage import snapshots
 from casty.storage.files import FileStorage
 from casty.storage.refusals import OtherFormatError
@@ -138,15 +140,27 @@ def run_offline(arguments: argparse.Namespace) -> int:
 def _restore(arguments: argparse.Namespace) -> int:
     """Makes the directory of the first node of a new cluster from a backup."""
     node_id = checked_node_id(arguments.node_id)
-    snapshot, chunks = snapshots.read_file(absolute(arguments.file, "the file"))
+    snapshot, chunks = snapshots.read_file(file := absolute(arguments.file, "the file"))
     place = absolute(arguments.directory, "the directory")
     if place.exists() and _files(place):
         raise UnusableStorageError(f"{place}: not empty; expected an empty directory, or none")
-    begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, ())
+    is_paused, log = log_of_restore(snapshot, snapshots.data_reader(file))
+    begin_new_cluster(place, node_id, snapshot.last_included_term, snapshot, chunks, [log] if log else ())
     _give(_files(place), place.stat())
     print(f"{arguments.directory}: node {node_id} has the state after entry {snapshot.last_included_index:,}.")
-    print(_NEXT)
+    print(f"{_NEXT}\n{_PAUSED}" if is_paused else _NEXT)
     return 0
+
+
+def log_of_restore(snapshot: Snapshot, read: Read) -> tuple[bool, list[Entry]]:
+    """Whether a cluster with this backup begins paused, and the entries that follow its snapshot.
+
+    An empty store has no work to hold. It gets no batch, because each member would have to support batches.
+    """
+    stamp, time = head_of(read_chunks(read, *read_contents(read, snapshot.size).store))
+    batch = batch_of_restore(stamp, time)
+    log = [] if batch is None else [Entry(snapshot.last_included_term, EntryKind.COMMAND, batch.encode())]
+    return bool(stamp), log
 
 
 def _recover(arguments: argparse.Namespace) -> int:
@@ -206,6 +220,11 @@ def _log_after(store: FileStorage, index: Index) -> Iterator[Sequence[Entry]]:
 _NEXT = """\
 Start this node; it leads a cluster of its own. Start the others with empty directories, and add them:
   casty members add NODE… --seeds HOST:PORT"""
+
+
+_PAUSED = """\
+The cluster starts paused: no timer, sent message or job runs. Check its state, and then:
+  casty actors resume --seeds HOST:PORT"""
 
 
 def _files(place: Path) -> list[Path]:

@@ -14,7 +14,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from datetime import timedelta
 from typing import NamedTuple
 
-from casty.replicated.layout import LAST_TOKEN, SESSIONS
+from casty.replicated.layout import LAST_TOKEN, PAUSES, SESSIONS
 from casty.replicated.store import Writes
 from casty.testing.history import History
 from tests.simulation.apps.accounts import KEY_SECONDS, Answer, Notice, Order, Run, State, worth
@@ -58,6 +58,8 @@ class Books:
         """The last token of any lease, by the stamps of the batches that have changed it."""
         self.timers_may_wait = False
         """Whether disks were full. A timer that waits for room holds up no other."""
+        self._is_paused = False
+        """Whether the latest batch that has written the pause of all actors has begun it."""
         self.restores = 0
         self.counts: Counter[str] = Counter()
         self._history = history
@@ -93,7 +95,11 @@ class Books:
         if (token := writes.keys.get(LAST_TOKEN)) is not None:
             self._tokens[stamp] = int.from_bytes(token)
         index = int.from_bytes(stamp)
+        if PAUSES in writes.keys:
+            self._is_paused = writes.keys[PAUSES] is not None
         for place, run in enumerate(self.proposed[stamp]):
+            if self._is_paused and (run.result is not None or isinstance(run.order, Notice)):
+                self._history.violate("a pause holds timers, sent messages and results", str(run))
             if isinstance(source := run.order.source, int):
                 self._history.apply(self._history.calls[source], index, member, place)
             elif source.startswith("key"):

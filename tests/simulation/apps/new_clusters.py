@@ -6,7 +6,8 @@ import asyncio
 from pathlib import Path
 
 from casty import ChangeRefusedError, DistributedActorSystem
-from casty.cli.admin.backup import _log_after, _snapshot_of, _sources
+from casty.cli.admin.backup import _log_after, _snapshot_of, _sources, log_of_restore
+from casty.cli.admin.repairs import ask
 from casty.cli.admin.status import look_at_one_cluster
 from casty.cluster.admin import ACTOR
 from casty.log.entries import is_batch
@@ -18,6 +19,7 @@ from casty.storage.files import FileStorage
 from casty.testing.sim.process import Host
 from tests.simulation.apps import bank
 from tests.simulation.apps.health import NOTICE_SECONDS, require_service
+from tests.simulation.apps.node import Node
 from tests.simulation.apps.work import burst
 from tests.simulation.apps.world import World
 
@@ -41,18 +43,28 @@ def restore(world: World) -> None:
     stamp = _stamp_in(data)
     world.commands.read(needed, snapshot.last_included_index, "the backup")
     world.history.read(needed_batch, int.from_bytes(stamp), "the backup")
+    is_paused, log = log_of_restore(snapshot, lambda offset, size: data[offset : offset + size])
+    world.books.proposed |= {Batch.decode(entry.data).stamp: [] for entry in log}
     world.restart(world.clients[0])  # so that it has a session that the backup lacks
     for is_sibling in (False, True)[: world.rng.choice((1, 1, 2))]:
         repeat_orders()
         world.wait(world.rng.uniform(0, 3))
         _lose_all_members(world)
         world.go_back(snapshot.last_included_index, stamp)
-        _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, []))
+        _begin_again(world, world.rng.choice(world.members), (snapshot.last_included_term, snapshot, data, log))
+        if is_paused:
+            world.wait(world.rng.uniform(0, 2))
+            world.on_leader("a restored cluster can be resumed", _resume)
         for client in world.clients if is_sibling else ():
             world.wait(1.0)
             world.restart(client)  # the new cluster does not descend from the one that it knows
         require_service(world)
     repeat_orders()
+
+
+async def _resume(node: Node) -> None:
+    """As `casty actors resume`."""
+    await ask(node.started, {"op": "resume", "name": ""}, 5.0)
 
 
 def _stamp_in(data: bytes) -> bytes:
