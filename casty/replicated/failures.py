@@ -69,7 +69,7 @@ class Failures:
         """The same with the caller's context variables."""
         actor_class = self._environment.classes.get(address.partition("/")[0])
         kind, _, text = error.partition(": ")
-        self.counts[actor_class and actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
+        self.counts[None if actor_class is None else actor_class.kind, CAUSES.get(kind, OTHER_CAUSE)] += 1
         if actor_class is not None and (meter := self._node.registry.meter) is not None:
             totals = meter.totals[actor_class.kind]
             totals.failures += 1

@@ -134,7 +134,7 @@ async def failed_job(watched: Watched) -> None:
         raise RefusedError
 
     watched.cluster.worker(Ship, ship)
-    await watched.ask(do(lambda self, ctx: ctx.enqueue(Ship()) and None))
+    await watched.ask(do(lambda self, ctx: setattr(self, "value", ctx.enqueue(Ship()))))
 
 
 async def failed_change(watched: Watched) -> None:
@@ -154,7 +154,10 @@ CASES: dict[str, tuple[Callable[[Watched], Awaitable[None]], str]] = {
     "query": (lambda it: it.ask(FAILING_QUERY), f"{IT} exception"),
     "change": (failed_change, f"{IT} exception"),
     "inner ask": (lambda it: it.ask(do(ask_and_catch)), f"{IT} exception"),
-    "timer": (lambda it: it.ask(do(lambda self, ctx: ctx.send_after(1, FAIL) and None)), f"{IT} exception"),
+    "timer": (
+        lambda it: it.ask(do(lambda self, ctx: setattr(self, "value", ctx.send_after(1, FAIL)))),
+        f"{IT} exception",
+    ),
     "refused send": (lambda it: it.ask(do(lambda self, ctx: ctx.ref("it/2").send(REFUSE))), f"{IT} exception"),
     "large send": (lambda it: it.ask(do(lambda self, ctx: ctx.ref("it/2").send(GROW))), f"{IT} too_large"),
     "job": (failed_job, f"{IT} exception"),
