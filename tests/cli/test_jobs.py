@@ -310,7 +310,5 @@ async def test_each_member_has_the_metrics_of_jobs(cluster: Cluster) -> None:
     for sample in samples.values():
         assert {key: round(sample[key]) for key in expected} == expected
     leader = samples[await cluster.leader()]
-    assert [leader[f"actor_{each}_total {__name__}.Order"] for each in ("application_errors", "failures")] == [
-        1,
-        0,
-    ]
+    assert leader[f"actor_application_errors_total {__name__}.Order"] == 1
+    assert leader[f"actor_failures_total {__name__}.Order"] == 1, "only the dead letter of Mail is a failure"
