@@ -224,3 +224,24 @@ async def test_a_timer_that_waits_is_overdue_and_no_failure(watched: Watched) ->
     await watched.deploy(Scripted)
     await asyncio.sleep(2)
     assert (await overdue(), await watched.counts("replicated_failures_total")) == (0, {})
+
+
+async def test_a_held_timer_is_not_overdue(watched: Watched) -> None:
+    """REPAIR-2: a pause has its own alert. Some timers have waited before it, and some become due in it."""
+
+    async def overdue() -> int:
+        return (await watched.counts("timer_overdue_seconds")).total()
+
+    await watched.ask(
+        do(lambda self, ctx: [ctx.send_after(60 + 2 * each, ADD) for each in range(100)] and None)
+    )
+    await watched.deploy(Renamed)
+    await asyncio.sleep(120)
+    assert await overdue() >= 60
+    await casty(watched.system, "casty actors pause it")
+    for _ in range(10):
+        await asyncio.sleep(17)
+        assert await overdue() == 0
+    await casty(watched.system, "casty actors resume it")
+    await asyncio.sleep(2)
+    assert await overdue() >= 230
