@@ -77,7 +77,10 @@ tests:
           - {labels: '{alertname="CastyCertificateExpires",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyOutboxStuck",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyTimerOverdue",instance="bad"}', value: 1}
-          - {labels: '{alertname="CastyPaused",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyDeadLetters",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobsUnattended",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyJobKeepsFailing",instance="bad"}', value: 1}
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing",alertname="CastyPaused"})
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="CastyPaused",instance="bad"}', value: 1}
