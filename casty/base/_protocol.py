@@ -165,6 +165,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("frame_max", "u63", optional=True),
             Field("light", "bool", optional=True),
             Field("requests", "u63", optional=True),
+            Field("crashes", "bin", optional=True),
         ),
         "PEER_LIST.peers": (
             Field("peers", "list<peer>"),

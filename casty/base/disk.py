@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -127,6 +128,13 @@ class Disk:
                 yield piece
         finally:
             self.close(fd)
+
+    def map(self, path: Path, size: int) -> memoryview:
+        """The first bytes of a file as memory. What is written there survives the process, but no power cut."""
+        with open(path, "a+b") as file:
+            file.write(bytes(max(0, size - file.tell())))  # a hole would end the process on a full disk
+            file.flush()
+            return memoryview(mmap.mmap(file.fileno(), size))
 
     def create(self, path: Path) -> int:
         """Creates an empty file for writing, with access for the owner only. Replaces an existing file."""

@@ -1,20 +1,25 @@
-"""`LoopWatchdog` logs what blocks the event loop. A blocked node sends no heartbeats, so it loses its
-leadership."""
+"""`LoopWatchdog` logs what blocks the event loop, and may end the process. A blocked node sends no heartbeats,
+so it loses its leadership."""
 
 from __future__ import annotations
 
 import asyncio
+import faulthandler
+import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from types import FrameType
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, NoReturn
 
 from casty.base import platform
 from casty.base.histogram import Histogram
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.log.callback_applier import CallbackApplier
+from casty.replicated.executor import Executor
+from casty.replicated.time_limit import TimeLimit, place_of
 from casty.runtime.cell import Cell
 from casty.runtime.tracing import TracedActor
 
@@ -23,6 +28,13 @@ logger = logger_of(__name__)
 
 SECONDS_MIN: Final = 0.1
 """Shorter blocks are not worth a line, however often the node sends heartbeats."""
+
+LOOK_SECONDS_MAX: Final = 0.1
+
+BLOCKED_SECONDS_MAX = 60.0
+"""A program that has asked for it ends after such a block."""
+
+EXIT_BLOCKED: Final = 70
 
 
 class Culprit(NamedTuple):
@@ -37,9 +49,18 @@ class LoopWatchdog:
     """Looks from another thread whether the loop runs. Logs each actor and callback that blocks it for longer
     than two heartbeats."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, heartbeat: float, node: str, lag: Histogram) -> None:
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        heartbeat: float,
+        node: str,
+        lag: Histogram,
+        time_limit: TimeLimit,
+    ) -> None:
         """`heartbeat` is the time between two heartbeats in seconds. `lag` gets how late each timer is."""
         self._lag = lag
+        self._time_limit = time_limit
+        self._may_end: Callable[[], bool] | None = None
         self._loop = loop
         self._seconds = max(heartbeat, SECONDS_MIN)
         self._node = node
@@ -54,13 +75,21 @@ class LoopWatchdog:
     def start(self) -> None:
         """Begins to look. Called in the loop."""
         self._beat()
+        self._time_limit.start()
         platform.current().thread(self._look, "casty-watchdog").start()
 
     def end(self) -> None:
         """Ends the thread."""
         self._ended.set()
+        self._time_limit.end()
         if self._timer is not None:
             self._timer.cancel()
+
+    def end_process_if_blocked(self, may_end: Callable[[], bool]) -> None:
+        """Lets a supervisor start the node again. `may_end` is false while a long block is right."""
+        if self._time_limit.seconds:
+            self._may_end = may_end
+            self._time_limit.end_process_if_stuck()
 
     def _beat(self) -> None:
         """Notes that the loop runs, and logs how long it did not."""
@@ -73,18 +102,38 @@ class LoopWatchdog:
         self._timer = self._loop.call_later(self._seconds, self._beat)
 
     def _warn(self, seconds: float, culprit: Culprit) -> None:
-        if culprit.owner:
+        if culprit.owner.startswith("replicated"):
+            text = f" by {culprit.owner} ({culprit.place}); leave such work to a job"
+        elif culprit.owner:
             text = f" by {culprit.owner} ({culprit.place}); run such work in a thread (to_thread)"
         else:
             text = f": the machine is overloaded, or code outside of actors takes too long ({culprit.place})"
         self._log.warning(
-            f"the event loop of node {self._node} was blocked for {seconds:.2f} s{text}", key=(culprit.owner,)
+            f"the event loop of node {self._node} was blocked for {seconds:.2f} s{text}",
+            key=(culprit.owner.partition("/")[0],),
         )
 
     def _look(self) -> None:
-        while not self._ended.wait(self._seconds / 2):
-            if self._culprit is None and time.monotonic() - self._ran_at > 1.5 * self._seconds:
+        """It adds up its own waits. So a pause of the whole process ends neither a message nor the process."""
+        wait, blocked, seen = min(self._seconds / 2, LOOK_SECONDS_MAX), 0.0, self._ran_at
+        while not self._ended.wait(wait):
+            self._time_limit.look(wait)
+            blocked, seen = blocked + wait if seen == self._ran_at else 0.0, self._ran_at
+            if self._culprit is None and time.monotonic() - self._ran_at > 1.25 * self._seconds:
                 self._culprit = culprit_in(frames_of_threads().get(self._thread_id))
+            is_endless = blocked > BLOCKED_SECONDS_MAX + self._seconds + 2 * self._time_limit.seconds
+            if self._may_end is not None and (self._time_limit.is_stuck or (is_endless and self._may_end())):
+                owner, place = culprit_in(frames_of_threads().get(self._thread_id))
+                end_process(f"node {self._node} is blocked by {owner or 'code'} ({place})", EXIT_BLOCKED)
+
+
+def end_process(why: str, status: int) -> NoReturn:
+    """Ends at once. It does not log, because the blocked thread may hold the lock of a handler."""
+    try:
+        os.write(2, f"casty: the process ends, because {why}\n".encode(errors="replace"))
+        faulthandler.dump_traceback(2)
+    finally:
+        os._exit(status)
 
 
 frames_of_threads = sys._current_frames  # pyright: ignore[reportPrivateUsage] (documented in the library reference)
@@ -92,12 +141,17 @@ frames_of_threads = sys._current_frames  # pyright: ignore[reportPrivateUsage] (
 
 def culprit_in(frame: FrameType | None) -> Culprit:
     """The actor or the callback whose code is running in that frame, and the line."""
-    places: list[str] = []
+    if frame is None:
+        return Culprit("", "unknown code")
+    innermost, places = frame, list[str]()
     while frame is not None:
         code = frame.f_code
         owner = frame.f_locals.get(code.co_varnames[0]) if code in _CALLERS else None
         if isinstance(owner, Cell):
             return Culprit(f"actor {owner.ref}", places[-1] if places else "between two messages")
+        if isinstance(owner, Executor):
+            text = f"replicated actor {frame.f_locals['invocation'].address}"
+            return Culprit(text, place_of(innermost))
         if isinstance(owner, CallbackApplier):
             return Culprit("the apply callback", places[-1] if places else "between two commands")
         if code is not TracedActor.receive.__code__:
@@ -108,6 +162,6 @@ def culprit_in(frame: FrameType | None) -> Culprit:
 
 _CALLERS = frozenset(
     function.__code__
-    for function in (Cell._run, Cell._start, Cell._finish, CallbackApplier._apply_value)  # pyright: ignore[reportPrivateUsage] (only their code)
+    for function in (Cell._run, Cell._start, Cell._finish, CallbackApplier._apply_value, Executor._run)  # pyright: ignore[reportPrivateUsage] (only their code)
 )
 """The methods that call the code of actors and callbacks."""

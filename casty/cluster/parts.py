@@ -89,7 +89,7 @@ class Parts:
         self.barriers = ReadBarriers(node, host, self.leader)
         states = ValueCodec(CommonTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
         messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        executor = Executor(node, types, states, values, lambda: host.peers.home)
+        executor = Executor(node, types, states, values, host.crashes, lambda: host.peers.home)
         self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
         self.replica_client = ReplicaClient(node, self.replicas.route, messages)
         self.workers = Workers(node, self.replica_client, types, messages)
@@ -146,9 +146,18 @@ class Parts:
         self.workers.start()
         if platform.current().has_watchdog:
             self._watchdog = LoopWatchdog(
-                node.loop, options.heartbeat_interval, str(node.known_as), self.loop_lag
+                node.loop,
+                options.heartbeat_interval,
+                str(node.known_as),
+                self.loop_lag,
+                self.replicas.executor.time_limit,
             )
             self._watchdog.start()
+
+    def end_process_if_blocked(self) -> None:
+        """For a program that is only this node. A callback may take long to restore a snapshot."""
+        if self._watchdog is not None:
+            self._watchdog.end_process_if_blocked(lambda: not self.raft_host.applier.unrestored)
 
     async def _spawn[*Ts](self, name: str, service: Callable[[*Ts], Actor[Any]], *arguments: *Ts) -> None:
         await self.node.registry.spawn(service, arguments, name, None, {}, None)

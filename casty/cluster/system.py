@@ -77,6 +77,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
     - `heartbeat_interval` is the time between two heartbeats of the leader, in seconds.
     - `election_timeout` is in seconds. A member that hears no leader for one to two times this starts an
       election.
+    - `transaction_timeout` interrupts a message or a query of a replicated actor after so many seconds, but not
+      before 0.2 (ACTOR-85). None means half of `election_timeout`. 0 switches it off, for a debugger.
     - `snapshot_every` compacts the log by itself after at most so many entries, or after 64 MiB of commands, or
       as many as the last snapshot had if that is more. An apply callback needs snapshot callbacks for
       this. None means never.
@@ -122,6 +124,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         max_frame_size: int = p.FRAME_BYTES_MAX,
         heartbeat_interval: float = 0.3,
         election_timeout: float = 1.0,
+        transaction_timeout: float | None = None,
         snapshot_every: int | None = SNAPSHOT_ENTRIES,
         kept_entries: int = 5000,
         max_store_size: int | None = None,
@@ -147,6 +150,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             max_frame_size=max_frame_size,
             heartbeat_interval=heartbeat_interval,
             election_timeout=election_timeout,
+            transaction_timeout=transaction_timeout,
             snapshot_every=snapshot_every,
             kept_entries=kept_entries,
             max_store_size=default_store_size() if max_store_size is None else max_store_size,

@@ -36,6 +36,7 @@ from casty.errors import (
 from casty.log.applier import Applier, BatchStore
 from casty.log.callback_applier import Sources
 from casty.log.compatibility import Compatibility
+from casty.log.crashes import Crashes
 from casty.log.disk_watch import DiskWatch
 from casty.log.health import Health
 from casty.log.log_lines import log_line
@@ -108,7 +109,8 @@ class RaftHost:
         schedule = SnapshotSchedule(options.snapshot_every, random)
         self.applier = applier = Applier(store, sources, schedule, self._save_snapshot, node.failure.happen)
         self.compatibility = Compatibility(describe)
-        self.peers = RaftPeers(node, mesh, loop, self.log_storage, self.compatibility)
+        self.crashes = Crashes(node, mesh)
+        self.peers = RaftPeers(node, mesh, loop, self.log_storage, self.compatibility, self.crashes)
         self.health = Health(node, mesh, loop, applier, self.compatibility)
         self.disks = DiskWatch(node, mesh, self.log_storage, applier.snapshotter, self.health)
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
@@ -153,6 +155,8 @@ class RaftHost:
             return
         if options.directory is None:
             logger.warning("%s keeps its part of the cluster in memory only", node_id)
+        else:
+            self.crashes.open(options.directory)
         random = random_from(options.random_seed, node_id, "elections")
         try:
             self.loop.open(Raft(node.server, options.raft, recovered, random, millis(node.loop)))

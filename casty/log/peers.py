@@ -18,6 +18,7 @@ from casty.errors import (
     ProtocolError,
 )
 from casty.log.compatibility import Compatibility
+from casty.log.crashes import Crashes
 from casty.log.health import wall_clock
 from casty.log.log_storage import (
     LogStorage,
@@ -57,8 +58,15 @@ class RaftPeers(MeshObserver):
     """The other nodes, as far as Raft needs them."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, loop: RaftLoop, log_storage: LogStorage, compatibility: Compatibility
+        self,
+        node: Node,
+        mesh: Mesh,
+        loop: RaftLoop,
+        log_storage: LogStorage,
+        compatibility: Compatibility,
+        crashes: Crashes,
     ) -> None:
+        self._crashes = crashes
         self._leader_observers: list[Callable[[], None]] = []
         self.binding = ClusterBinding()
         self._node = node
@@ -202,6 +210,7 @@ class RaftPeers(MeshObserver):
             ancestors=ancestors,
             volatile=options.directory is None,
             clock=wall_clock(),
+            crashes=self._crashes.recent(),
             frame_max=options.max_frame_size if options.max_frame_size < p.FRAME_BYTES_MAX else None,
         )
 

@@ -72,6 +72,7 @@ class NodeOptions:
     max_frame_size: int
     heartbeat_interval: float
     election_timeout: float
+    transaction_timeout: float | None
     snapshot_every: int | None
     kept_entries: int
     max_store_size: int
@@ -89,6 +90,8 @@ class NodeOptions:
             checked_flag(name, getattr(self, name))
         for name in ("heartbeat_interval", "election_timeout"):
             checked_seconds(name, getattr(self, name), least=INTERVAL_SECONDS_MIN, most=INTERVAL_SECONDS_MAX)
+        if self.transaction_timeout is not None:
+            checked_seconds("transaction_timeout", self.transaction_timeout, most=INTERVAL_SECONDS_MAX)
         checked_count("expected_cluster_size", self.expected_cluster_size, least=1, most=p.MEMBERS_MAX)
         checked_count(
             "max_frame_size", self.max_frame_size, least=FRAME_BYTES_MIN, most=FRAME_BYTES_MAX, unit=" bytes"
@@ -102,6 +105,13 @@ class NodeOptions:
         if self.scrub_rate is not None:
             checked_count("scrub_rate", self.scrub_rate, least=1, unit=" bytes a second")
         _ = self.raft  # the core checks how its options fit together
+
+    @property
+    def transaction_seconds(self) -> float:
+        """The time limit of a transaction; 0 for none. On a busy machine, any code may take 0.1 s."""
+        if self.transaction_timeout == 0:
+            return 0.0
+        return max(0.2, self.transaction_timeout or self.election_timeout / 2)
 
     @cached_property
     def raft(self) -> Options:

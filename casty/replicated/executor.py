@@ -10,10 +10,12 @@ from time import perf_counter
 from typing import Any, Final, NamedTuple
 
 from casty.base.exceptions import for_log, line_of, safe_exception, text_of
+from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.sorted_map import SortedMap
-from casty.base.text import packable
+from casty.base.text import packable, shown
 from casty.errors import ApplicationError, NotPermittedError, SerializationError
+from casty.log.crashes import CRASH_SECONDS, Crashes, id_of
 from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
 from casty.raft.types import Millis
@@ -36,18 +38,21 @@ from casty.replicated.requests import (
     NOT_PERMITTED,
     OK,
     REJECTED,
+    SET_ASIDE,
     TEXT_MAX,
+    TIME_LIMIT,
     Response,
     failure,
 )
 from casty.replicated.store import Writes
+from casty.replicated.time_limit import TimeLimit, TimeLimitExceeded
 from casty.replicated.top import Busiest
 from casty.replicated.transaction import Owner, Transaction, UnreadableError
 from casty.runtime.no_await import run_without_await
 from casty.values.packing import broken_rule, pack, unpack
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
-from casty.wire.member_schema import ClassSchema
+from casty.wire.member_schema import ClassSchema, type_name_of
 
 logger = logger_of(__name__)
 
@@ -76,6 +81,23 @@ def _plain_value(data: bytes) -> object:
         raise SerializationError(broken_rule(error)[1]) from None
 
 
+def _kind_in(message: bytes) -> str:
+    """The class of an encoded message, for people."""
+    try:
+        return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
+    except Exception:  # a client may send any bytes
+        return "a message"
+
+
+class _AbortedError(Exception):
+    """The time limit has interrupted a message, or it is set aside."""
+
+    def __init__(self, kind: str, text: str) -> None:
+        super().__init__(text)
+        self.kind = kind
+        self.response = failure(kind, text)
+
+
 class Executor:
     """The classes of replicated actors that this node has."""
 
@@ -85,9 +107,10 @@ class Executor:
         types: TypeRegistry,
         states: ValueCodec,
         replies: ValueCodec,
+        crashes: Crashes,
         cluster_id: Callable[[], bytes | None],
     ) -> None:
-        """The last three are those of `Environment`."""
+        """The codecs and `cluster_id` are those of `Environment`."""
         self.classes: dict[str, ActorClass] = {}
         """Those that the program has declared, by the name of their actors."""
         bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
@@ -96,12 +119,17 @@ class Executor:
         )
         self.failures = Failures(node, self.environment)
         self.busiest = Busiest(node)
+        self.time_limit = TimeLimit(node.options.transaction_seconds)
+        self._crashes = crashes
+        self._interrupted = ""
+        """The actor and the message that have met the time limit."""
         self._node = node
         self._built_in: dict[str, ActorClass] = {}
         self._tracing = node.tracing
         self._variables = contextvars.Context()
         self._measured_seconds = 0.0
         """The time of all invocations so far. An actor is not charged for those that it asks."""
+        self._log = LimitedLogger(logger, node.log_limiter)
         self._large: set[str] = set()
         self.adopt_context()
 
@@ -156,8 +184,38 @@ class Executor:
         variables = self._variables.copy()
         if context is not None:
             restore_context(variables, self._tracing, self.environment.replies, context)
-        status, data = variables.run(self._invoke, invocation, message)
+        try:
+            status, data = variables.run(self._guarded, self._invoke, invocation, message)
+        except _AbortedError as error:
+            return Result(*error.response, Writes(), read=transaction.read or (address,))
         return Result(status, data, *transaction.result(), transaction.read)
+
+    def _guarded[T](self, work: Callable[[Invocation, bytes], T], invocation: Invocation, message: bytes) -> T:
+        """Calls the user's code for a message, which may loop or end the process. Raises _AbortedError."""
+        if invocation.name in self._built_in:
+            return work(invocation, message)
+        address, crashes, limit = invocation.address, self._crashes, self.time_limit
+        if not crashes.enter(number := id_of(address, message)):
+            text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
+            raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
+        limit.enter()
+        try:
+            result = work(invocation, message)
+        except BaseException:
+            if not limit.place:
+                raise
+        else:
+            if not limit.place:
+                return result
+        finally:
+            place = limit.leave()
+            crashes.leave()
+        who, self._interrupted = self._interrupted or f"{_kind_in(message)} for {address}", ""
+        raise self._abort(address, TIME_LIMIT, f"{who} has taken more than {limit.seconds:g} s, at {place}")
+
+    def _abort(self, address: str, kind: str, text: str) -> _AbortedError:
+        self._log.error(f"{text}; nothing has changed", key=(kind, address.partition("/")[0]), actor=address)
+        return _AbortedError(kind, text)
 
     @contextmanager
     def _inspecting(self, view: View, address: str) -> Generator[Invocation]:
@@ -180,18 +238,28 @@ class Executor:
     def check_query(self, view: View, name: str, message: bytes) -> None:
         """Raises UnreadableError unless clients may ask these actors this query."""
         with self._inspecting(view, name) as invocation:
-            _, query = self._decode(invocation, message)
+            try:
+                _, query = self._guarded(self._decode, invocation, message)
+            except _AbortedError as error:
+                raise UnreadableError(error.kind, str(error), name) from None
         if not is_query(query) or isinstance(query, Internal):
             raise UnreadableError("TypeError", f"{type(query).__qualname__} is no Query for clients", name)
 
     def are_equal(self, view: View, address: str, first: bytes, second: bytes) -> bool:
         """Whether two messages are equal as decoded values. Raises UnreadableError."""
+
+        def compare(invocation: Invocation, message: bytes) -> bool:
+            (_, one), (_, other) = self._decode(invocation, first), self._decode(invocation, message)
+            try:
+                return bool(one == other)
+            except BaseException:  # it is the user's `__eq__`
+                return False
+
         with self._inspecting(view, address) as invocation:
-            (_, one), (_, other) = self._decode(invocation, first), self._decode(invocation, second)
-        try:
-            return bool(one == other)
-        except BaseException:  # it is the user's `__eq__`
-            return False
+            try:
+                return self._guarded(compare, invocation, second)
+            except _AbortedError:
+                return False
 
     def _invoke_asked(self, invocation: Invocation, data: bytes) -> Response:
         """Runs an ask inside a transaction. Its response goes only to the actor that asks."""
@@ -230,13 +298,16 @@ class Executor:
             transaction.roll_back(savepoint)
             if isinstance(raised, UnreadableError):
                 transaction.abort(raised)
-            if transaction.unreadable is None:
+            if transaction.unreadable is None and not self.time_limit.place:
                 return self._response_for(invocation, message, safe_exception(raised))
         else:
             sent = [channel for channel, _ in invocation.sent] if invocation.sent else []
             transaction.end(invocation.data, writes, sent, invocation.counts)
         finally:
             invocation.end()
+        if self.time_limit.place:
+            self._interrupted = self._interrupted or f"{_kind_in(data)} for {invocation.address}"
+            raise TimeLimitExceeded
         if transaction.unreadable is not None:
             raise transaction.unreadable
         return Response(OK, invocation.answer or NIL)

@@ -248,12 +248,17 @@ class Timer(NamedTuple):
         self.delete_in(writes)
         self._replace(time=Millis(time)).write_to(writes)
 
-    def fire_in(self, writes: Writes, now: Millis) -> None:
-        """Ends the timer, or moves it by whole intervals to the first time after `now`."""
+    def after(self, now: Millis) -> Timer:
+        """The timer moved by whole intervals to the first time after `now`; itself if it does not repeat."""
         if self.kind == ONCE:
-            self.delete_in(writes)
-        else:
-            self.move_in(writes, now + self.interval - (now - self.time) % self.interval)
+            return self
+        return self._replace(time=Millis(now + self.interval - (now - self.time) % self.interval))
+
+    def fire_in(self, writes: Writes, now: Millis) -> None:
+        """Ends the timer, or moves it to its next time."""
+        self.delete_in(writes)
+        if self.kind != ONCE:
+            self.after(now).write_to(writes)
 
 
 def due_time(timer_key: bytes) -> Millis:

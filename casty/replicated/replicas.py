@@ -60,6 +60,7 @@ class Replicas:
         executor.add_built_in(job_messages.NAME, JobQueue)
         self.clock = clock = LogClock(store, host.health.agreed_time)
         self.scheduler = scheduler = Scheduler(node)
+        scheduler.subscribe(executor.time_limit)
         self.leader = leader = Leader(node, host, store, clock, scheduler)
         self.deploys = deploys = Deploys(node, host, leader, executor)
         self.timers = Timers(node, leader, scheduler, executor, deploys)

@@ -58,6 +58,10 @@ CURSOR_EXPIRED: Final = "$CursorExpiredError"
 LOST: Final = "$ResultLostError"
 """The types of the failures that are not the actor's own (spec REPLICA-1)."""
 
+TIME_LIMIT: Final = "TimeLimitExceeded"
+SET_ASIDE: Final = "SetAside"
+"""Those of a message that takes too long, and of one that has ended processes (spec REPLICA-17)."""
+
 NIL: Final = pack(None)
 
 SESSION_BYTES: Final = 16

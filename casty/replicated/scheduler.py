@@ -5,7 +5,8 @@ one step, and returns whether it has more. The kinds of work take turns, and so 
 a thousand clients together get no more turns than the timers, and one client gets no more than another.
 
 What must never happen: work blocks the event loop, so that heartbeats are late. All work runs in time slices,
-and other tasks run between two slices.
+and other tasks run between two slices. A source whose step has taken long then rests for as long, so the others
+keep half of the time.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import Final
 from casty.base.exceptions import for_log
 from casty.base.futures import fail, resolve
 from casty.base.logs import logger_of
+from casty.base.timer import Timer
 from casty.network.endpoint import Endpoint
 
 logger = logger_of(__name__)
@@ -32,6 +34,11 @@ TURN_SECONDS: Final = 0.001
 SLICE_STEPS = 1024
 TURN_STEPS: Final = 64
 """These limits end slices and turns in virtual time, which stands still while code runs."""
+
+LONG_SECONDS: Final = 0.1
+REST_SECONDS_MAX: Final = 1.0
+IDLE_SECONDS: Final = 0.02
+"""A source rests after such a long turn, at most so long, or until there was no other work for this time."""
 
 type Step = Callable[[], bool]
 """Does one step of its work, if there is one. Returns whether there may be more."""
@@ -74,12 +81,17 @@ class Scheduler:
         self._paused: set[Kind] = set()
         self._observers: list[SliceObserver] = []
         self._is_due = False
+        self._resting: dict[Step, tuple[Kind, float]] = {}
+        self._rest_timer = Timer(self._end_rests)
+        self._worked_at = 0.0
 
     def subscribe(self, observer: SliceObserver) -> None:
         self._observers.append(observer)
 
     def add(self, kind: Kind, step: Step) -> None:
         """Notes that a source has work. It keeps its place if it is known already."""
+        if step in self._resting:
+            return
         self._sources[kind][step] = None
         if kind not in self._paused:
             self._turns[kind] = None
@@ -129,8 +141,19 @@ class Scheduler:
             for observer in self._observers:
                 observer.slice_ends()
             self._is_due = False
+        if self._resting:
+            self._worked_at = time()
+            self._end_rests()
         if turns:
             self._wake()
+
+    def _end_rests(self) -> None:
+        now = (loop := self._endpoint.loop).time()
+        for step, (kind, end) in list(self._resting.items()):
+            if now >= min(end, self._worked_at + IDLE_SECONDS):
+                del self._resting[step]
+                self.add(kind, step)
+        self._rest_timer.set(loop, now + IDLE_SECONDS if self._resting else None)
 
     def _run_turn(self, kind: Kind, end: float) -> int:
         """Runs the next source of this kind, and returns the number of its steps."""
@@ -146,7 +169,10 @@ class Scheduler:
             has_more = False
             self._report(kind, error)
         finally:
-            if has_more:
+            if (late := time() - end) > LONG_SECONDS and kind is not Kind.RENEWALS:
+                sources.pop(step, None)
+                self._resting[step] = kind, end + late + min(late, REST_SECONDS_MAX)
+            elif has_more:
                 sources[step] = None
             self._turns.pop(kind, None)
             if sources and kind not in paused:

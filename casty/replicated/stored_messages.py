@@ -1,12 +1,15 @@
 """`StoredMessages`: what timers and the outbox have in common. Their messages have no asker (spec REPLICA-14).
 
 Such a message never disappears. It takes effect, or it becomes a dead letter, or it waits and is tried again.
+
+What must never happen: a thousand timers that loop hold up all others for a thousand time limits. So after one
+has met the limit, those of its class and type run only among the further attempts, until one has ended in time.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
@@ -18,13 +21,17 @@ from casty.replicated.executor import Executor
 from casty.replicated.layout import Channel, DeadLetter, OutboxMessage, Timer
 from casty.replicated.leader import NO_GROWTH_SHARE, Leader, LeaderObserver
 from casty.replicated.replies import error_text
-from casty.replicated.requests import OK, Response
+from casty.replicated.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.store import Writes
 from casty.replicated.transaction import UnreadableError
+from casty.wire.member_schema import type_name_of
 
 RETRIES: Final = 256
 """So many attempts a second may fail again. They then take about 2 % of the leader's time."""
+
+SLOW_ATTEMPTS: Final = 3
+"""A message may meet the time limit so often, because the machine may have paused."""
 
 
 class StoredMessages(LeaderObserver, ABC):
@@ -41,6 +48,10 @@ class StoredMessages(LeaderObserver, ABC):
         self._executor = executor
         self._deploys = deploys
         self._retries_left = 0
+        self._is_retrying = False
+        self._slow: set[tuple[str, str | None]] = set()
+        self._slow_attempts: Counter[bytes] = Counter()
+        """By the ids of the messages. They outlast a change of the leader, which such a message may cause."""
         leader.subscribe(self)
         node.on_tick(self._tick)
 
@@ -49,6 +60,8 @@ class StoredMessages(LeaderObserver, ABC):
         """Tries again what had this key in `problems`."""
 
     def _tick(self) -> None:
+        if not self.problems:
+            self._slow.clear()
         if self._leader.is_ready and self.problems:
             self._retries_left = min(RETRIES, len(self.problems))
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
@@ -58,7 +71,11 @@ class StoredMessages(LeaderObserver, ABC):
         if not self.problems or self._retries_left <= 0:
             return False
         waiting, _ = self.problems.popitem(last=False)
-        self._retry(waiting)
+        self._is_retrying = True
+        try:
+            self._retry(waiting)
+        finally:
+            self._is_retrying = False
         self._retries_left -= waiting in self.problems
         return True
 
@@ -75,15 +92,29 @@ class StoredMessages(LeaderObserver, ABC):
         `consume` has the writes that remove the message, and `before` those of them that `receive` may look at.
         """
         leader = self._leader
+        if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
+            return "another message of its type has met the time limit"
         try:
             status, data, writes, sent, _ = self._executor.run(
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
-        except UnreadableError as error:
-            self._deploys.report(address, stored.message, error)
-            return str(error)
+        except UnreadableError as unreadable:
+            self._deploys.report(address, stored.message, unreadable)
+            return str(unreadable)
+        error = "" if status == OK else error_text(Response(status, data))
+        if status == FAILED and error.startswith(f"{TIME_LIMIT}:"):
+            self._slow.add(_kind_of(address, stored))
+            self._slow_attempts[stored.cause] += 1
+            if self._slow_attempts[stored.cause] < SLOW_ATTEMPTS:
+                return error
+        elif self._slow:
+            self._slow.discard(_kind_of(address, stored))
+        if self._slow_attempts:
+            del self._slow_attempts[stored.cause]
+        if status == FAILED and error.startswith(f"{SET_ASIDE}:") and isinstance(stored, Timer):
+            stored.after(leader.pending.now).delete_in(consume)  # one that repeats would end more processes
         if status != OK:
-            return self._set_aside(stored, consume, dead_key, error_text(Response(status, data)))
+            return self._set_aside(stored, consume, dead_key, error)
         writes.keys = consume.keys | writes.keys
         size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
@@ -119,3 +150,7 @@ class StoredMessages(LeaderObserver, ABC):
         letter = DeadLetter(self._leader.pending.now, stored.message, stored.context, stored.cause, "")
         room = max(0, self._leader.bytes_max - other_bytes - len(letter.encode()))
         return letter._replace(error=error[:room].decode(errors="ignore")).encode()
+
+
+def _kind_of(address: str, stored: Timer | OutboxMessage) -> tuple[str, str | None]:
+    return address.partition("/")[0], type_name_of(stored.message)

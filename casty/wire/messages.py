@@ -90,6 +90,8 @@ class Hello(NamedTuple):
     """The connection is that of a light client. The node that accepts it repeats this (CLIENT-3)."""
     requests: int | None = None
     """With `light`: the version of the frames REQUESTS and RESPONSES."""
+    crashes: bytes = b""
+    """The messages during which processes of the member have ended (REPLICA-17)."""
 
 
 class Peer(NamedTuple):
@@ -362,7 +364,7 @@ class MessageCodec:
         version, cluster, cluster_id, store_id, boot_id, lane, address, size, member, revision, boots = fields[
             :11
         ]
-        ancestors, volatile, client_of, clock, frame_max, light, requests = fields[11:]
+        ancestors, volatile, client_of, clock, frame_max, light, requests, crashes = fields[11:]
         if not is_node_id(name):
             raise bad_payload("HELLO-5", f"the hello's frame name is {shown(name)}; expected {NODE_ID_FORM}")
         return Hello(
@@ -385,6 +387,7 @@ class MessageCodec:
             frame_max,
             bool(light),
             requests,
+            crashes or b"",
         )
 
     def _value(self, data: bytes) -> object:
@@ -485,6 +488,7 @@ def _hello_payload(hello: Hello) -> bytes:
             frame_max=hello.frame_max,
             light=hello.light or None,
             requests=hello.requests,
+            crashes=hello.crashes or None,
         )
     )
 

@@ -273,6 +273,7 @@ KEYWORDS: dict[str, Any] = {
     "join_only": True,
     "heartbeat_interval": 0.25,
     "election_timeout": 2.5,
+    "transaction_timeout": 0.0,
     "snapshot_every": 7,
     "kept_entries": 0,
     "max_store_size": 1 << 30,

@@ -12,6 +12,7 @@ import pytest
 from casty import Actor, Context
 from casty.base.histogram import Histogram
 from casty.cluster.loop_watchdog import LoopWatchdog
+from casty.replicated.time_limit import TimeLimit
 from tests.cluster.harness import cluster, until, within
 
 
@@ -28,7 +29,7 @@ def blocks(caplog: pytest.LogCaptureFixture, words: str = " s by ") -> list[str]
 
 async def test_other_code_that_blocks_the_loop_is_named(caplog: pytest.LogCaptureFixture) -> None:
     """It may be the machine, too, so the line does not blame the code alone."""
-    watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.01, "n1", lag := Histogram())
+    watchdog = LoopWatchdog(asyncio.get_running_loop(), 0.01, "n1", lag := Histogram(), TimeLimit(0))
     watchdog.start()
     try:
         time.sleep(0.5)  # noqa: ASYNC251

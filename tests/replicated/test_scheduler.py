@@ -24,7 +24,7 @@ from casty.replicated.scheduler import (
     SliceObserver,
 )
 from casty.testing import Cluster
-from tests.replicated.inside import now
+from tests.replicated.inside import host_of, now
 from tests.replicated.scripts import ADD, COUNT, NOTES, Context, Scripted, do, note
 from tests.support import logged, seeds
 
@@ -147,3 +147,17 @@ async def test_endless_timers_and_sent_messages_starve_no_client(client: Client)
     assert (await ref.ask(ADD), await ref.ask(COUNT)) == (1, 1)
     await ref.ask(note("enough"))
     assert now() - began < 0.2
+
+
+async def test_a_client_with_slow_messages_leaves_half_of_the_time(cluster: Cluster, client: Client) -> None:
+    """[ACTOR-85]: but alone it gets nearly all of it."""
+    leader = cluster.computers.programs[host_of(cluster, await cluster.leader())].process.loop
+    slow = do(lambda self, ctx: leader.work(0.4))
+    began = now()
+    await asyncio.gather(*[client.ref("it/slow").ask(slow, timeout=60) for _ in range(10)])
+    assert now() - began < 4.5
+    async with cluster.connect(name="other") as other:
+        flood = asyncio.gather(*[client.ref("it/slow").ask(slow, timeout=60) for _ in range(10)])
+        while not flood.done():
+            await other.ref("it/fast").ask(ADD)
+        assert await other.ref("it/fast").ask(COUNT) > 200

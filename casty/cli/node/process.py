@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import contextlib
 import logging
 import os
 import sys
+import time
 from collections.abc import Coroutine
 from typing import Any
 
@@ -14,8 +16,12 @@ from casty.base.logs import logger_of
 from casty.cli.node import event_loop, signals
 from casty.cli.node.application import is_inside_setup
 from casty.cli.node.settings import Settings
+from casty.cluster.loop_watchdog import end_process
 
 logger = logger_of(__name__)
+
+TOLD_SECONDS = 3.0
+"""A blocked event loop has so long to hear of a signal."""
 
 
 def start_logging(settings: Settings) -> None:
@@ -39,6 +45,13 @@ async def _serve(life: Coroutine[Any, Any, None], settings: Settings) -> None:
         if is_inside_setup():
             os._exit(0)  # the loop may never run again, and nothing has started
         loop.call_soon_threadsafe(told.set)
+        _thread.start_new_thread(end_unless_told, ())  # `threading` takes locks, which this thread may hold
+
+    def end_unless_told() -> None:
+        for _ in range(10):  # so a pause of the process counts only as one step
+            time.sleep(TOLD_SECONDS / 10)
+        if not told.is_set():
+            end_process(f"the event loop has not run for {TOLD_SECONDS:g} s after the signal", 0)
 
     with signals.heard(hear):  # asyncio's own handler would end the loop too early
         if settings.exit_on_eof:

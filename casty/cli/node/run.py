@@ -20,7 +20,7 @@ from casty.cli.node.application import OPTIONS, Application, SetupError, load
 from casty.cli.node.notify import report_to_systemd
 from casty.cli.node.services import CAPABILITIES, offer
 from casty.cli.node.settings import Settings, settings_from
-from casty.cluster.system import DistributedActorSystem
+from casty.cluster.system import DistributedActorSystem, parts_of
 from casty.errors import StorageError, UnusableStorageError
 
 logger = logger_of(__name__)
@@ -90,6 +90,7 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         join_only=settings.join_only,
         heartbeat_interval=settings.heartbeat_interval,
         election_timeout=settings.election_timeout,
+        transaction_timeout=settings.transaction_timeout,
         snapshot_every=settings.snapshot_every or None,
         kept_entries=settings.kept_entries,
         max_store_size=settings.max_store_size,
@@ -118,6 +119,7 @@ async def _live(
             await system.shutdown()  # its actors stop in order
             raise
     async with system:
+        parts_of(system).end_process_if_blocked()
         if app is None:
             await offer(system)
         if prepare is not None:

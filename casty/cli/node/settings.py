@@ -219,6 +219,12 @@ class Settings:
         suite="election_ms",
         suite_read=_millis,
     )
+    transaction_timeout: float | None = _row(
+        None,
+        lambda given: 0.0 if given.value in ("0", 0) else _seconds(given),
+        "SECONDS",
+        "time limit for a message of a replicated actor; half the election timeout by default, 0 for none",
+    )
     snapshot_every: int = _row(
         SNAPSHOT_ENTRIES, _number(0, COUNT_MAX), "N", "take a snapshot after so many entries; 0 means never"
     )

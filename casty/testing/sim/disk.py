@@ -49,6 +49,7 @@ class HostDisk:
         ):
             names.update(found)
         disk.pending_names = list(self.files.pending_names)
+        disk.mapped = self.files.mapped.copy()
         self.files = disk
         return disk
 

@@ -1,0 +1,115 @@
+"""`Crashes` finds a message that ends the process, and sets it aside (ACTOR-86, spec REPLICA-17).
+
+How it works. While a message runs, its id is in a memory-mapped file, which outlives the process. At the next
+start, the member tells that id to the others. The message is then a suspect on each of them, until it has run
+there to its end. If a suspect ends a process, it is set aside.
+
+What must never happen: `kill -9` sets a message aside that is only frequent. So two crashes count only if the
+member of the second has known of the first, and has not seen the message end since.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+from pathlib import Path
+from typing import Final
+from zlib import crc32
+
+from casty.base import platform
+from casty.base.disk import Disk
+from casty.base.logs import logger_of
+from casty.network.connection import Connection
+from casty.network.mesh import Mesh, MeshObserver
+from casty.network.node import Node
+
+logger = logger_of(__name__)
+
+FILE: Final = "running"
+
+CRASH_SECONDS: Final = 600
+"""A crash counts so long. A deploy may have corrected the code by then."""
+
+CRASHES_MAX: Final = 8
+"""A member keeps so many of its own."""
+
+_CRASH: Final = struct.Struct(">QQ")
+"""The id of the message, and the time of the next start in seconds since 1970."""
+
+_NOTE_BYTES: Final = 8
+_WAS_SUSPECT: Final = 1
+"""The lowest bit of an id in the file or in a hello."""
+
+
+def id_of(address: str, message: bytes) -> int:
+    """Equal messages for one actor have one id. So it also names a request that a client repeats."""
+    return crc32(message) << 32 | crc32(address.encode()) & ~_WAS_SUSPECT
+
+
+class Crashes(MeshObserver):
+    """The recent crashes of this member, and of those that it has met."""
+
+    def __init__(self, node: Node, mesh: Mesh) -> None:
+        self._node = node
+        self._platform = platform.current()
+        self._note = memoryview(bytearray(_NOTE_BYTES)).cast("Q")
+        self._own: list[tuple[int, int]] = []
+        self._suspects: dict[int, int] = {}
+        self._set_aside: dict[int, int] = {}
+        """Both have the time of the crash for each id."""
+        mesh.subscribe(self)
+        node.on_tick(self._forget_old)
+
+    def open(self, directory: Path) -> None:
+        """Reads what the last process has left. The node holds the lock of the directory."""
+        try:
+            data = (self._platform.disk or Disk()).map(
+                directory / FILE, _NOTE_BYTES + CRASHES_MAX * _CRASH.size
+            )
+        except OSError as error:
+            logger.warning("%s will not know a message that ends its process: %s", self._node.known_as, error)
+            return
+        self._note = data[:_NOTE_BYTES].cast("Q")
+        if self._note[0]:
+            text = "the last process of %s has ended while the message %016x of a replicated actor ran"
+            logger.warning(text, self._node.known_as, self._note[0] & ~_WAS_SUSPECT)
+            latest = _CRASH.pack(self._note[0], max(0, int(self._platform.time())))
+            data[_NOTE_BYTES:] = latest + bytes(data[_NOTE_BYTES : -_CRASH.size])
+            self._note[0] = 0
+        self._own = list(_CRASH.iter_unpack(data[_NOTE_BYTES:]))
+        self._learn(self.recent())
+
+    def recent(self) -> bytes:
+        """This member's crashes, for its hello."""
+        return b"".join(_CRASH.pack(noted, time) for noted, time in self._own if noted and self._counts(time))
+
+    def peer_up(self, connection: Connection) -> None:
+        if (hello := connection.hello) is not None and hello.member:
+            with contextlib.suppress(struct.error):
+                self._learn(hello.crashes[: CRASHES_MAX * _CRASH.size])
+
+    def _learn(self, crashes: bytes) -> None:
+        for noted, time in _CRASH.iter_unpack(crashes):
+            if self._counts(time):
+                known = self._set_aside if noted & _WAS_SUSPECT else self._suspects
+                known[noted & ~_WAS_SUSPECT] = time
+
+    def _counts(self, time: int) -> bool:
+        return abs(self._platform.time() - time) < CRASH_SECONDS
+
+    def _forget_old(self) -> None:
+        for known in (self._suspects, self._set_aside):
+            for each in [each for each, time in known.items() if not self._counts(time)]:
+                del known[each]
+
+    def enter(self, message_id: int) -> bool:
+        """Notes that the message runs until `leave`. Returns False instead if it is set aside."""
+        if message_id in self._set_aside:
+            return False
+        self._note[0] = (
+            message_id if self._suspects.pop(message_id, None) is None else message_id | _WAS_SUSPECT
+        )
+        return True
+
+    def leave(self) -> None:
+        self._note[0] = 0

@@ -1,0 +1,188 @@
+"""`TimeLimit` interrupts the user's code of a transaction that takes too long (ACTOR-85).
+
+How it works. A transaction begins in the first milliseconds of a time slice, so the limit is set once for each
+slice. Two means interrupt. SIGALRM also ends a `sleep`, a socket call and a regular expression; it needs the
+main thread. `sys.monitoring` ends Python code in any thread, also a loop that catches every exception.
+
+What must never happen: the exception begins in Casty's own code or in `logging`, which may hold a lock. And a
+pause of the whole process must not count: it looks like one long step, so the limit is counted in several.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+import signal
+import sys
+import sysconfig
+import threading
+from types import CodeType, FrameType
+from typing import Final
+
+from casty.replicated.scheduler import SliceObserver
+
+STUCK_LIMITS: Final = 6
+STUCK_SECONDS_MIN: Final = 3.0
+"""A transaction that goes on for so many limits, and so long, cannot be interrupted."""
+
+_CASTY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
+_LOGGING: Final = os.path.dirname(logging.__file__)
+_PYTHON: Final = sysconfig.get_path("stdlib")
+
+_EVENTS: Final = sys.monitoring.events
+_TOOL_IDS: Final = 4, 3
+"""Python reserves the others for debuggers, coverage and profilers."""
+
+
+class TimeLimitExceeded(BaseException):
+    """Raised in the user's code. `except Exception` does not catch it, and catching it does not help."""
+
+
+class TimeLimit(SliceObserver):
+    """`seconds` is 0 for no limit."""
+
+    def __init__(self, seconds: float) -> None:
+        self.seconds = seconds
+        self.place = ""
+        """The line at which the present transaction was interrupted."""
+        self.is_stuck = False
+        self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
+        self._is_running = False
+        self._thread_id = 0
+        self._slice = self._alarmed_slice = self._late_slice = self._seen_slice = 0
+        self._seen_seconds = 0.0
+        self._handler = self._on_alarm
+        self._has_alarm = self._is_armed = self._ends_process = False
+        self._tool_id: int | None = None
+        self._lock = threading.RLock()
+
+    def start(self) -> None:
+        """Takes SIGALRM, unless the program uses it. Called in the event loop."""
+        self._thread_id = threading.get_ident()
+        is_main = threading.current_thread() is threading.main_thread()
+        if self.seconds and is_main and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
+            signal.signal(signal.SIGALRM, self._handler)
+            self._has_alarm = True
+
+    def end(self) -> None:
+        if self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        self._has_alarm = False
+
+    def end_process_if_stuck(self) -> None:
+        """Lets the kernel end the process if C code computes for ever. That may keep all threads waiting."""
+        self._ends_process = self._has_alarm
+        if self._ends_process and sys.__stderr__ is not None:
+            faulthandler.register(signal.SIGVTALRM, sys.__stderr__, chain=True)
+
+    # ------------------------------------------------------------------------------- slices and transactions
+
+    def slice_begins(self) -> None:
+        self._slice += 1
+        self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
+        if self._is_armed:
+            signal.setitimer(signal.ITIMER_REAL, self.seconds / 2)
+        if self._ends_process:
+            signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds)
+
+    def slice_ends(self) -> None:
+        self._slice += 1
+        if self._is_armed:
+            self._is_armed = False
+            signal.setitimer(signal.ITIMER_REAL, 0)
+        if self._ends_process:
+            signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+        if self._tool_id is not None:
+            self._stop_monitoring()
+
+    def enter(self) -> None:
+        """Lets the code from here to `leave` be interrupted."""
+        self._is_running = True
+
+    def leave(self) -> str:
+        """Returns `place`."""
+        self._is_running = False
+        place, self.place = self.place, ""
+        return place
+
+    # ------------------------------------------------------------------------------------------ interrupting
+
+    def look(self, seconds: float) -> None:
+        """Another thread calls this again and again, after it has waited so long."""
+        present = self._slice
+        is_same = self._is_running and present == self._seen_slice
+        self._seen_seconds = self._seen_seconds + seconds if is_same else 0.0
+        self._seen_slice = present
+        if self.seconds and self._seen_seconds >= self._stuck_seconds:
+            self.is_stuck = True
+        if self.seconds and not self._is_armed and self._seen_seconds >= self.seconds:
+            self._monitor(present)
+
+    def _on_alarm(self, number: int, frame: FrameType | None) -> None:
+        if not self._is_armed:
+            return
+        signal.setitimer(signal.ITIMER_REAL, self.seconds / 2)
+        was_alarmed, self._alarmed_slice = self._alarmed_slice == self._slice, self._slice
+        if was_alarmed and self._is_running and frame is not None:
+            self._monitor(self._slice)
+            self.interrupt(frame)
+
+    def interrupt(self, frame: FrameType) -> None:
+        """Raises TimeLimitExceeded, unless this frame must not get it."""
+        file = frame.f_code.co_filename
+        if not self._is_running or _is_casty(file) or file.startswith(_LOGGING):
+            return
+        self.place = self.place or place_of(frame)
+        if self._tool_id is not None:
+            sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions
+        raise TimeLimitExceeded
+
+    def _monitor(self, late_slice: int) -> None:
+        """Interrupts the next call, and then each turn of a loop."""
+        with self._lock:
+            self._late_slice = late_slice
+            free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
+            if self._tool_id is None and (tool_id := next(free, None)) is not None:
+                sys.monitoring.use_tool_id(tool_id, "casty")
+                sys.monitoring.register_callback(tool_id, _EVENTS.JUMP, self._on_event)
+                sys.monitoring.register_callback(tool_id, _EVENTS.PY_START, self._on_event)
+                self._tool_id = tool_id
+            if self._tool_id is not None:
+                sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP | _EVENTS.PY_START)
+
+    def _on_event(self, code: CodeType, source: int, target: int = -1) -> None:
+        if threading.get_ident() != self._thread_id or target > source:
+            return
+        if self._late_slice != self._slice:  # the other thread has come too late
+            self._stop_monitoring()
+        else:
+            self.interrupt(sys._getframe(1))  # pyright: ignore[reportPrivateUsage] (documented)
+
+    def _stop_monitoring(self) -> None:
+        with self._lock:
+            tool_id, self._tool_id = self._tool_id, None
+            if tool_id is not None:
+                sys.monitoring.set_events(tool_id, _EVENTS.NO_EVENTS)
+                sys.monitoring.free_tool_id(tool_id)
+
+
+def _is_casty(file: str) -> bool:
+    return file.startswith(_CASTY) and not file.startswith(_PROGRAMS)
+
+
+def place_of(frame: FrameType) -> str:
+    """The innermost line of the user's code: not that of Python or of a package, if there is another."""
+    frames: list[FrameType] = []
+    outer: FrameType | None = frame
+    while outer is not None and not (frames and _is_casty(outer.f_code.co_filename)):
+        frames += [] if _is_casty(outer.f_code.co_filename) else [outer]
+        outer = outer.f_back
+    own = [each for each in frames if not _is_library(each.f_code.co_filename)]
+    found = (own or frames[-1:] or [frame])[0]
+    return f"{found.f_code.co_filename}:{found.f_lineno}, {found.f_code.co_qualname}"
+
+
+def _is_library(file: str) -> bool:
+    return file.startswith((_PYTHON, "<")) or "site-packages" in file

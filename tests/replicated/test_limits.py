@@ -1,0 +1,299 @@
+"""Messages that loop, block or end the process. These need real time and real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import logging
+import os
+import re
+import signal
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from itertools import count
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+
+from casty import (
+    Actor,
+    ActorFailedError,
+    CastyError,
+    Client,
+    Context,
+    DistributedActorSystem,
+    Query,
+    ReplicatedActor,
+    ReplicatedContext,
+    connect,
+)
+from casty.cluster import loop_watchdog
+from tests.cluster.harness import free_port, until
+from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
+
+
+def spin() -> NoReturn:
+    while True:
+        pass
+
+
+def catch_all() -> NoReturn:
+    while True:
+        with contextlib.suppress(BaseException):
+            spin()
+
+
+def give_up() -> None:
+    with contextlib.suppress(BaseException):
+        spin()
+
+
+def recurse(depth: int = 90) -> int:
+    return depth and recurse(depth - 1) + recurse(depth - 1)
+
+
+def log() -> NoReturn:
+    while True:
+        logging.getLogger("nobody").debug("again")
+
+
+def read_socket() -> None:
+    one, other = socket.socketpair()
+    with one, other:
+        one.recv(1)
+
+
+def deadlock() -> None:
+    """It waits in C, without the GIL, and no signal ends that."""
+    mutex, libc = ctypes.create_string_buffer(64), ctypes.CDLL(None)
+    libc.pthread_mutex_lock(mutex)
+    libc.pthread_mutex_lock(mutex)
+
+
+IN_PYTHON = {each.__name__: each for each in (spin, catch_all, give_up, recurse, log)}
+ACTS: dict[str, Callable[[], object]] = {
+    **IN_PYTHON,
+    "sleep": lambda: time.sleep(3600),
+    "socket": read_socket,
+    "regex": lambda: re.match(r"(a+)+$", "a" * 80 + "b"),
+    "slow": lambda: time.sleep(0.35),
+    "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "deadlock": deadlock,
+    "compute": lambda: sum(range(1 << 60)),
+    "nothing": lambda: None,
+}
+
+
+@dataclass(frozen=True)
+class Act:
+    what: str
+
+
+@dataclass(frozen=True)
+class Look(Query[int]):
+    what: str = "nothing"
+
+
+@dataclass(frozen=True)
+class Plan:
+    what: str
+    how: str = "timer"
+    times: int = 1
+
+
+@dataclass(frozen=True)
+class Built:
+    what: str
+
+    def __post_init__(self) -> None:
+        if "CASTY_IS_NODE" in os.environ:
+            ACTS[self.what]()
+
+
+type Message = Act | Look | Plan | Built
+
+
+class Buggy(ReplicatedActor[Message]):
+    def __init__(self) -> None:
+        self.runs = 0
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Act(what) | Look(what):
+                self.runs += isinstance(msg, Act)
+                ACTS[what]()
+            case Plan(what, "ask"):
+                with contextlib.suppress(BaseException):
+                    await ctx.ref("buggy/inner", Buggy).ask(Act(what))
+            case Plan(what, "send"):
+                await ctx.self_ref.send(Act(what))
+            case Plan(what, "every"):
+                ctx.send_every(1, Act(what))
+            case Plan(what, _, times):
+                for _ in range(times):
+                    ctx.send_after(0.5, Act(what))
+            case Built():
+                pass
+        ctx.reply(self.runs)
+
+
+class Blocker(Actor[str]):
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        print("blocks", flush=True)
+        ACTS[msg]()
+
+
+async def setup(system: DistributedActorSystem) -> None:
+    os.environ["CASTY_IS_NODE"] = "1"
+    loop_watchdog.BLOCKED_SECONDS_MAX = 6
+    system.replicate("buggy", Buggy)
+    system.replicate("good", Buggy)
+    await system.spawn(Blocker, name="blocker")
+
+
+@contextlib.asynccontextmanager
+async def alone(folder: Path, *options: str) -> AsyncIterator[tuple[NodeProcess, Client]]:
+    async with node(folder, f"{__name__}:setup", *ALONE, *options) as member:
+        await member.ready()
+        async with connect([member.listen]) as client:
+            yield member, client
+
+
+async def operate(listen: str, actor: str, message: object) -> Any:
+    async with DistributedActorSystem("127.0.0.1", 0, [listen], member=False) as system:
+        await system.lookup("blocker", timeout=BOUND)
+        return await system.ref(actor, node="n1").ask(message, timeout=BOUND)
+
+
+@pytest.mark.processes
+async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path) -> None:
+    """[ACTOR-85], REPLICA-17: also a query, a constructor, and an actor whose caller catches everything."""
+    async with alone(tmp_path) as (member, client):
+        buggy = client.ref("buggy/a", Buggy)
+        messages: list[Message] = [
+            *map(Act, (*IN_PYTHON, "sleep", "socket", "regex")),
+            Look("spin"),
+            Built("spin"),
+        ]
+        for message in messages:
+            text = (
+                rf"type '{type(message).__name__}' for buggy/a has taken more than 0.2 s, at .*test_limits.py:"
+            )
+            with pytest.raises(ActorFailedError, match=text) as caught:
+                await buggy.ask(message, timeout=BOUND)
+            assert caught.value.effect == "no"
+        with pytest.raises(ActorFailedError, match="type 'Act' for buggy/inner has taken"):
+            await buggy.ask(Plan("spin", "ask"), timeout=BOUND)
+        assert [key async for key in client.keys("buggy")] == []
+        assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_limits.py:\d+, spin", member.log)
+
+
+def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
+    """[ACTOR-85]: no signal reaches that thread."""
+
+    async def serve() -> None:
+        quick: dict[str, Any] = {"election_timeout": 0.05, "heartbeat_interval": 0.02}
+        system = DistributedActorSystem("127.0.0.1", 0, expected_cluster_size=1, **quick)
+        system.replicate("buggy", Buggy)
+        async with system:
+            for what in IN_PYTHON:
+                with pytest.raises(ActorFailedError, match="TimeLimitExceeded"):
+                    await system.ref("buggy", Buggy).ask(Act(what), timeout=BOUND)
+            assert await system.ref("buggy", Buggy).ask(Act("nothing"), timeout=BOUND) == 1
+
+    asyncio.run(asyncio.to_thread(asyncio.run, serve()))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_timers_that_loop_become_dead_letters_and_hold_up_no_other(tmp_path: Path) -> None:
+    """[ACTOR-85]: without the order of the attempts, the good timer would wait for 40 s."""
+    async with alone(tmp_path) as (member, client):
+        await client.ref("buggy/one", Buggy).ask(Plan("spin", "send"), timeout=BOUND)
+        async with asyncio.timeout(BOUND):
+            while not (letters := (await operate(member.listen, "$replicas", {"op": "outbox"}))["letters"]):
+                await asyncio.sleep(0.1)
+        assert letters[0]["error"].startswith("TimeLimitExceeded")
+        await client.ref("buggy/many", Buggy).ask(Plan("spin", times=200), timeout=BOUND)
+        good = client.ref("good", Buggy)
+        await good.ask(Plan("nothing"), timeout=BOUND)
+        async with asyncio.timeout(BOUND):
+            assert await anext(runs async for runs in good.observe(Look()) if runs) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_a_slow_message_may_end_without_a_limit_or_after_a_pause(tmp_path: Path) -> None:
+    """[ACTOR-85]: the log names it. A pause of the process is no fault of the message."""
+    async with alone(tmp_path, "--transaction-timeout", "0") as (member, client):
+        assert await client.ref("buggy/a", Buggy).ask(Act("slow"), timeout=BOUND) == 1
+        await until(lambda: "was blocked" in member.log and "by replicated actor buggy/a (" in member.log)
+    async with alone(tmp_path, "--transaction-timeout", "2") as (member, client):
+        await client.ref("buggy/a", Buggy).ask(Look(), timeout=BOUND)
+        asking = asyncio.create_task(client.ref("buggy/a", Buggy).ask(Act("slow"), timeout=BOUND))
+        await asyncio.sleep(0.15)
+        member.signal(signal.SIGSTOP)
+        await asyncio.sleep(3)
+        member.signal(signal.SIGCONT)
+        assert await asking == 2
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(("is_told", "status"), [(True, 0), (False, 70)])
+async def test_a_node_whose_loop_stays_blocked_ends(tmp_path: Path, is_told: bool, status: int) -> None:
+    """[ACTOR-86]: here an ordinary actor blocks it."""
+    async with alone(tmp_path) as (member, _):
+        asking = asyncio.create_task(operate(member.listen, "blocker", "sleep"))
+        assert await member.line() == "blocks\n"
+        if is_told:
+            member.signal(signal.SIGTERM)
+        assert await member.ended() == status
+        assert "the process ends, because" in member.log
+        assert is_told or "is blocked by actor" in member.log
+        asking.cancel()
+        await asyncio.gather(asking, return_exceptions=True)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("what", "how"), [("crash", "every"), ("crash", "ask"), ("deadlock", "send"), ("compute", "timer")]
+)
+async def test_a_message_that_ends_or_hangs_each_leader_is_set_aside(
+    tmp_path: Path, what: str, how: str
+) -> None:
+    """[ACTOR-86], REPLICA-17: a supervisor starts the nodes again."""
+    ports, ends = [free_port() for _ in range(3)], list[int]()
+    seeds = [f"127.0.0.1:{port}" for port in ports]
+
+    async def supervise(port: int) -> None:
+        options = "--port", str(port), "--seeds", ",".join(seeds)
+        while True:
+            async with node(tmp_path, f"{__name__}:setup", *options, node_id=f"n{port}") as member:
+                ends.append(await member.process.wait())
+
+    def logs() -> str:
+        return "".join(file.read_text() for file in tmp_path.glob("*.log"))
+
+    async with asyncio.TaskGroup() as tasks, connect(seeds) as client, asyncio.timeout(4 * BOUND):
+        supervisors = [tasks.create_task(supervise(port)) for port in ports]
+        await client.ref("good", Buggy).ask(Look(), timeout=BOUND)
+        began = time.monotonic()
+        for attempt in count():
+            if "for buggy/a has ended processes" in logs():
+                break
+            if how in ("ask", "send") or not attempt:  # these end the leader before their commit
+                with contextlib.suppress(CastyError):
+                    await client.ref("buggy/a", Buggy).ask(Plan(what, how), timeout=1)
+            await asyncio.sleep(0.2)
+        assert await client.ref("good", Buggy).ask(Act("nothing"), timeout=BOUND) == 1
+        print(f"{len(ends)} processes have ended in {time.monotonic() - began:.1f} s")
+        assert await client.ref("buggy/a", Buggy).ask(Look(), timeout=BOUND) == 0
+        assert 2 <= len(ends) <= 6
+        for supervisor in supervisors:
+            supervisor.cancel()
