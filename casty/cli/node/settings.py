@@ -221,7 +221,7 @@ class Settings:
     )
     transaction_timeout: float | None = _row(
         None,
-        lambda given: 0.0 if given.value in ("0", 0) else _seconds(given),
+        lambda given: 0.0 if str(given.value) in ("0", "0.0") else _seconds(given),
         "SECONDS",
         "time limit for a message of a replicated actor; half the election timeout by default, 0 for none",
     )
