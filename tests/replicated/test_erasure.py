@@ -57,7 +57,8 @@ class Order(ReplicatedActor[Any]):
                 ctx.stop()
             case "ship":
                 ctx.enqueue(Ship(self.address))
-                ctx.send_after(86_400, self.address)
+                for _ in range(200):  # more than a deletion takes the due keys of
+                    ctx.send_after(86_400, self.address)
             case "count":
                 ctx.reply(self.changes)
             case ["reject", text]:

@@ -1,0 +1,36 @@
+"""The files of a store during an erasure."""
+
+from __future__ import annotations
+
+from casty.raft.types import Index, Write
+from casty.testing.sim.files import SimulatedDisk
+from tests.storage.histories import append, arrived, command, commands, compact, snapshot
+from tests.storage.stores import file_store
+
+SECRET = b"1 Secret Street"
+
+
+def has_secret(disk: SimulatedDisk) -> bool:
+    return any(SECRET in file.cached for file in disk.cached_names.values())
+
+
+def test_overwritten_entries_and_unfinished_snapshots_delay_an_erasure() -> None:
+    """STORE-29: the overwritten entries have higher indexes than the erasure."""
+    store = file_store(disk := SimulatedDisk())
+    store.load()
+    store.write([append(1, *commands(5, 1), command(SECRET))])
+    store.write([append(3, *commands(2, 1, term=2))])
+    store.write([compact(3, base=1)])
+    unneeded = snapshot(2, SECRET + bytes(100))
+    store.write([Write(0, chunks=arrived(unneeded, chunk_bytes=50)[:1])])
+    names, needed = store.begin_erasure(Index(3))
+    assert ([name.rpartition(".")[2] for name in names], needed) == (["open", "tmp"], 3)
+    store.write([Write(0, snapshot=snapshot(3))])
+    assert store.begin_erasure(Index(3))[1] == 4, "the old segment still has an entry of the log"
+    store.write([compact(4, term=2)])
+    assert (store.begin_erasure(Index(3))[0], has_secret(disk)) == ([], False)
+    store.close()
+    again = file_store(disk.after_power_cut())
+    assert again.load().snapshot == snapshot(4, term=2)
+    assert again.begin_erasure(Index(3))[0] == []
+    again.close()
