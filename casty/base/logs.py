@@ -15,9 +15,11 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from traceback import format_exception
 from typing import Any, Final, TypedDict
 
 from casty.base.exceptions import ENDS_PROGRAM, line_of
+from casty.base.text import CONTROL, printable
 
 current_node: Final = ContextVar[Callable[[], str | None]]("casty.node", default=lambda: None)
 """Gives the id of the node. It is a function, because a node reads its id from its directory at its start."""
@@ -70,7 +72,20 @@ def logger_of(name: str) -> Logger:
     """The logger with that name. Each needs its own filter, because loggers do not inherit filters."""
     logger = logging.getLogger(name)
     logger.addFilter(_add_fields)
+    logger.addFilter(_escape)
     return Logger(logger)
+
+
+def _escape(record: logging.LogRecord) -> bool:
+    """Keeps the text of a peer from forging a line: the message is one line, and such a traceback is
+    indented."""
+    with suppress(Exception):  # the handler reports a record that it cannot format
+        if not (message := record.getMessage()).isprintable():
+            record.msg, record.args = printable(message), ()
+        parts = format_exception(record.exc_info[1]) if record.exc_info else []
+        if any(CONTROL.search(part.strip("\n")) for part in parts if not part.startswith("  File ")):
+            record.exc_text = "\n".join(f"  {printable(line)}" for line in "".join(parts).splitlines())
+    return True
 
 
 def _add_fields(record: logging.LogRecord) -> bool:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, Final
 
 SHOWN_MAX: Final = 100
 """How many characters or bytes of a str or bytes value are shown."""
+
+CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+"""The control characters. No name has one (spec MSG-11)."""
 
 
 def clipped(text: str) -> str:
