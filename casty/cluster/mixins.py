@@ -122,7 +122,8 @@ class MessagingMixin(ClusterSystem):
         If several nodes have one, the smallest node id wins. The search lasts `timeout` seconds, or without
         limit for None. In that time it also asks nodes that connect later, and asks all nodes again, because
         the actor may be spawned meanwhile. Before the start of this node, no other node is asked. A replicated
-        actor is found by its name and key, such as "account/42", also before its first message.
+        actor is found by its name and key, such as "account/42", also before its first message. Under TLS, only
+        nodes with a member's certificate are asked.
 
         Raises ActorNotFoundError; SystemStoppedError after the shutdown; TypeError if the actor has another
         class than `actor`; TypeError or ValueError for an invalid timeout; and RuntimeError outside the node's

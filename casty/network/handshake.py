@@ -186,6 +186,8 @@ class Handshakes:
         self._accept = accept
         self._refuse = refuse
         self._found_own = found_own
+        self._members_met: set[NodeId] = set()
+        """A node that is no member has no configuration. So it remembers the members that it has met."""
 
     def hello(self, lane: str, *, light: bool = False) -> bytes:
         me = self._node.identity
@@ -237,7 +239,8 @@ class Handshakes:
         if connection.role is MEMBER or (hello.light and connection.dial is None):
             return
         me = self._node.identity
-        is_taken = hello.node_id in self._cluster.member_ids or (me.member and hello.node_id == me.node_id)
+        members = {*self._cluster.member_ids, *([me.node_id] if me.member else self._members_met)}
+        is_taken = hello.node_id in members
         higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
         if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
             text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
@@ -260,6 +263,8 @@ class Handshakes:
             self._refuse(connection, ProtocolError("STALE_DATA", "HELLO-11", rejection))
         else:
             self._replace(incumbents, hello)
+            if hello.member and self._tls is not None:
+                self._members_met.add(hello.node_id)
             self._accept(connection, hello)
 
     def _replace(self, incumbents: Iterable[Connection], hello: Hello) -> None:

@@ -17,6 +17,7 @@ from casty.errors import ActorNotFoundError, CastyError, SystemStoppedError
 from casty.network.connection import Connection
 from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
+from casty.network.roles import MEMBER
 from casty.raft.types import NodeId
 from casty.runtime.message_types import class_name
 from casty.wire.messages import LookupRequest, LookupResponse
@@ -146,7 +147,8 @@ class Lookups(MeshObserver):
             search.conclude()  # a node that has the actor need not wait for the others any longer
             if done.done():
                 return done.result()
-            nodes = ", ".join(sorted({connection.node_id for connection in self.mesh.routes.to_all("actor")}))
+            asked = {each.node_id for each in self.mesh.routes.to_all("actor") if each.role is MEMBER}
+            nodes = ", ".join(sorted(asked))
             where = f"here or on {nodes}" if nodes else "here, and no other node is connected"
             why: list[str] = []
             if not nodes and node.start_finished.is_set():
@@ -175,6 +177,8 @@ class Lookups(MeshObserver):
                 self._ask(connection, search)
 
     def _ask(self, connection: Connection, search: Search) -> None:
+        if connection.role < MEMBER:
+            return  # it could answer for a singleton, or for an actor of a member that restarts (HELLO-15)
         if connection.out.is_congested:
             return  # the next round asks it again
         number = self.requests.open(connection, search)
