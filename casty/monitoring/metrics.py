@@ -88,7 +88,23 @@ METRICS: Final = {
     "actor_receive_seconds_total": Metric("counter", "Time in receive, including its awaits.", _CLASS),
 }
 
-REFUSALS: Final = ("disk_full", "mailbox_full", "overloaded", "role", "store_full")
+REFUSALS: Final = (
+    "buffers",
+    "certificate",
+    "connections",
+    "decoding",
+    "descriptors",
+    "disk_full",
+    "handshakes",
+    "host",
+    "mailbox_full",
+    "name",
+    "observers",
+    "overloaded",
+    "role",
+    "sessions",
+    "store_full",
+)
 """These begin at 0, so that a rate shows the first refusal."""
 
 type Value = float | Histogram | Mapping[str, float] | Mapping[tuple[str, ...], float]

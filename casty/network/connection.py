@@ -13,6 +13,7 @@ import asyncio
 import re
 import ssl
 import sys
+from collections.abc import Callable
 from typing import Any, Protocol, cast
 
 from casty.base import descriptors
@@ -22,6 +23,7 @@ from casty.network.address import Address
 from casty.network.address_book import Dial
 from casty.network.roles import MEMBER
 from casty.network.send_queue import HIGH_WATER, SendQueue
+from casty.network.shares import Share
 from casty.network.x509 import Caller, read_der
 from casty.raft.types import ClusterId, NodeId, ServerId
 from casty.wire.frames import Frame, FrameDecoder
@@ -34,6 +36,9 @@ HELLO_BYTES_MAX = 4096
 
 READ_BYTES = 64 << 10
 """Limit of one read: about a hundred small frames, or a large part of a large one."""
+
+NOTED_BYTES_MIN = 1024
+"""Smaller reads fill the buffers so slowly that a check once a second is enough."""
 
 BATCH_MAX = 4
 """Limit of frames that are handled together. Their answers may be sent together, too. With many, a lot would be
@@ -74,6 +79,9 @@ class Connection(asyncio.BufferedProtocol, Subject):
     can cost more than handling a small frame.
     """
 
+    share: Share
+    """What the peer uses of this node. `Gate` sets it when the hello is accepted."""
+
     def __init__(self, owner: Owner, dial: Dial | None = None) -> None:
         self.dial = dial
         self.out = SendQueue(self._note_progress, self._overflow)
@@ -88,6 +96,9 @@ class Connection(asyncio.BufferedProtocol, Subject):
         """Set by `identify`, like `role`; None without TLS."""
         self.role = MEMBER
         """Without TLS, every peer may do everything."""
+        self.is_limited = False
+        """The peer is neither a member nor an administrator, so it shares this node with the other clients."""
+        self._on_buffered: Callable[[int], None] | None = None
         self.heard_at = 0.0
         """When bytes last arrived, on the loop's clock."""
         self.pinged_at: float | None = None
@@ -162,6 +173,16 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.hello, self.node_id, self.cluster_id = hello, hello.node_id, hello.cluster_id
         self.out.peer, self.is_open = hello.node_id, True
         self.accept_frames_up_to(frame_bytes_max)
+
+    def limit(self, on_buffered: Callable[[int], None]) -> None:
+        """Marks the peer as a client. `on_buffered` gets the bytes by which the buffers may have grown."""
+        self.is_limited = True
+        self._on_buffered = on_buffered
+
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes of incomplete frames, and those that the peer has not read."""
+        return self._decoder.buffered_bytes + self.out.backlog
 
     def accept_frames_up_to(self, frame_bytes_max: int) -> None:
         """Allows frames that are larger than a hello."""
@@ -283,6 +304,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
                 self._owner.close_with_error(self, error)
                 return
         self._decoder.receive_data(data)
+        if nbytes > NOTED_BYTES_MIN and self._on_buffered is not None:
+            self._on_buffered(nbytes)
         if self._held:
             self._held_bytes += nbytes
             self._read_or_wait()
@@ -325,9 +348,12 @@ class Connection(asyncio.BufferedProtocol, Subject):
         if not self._is_resting:
             self._read_or_wait()
 
-    def hold(self) -> None:
-        """Stops handling frames until `release`."""
+    def hold(self, *, keeps_reading: bool = True) -> None:
+        """Stops handling frames until `release`. If it keeps reading, the end of the stream drops them."""
         self._held = True
+        if not keeps_reading:
+            self._held_bytes = HELLO_BYTES_MAX + 1
+            self._read_or_wait()
 
     def release(self) -> None:
         """Handles the frames that have waited, and continues."""
@@ -366,6 +392,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
 
     def pause_writing(self) -> None:
         self.out.pause()
+        if self._on_buffered is not None:
+            self._loop.call_soon(self._on_buffered, self.out.backlog)  # it may end this connection
         self._read_or_wait()
 
     def resume_writing(self) -> None:

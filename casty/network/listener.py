@@ -12,19 +12,23 @@ import resource
 import socket
 import ssl
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 from casty.base import descriptors, platform
-from casty.base.containers import OrderedSet
 from casty.base.logs import logger_of
 from casty.base.threads import run_in_thread
 from casty.network.address import Address
 from casty.network.connection import Connection
+from casty.network.shares import party_of_host
 
 logger = logger_of(__name__)
 
-BACKLOG = 128
-"""Length of the kernel's queue of new connections, and limit of those accepted in one loop iteration."""
+BACKLOG = 1024
+"""Length of the kernel's queue of new connections."""
+
+ACCEPTS_MAX = 8
+"""So many connections are accepted in one loop iteration. In a burst, each handshake then has several
+iterations before a later one can replace it."""
 
 RETRY_SECONDS = 0.5
 """How long nothing is accepted after the last file descriptor is used."""
@@ -34,31 +38,34 @@ RESERVE_MIN = 16
 more."""
 
 
+class Admission(Protocol):
+    """Decides which connections may have a handshake. `Gate` does this."""
+
+    def arrive(self, connection: Connection, host: str) -> Connection | None: ...
+    def leave(self, connection: Connection) -> None: ...
+    def refuse(self, reason: str, who: str, text: str, party: str = "") -> None: ...
+
+
 class Listener:
-    """Listens on an address, and makes a `Connection` of each new socket while `has_room` allows it."""
+    """Listens on an address, and makes a `Connection` of each new socket."""
 
     def __init__(
         self,
         make: Callable[[], Connection],
-        has_room: Callable[[], bool],
+        gate: Admission,
         *,
         tls: Callable[[], ssl.SSLContext] | None,
         tls_seconds: float,
-        note: Callable[[tuple[str, str], str], None],
     ) -> None:
-        """`note` writes a log line: it gets the subject, which may recur, and the text."""
-        self.arriving: set[Connection] = set()
-        """Connections that are not made yet, for example because TLS takes long. Their owner removes
-        them."""
         self._make = make
-        self._has_room = has_room
+        self._gate = gate
         self._tls = tls
         self._tls_seconds = tls_seconds if tls is not None else None
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         self._retries: set[asyncio.TimerHandle] = set()
-        self._joining: OrderedSet[asyncio.Task[None]] = OrderedSet()
-        self._note = note
+        self._joining: dict[Connection, asyncio.Task[None]] = {}
+        """Connections that are not made yet, for example because TLS takes long."""
 
     async def listen(self, address: Address) -> Address:
         """Binds to the address, and returns it with the real port. Raises OSError if that fails."""
@@ -102,15 +109,15 @@ class Listener:
             self._loop.remove_reader(listening)
             listening.close()
         self._sockets.clear()
-        for joining in self._joining:
+        for joining in self._joining.values():
             joining.cancel()
         if self._joining:
-            await asyncio.wait(self._joining)
+            await asyncio.wait(self._joining.values())
 
     # ------------------------------------------------------------------------------------------- accepting
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(BACKLOG):
+        for _ in range(ACCEPTS_MAX):
             try:
                 with descriptors.opening:
                     sock, place = listening.accept()
@@ -124,23 +131,24 @@ class Listener:
             self._take(sock, str(place[0]))
 
     def _take(self, sock: socket.socket, host: str) -> None:
-        if not self._has_room():
-            sock.close()
-        elif (used := sock.fileno()) >= (most := _descriptors_for_connections()):
+        if (used := sock.fileno()) >= (most := descriptors_for_connections()):
             sock.close()
             self._warn(
                 f"closes new connections: {used} descriptors are open, of {most} that connections may use"
             )
-        else:
-            sock.setblocking(False)
-            task = asyncio.Task(self._join(sock, host), loop=self._loop, eager_start=True)
-            if not task.done():
-                self._joining.add(task)
-                task.add_done_callback(self._joining.discard)
-
-    async def _join(self, sock: socket.socket, host: str) -> None:
+            return
+        sock.setblocking(False)
         connection = self._make()
-        self.arriving.add(connection)
+        if (replaced := self._gate.arrive(connection, host)) is not None:
+            replaced.abort()
+            if replaced in self._joining:
+                self._joining[replaced].cancel()
+        task = asyncio.Task(self._join(connection, sock, host), loop=self._loop, eager_start=True)
+        if not task.done():
+            self._joining[connection] = task
+            task.add_done_callback(lambda _: self._joining.pop(connection))
+
+    async def _join(self, connection: Connection, sock: socket.socket, host: str) -> None:
         try:
             await self._loop.connect_accepted_socket(
                 lambda: connection,
@@ -149,11 +157,11 @@ class Listener:
                 ssl_handshake_timeout=self._tls_seconds,
             )
         except OSError as error:  # of TLS, too
+            self._gate.leave(connection)
             if isinstance(error, ssl.SSLError):
-                self._note(("handshake", host), f"the TLS handshake of {host} fails: {error}")
+                text = f"the TLS handshake of {host} fails: {error}"
+                self._gate.refuse("certificate", "a connection", text, party_of_host(host))
             logger.debug("a connection was not made: %r", error, extra={"peer": host})
-        finally:
-            self.arriving.discard(connection)
 
     # ------------------------------------------------------------------------------------ no descriptor left
 
@@ -168,7 +176,8 @@ class Listener:
         self._retries.add(retry)
 
     def _warn(self, what: str) -> None:
-        self._note(("descriptors", ""), f"this node {what}; see the limit of open files (ulimit -n)")
+        text = f"this node {what}; see the limit of open files (ulimit -n)"
+        self._gate.refuse("descriptors", "a connection", text)
 
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
@@ -201,7 +210,7 @@ def _cannot_listen(address: Address, error: OSError | UnicodeError) -> OSError:
     return OSError(error.errno, f"cannot listen on {address}: {(error.strerror or str(error)).lower()}")
 
 
-def _descriptors_for_connections() -> float:
+def descriptors_for_connections() -> float:
     """The limit for descriptors of connections. The system uses the lowest free number, so a number tells how
     many are open."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)

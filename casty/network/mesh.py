@@ -15,7 +15,7 @@ A connection passes through these steps:
 What must never happen:
 
 - a frame is handled, or anything but a hello is sent, before the peer's hello is accepted;
-- under TLS, a frame reaches its handler without passing `Gate`;
+- a frame of a client, or any frame under TLS, reaches its handler without passing `Gate`;
 - a mistake of a peer costs more than its connection: no input of a peer may raise an exception here.
 
 `handle` sets a function for each frame type, and subscribers hear of peers that come and go.
@@ -64,9 +64,6 @@ logger = logger_of(__name__)
 CONNECT_SECONDS = 5.0
 HELLO_SECONDS = 5.0
 """Limits for making a connection, and for the peer's hello (spec HELLO-3)."""
-
-PENDING_MAX = 64
-"""Limit of accepted connections without a hello (spec limit pending_hellos_max)."""
 
 PING_SECONDS = 1.0
 DEAD_SECONDS = 5.0
@@ -128,7 +125,7 @@ class Mesh:
         self.node = node
         self.routes = Routes()
         self.pings = Pings(node)
-        self.gate = Gate(node)
+        self.gate = Gate(node, self._take_waiting)
         self.clients = LightClients(node, self._view_for_clients)
         self._log = LimitedLogger(logger, node.log_limiter)
         self.listener: Listener | None = None
@@ -168,10 +165,9 @@ class Mesh:
             )
         self.listener = Listener(
             lambda: Connection(self),
-            self._has_room_for_pending,
+            self.gate,
             tls=self.certificates.for_accepting if self.certificates is not None else None,
             tls_seconds=HELLO_SECONDS,
-            note=lambda about, text: self._log.warning(text, key=about),
         )
         return await self.listener.listen(address)
 
@@ -201,6 +197,7 @@ class Mesh:
     async def end(self) -> None:
         """Closes all connections after their queued frames have been sent."""
         self._dial_timer.cancel()
+        self.gate.end()
         if self.listener is not None:
             await self.listener.close()
         await self.routes.close(self.clients.connections)
@@ -280,19 +277,9 @@ class Mesh:
 
     # -------------------------------------------------------------------------------------------- greeting
 
-    def _has_room_for_pending(self) -> bool:
-        """Whether one more connection without a hello may be accepted (spec limit pending_hellos_max)."""
-        assert self.listener is not None, "the listener asks"
-        return len(self.listener.arriving) + self._accepted_pending() < PENDING_MAX
-
-    def _accepted_pending(self) -> int:
-        return sum(connection.dial is None for connection in self.routes.pending)
-
     def connection_started(self, connection: Connection) -> None:
         """A connection is made, but its peer is not known yet. If this node dialled, it says hello."""
-        if self.listener is not None:
-            self.listener.arriving.discard(connection)
-        if self.node.is_ending or (connection.dial is None and self._accepted_pending() >= PENDING_MAX):
+        if self.node.is_ending or connection.is_over:
             connection.abort()
             return
         self.routes.pending.add(connection)
@@ -314,6 +301,7 @@ class Mesh:
         """Opens the connection: the peer's hello is accepted."""
         loop = self.node.loop
         self.routes.pending.discard(connection)
+        self.gate.open(connection, is_member=hello.member and not hello.light)
         if hello.light:
             self.clients.accept(connection, hello, self._handshakes.hello(hello.lane, light=True))
             return
@@ -430,7 +418,7 @@ class Mesh:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
                 text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
-            if connection.caller is None and frame.name not in OPERATIONS:
+            if connection.caller is None and not connection.is_limited and frame.name not in OPERATIONS:
                 handler(connection, self.node.wire.decode(frame))
             elif (message := self.gate.admit(connection, frame)) is not None:
                 handler(connection, message)
@@ -441,10 +429,18 @@ class Mesh:
             if fault.rule == "PAYLOAD-6":
                 self._answer_ask(connection, frame, fault)
 
+    def _take_waiting(self, connection: Connection, frame: Frame) -> None:
+        """Handles a frame that `Gate` has let wait."""
+        try:
+            if not connection.is_over:
+                self.frame_received(connection, frame)
+        except ProtocolError as fault:
+            self.close_with_error(connection, fault)
+
     def _answer_ask(self, connection: Connection, frame: Frame, fault: ProtocolError) -> None:
         """Answers an ask whose message is nested too deep. Otherwise the asker would wait until its timeout
         (spec MSG-3)."""
-        number = self.node.wire.ask_id(frame)
+        number = self.node.wire.ask_id(frame) if frame.type == p.ASK_REQ else None
         if number is not None:
             response = AskResponse(number, code="BAD_MESSAGE", error_type="SerializationError", text=fault.text)
             connection.send(self.node.wire.encode(response))
@@ -585,6 +581,7 @@ class Mesh:
         """Removes a connection that has ended. If this node dialled it, it dials again."""
         self.routes.pending.discard(connection)
         self.clients.connections.discard(connection)
+        self.gate.leave(connection)
         now = self.node.loop.time()
         if connection.hello is None or connection.server is None:
             if connection.dial is not None:

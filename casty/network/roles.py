@@ -82,6 +82,10 @@ OF_MEMBERS: Final = frozenset(OPERATIONS) - {"$actors", "$probes"}
 """Only a member's answer for these actors is true."""
 
 
+CALL_BYTES_MAX: Final = 4096
+"""No operation that a client may call needs a larger payload."""
+
+
 def is_open(name: object) -> bool:
     """Whether all roles may send anything to this actor."""
     return type(name) is str and (not name.startswith("$") or name in OPEN_ACTORS)
@@ -90,6 +94,14 @@ def is_open(name: object) -> bool:
 def fields_of(message: object) -> dict[str, object]:
     """The message if it is a dict; else an empty one."""
     return cast("dict[str, object]", message) if isinstance(message, dict) else {}
+
+
+def role_for_name(actor: str, size: int) -> Role:
+    """The lowest role that may send this actor any payload of `size` bytes. It needs no decoding."""
+    if is_open(actor):
+        return CLIENT
+    lowest = min(OPERATIONS.get(actor, {}).values(), default=MEMBER)
+    return lowest if size <= CALL_BYTES_MAX else max(lowest, ADMINISTRATOR)
 
 
 def role_for(actor: str, message: object, sender: str | None) -> Role:

@@ -142,7 +142,16 @@ class OutgoingAsk:
 class RemoteAsker:
     """The asker on another node that waits for the answer to one ask (spec MSG-3)."""
 
-    __slots__ = ("_answered", "_deadline", "_node", "actor", "connection", "message_type", "number", "progress")
+    __slots__ = (
+        "_deadline",
+        "_node",
+        "actor",
+        "connection",
+        "is_answered",
+        "message_type",
+        "number",
+        "progress",
+    )
 
     def __init__(
         self,
@@ -160,17 +169,19 @@ class RemoteAsker:
         self.message_type = message_type
         self.progress: Progress = "still queued"
         self._deadline = deadline
-        self._answered = False
+        self.is_answered = False
 
     def done(self) -> bool:
         return (
-            self._answered
+            self.is_answered
             or self.connection.out.is_closed
             or (self._deadline is not None and self._node.loop.time() >= self._deadline)
         )
 
     def reply(self, value: object) -> None:
-        self._answered = True
+        self.is_answered = True
+        if self.connection.share.asks:
+            self.connection.share.end_ask(self)
         wire = self._node.wire
         try:
             frame = wire.encode_reply(self.number, value)
@@ -181,7 +192,8 @@ class RemoteAsker:
         self.connection.out.send(frame, flush=self.connection.is_single)
 
     def fail(self, error: CastyError | ApplicationError) -> None:
-        self._answered = True
+        self.is_answered = True
+        self.connection.share.end_ask(self)
         wire = self._node.wire
         if isinstance(error, CastyError):
             self.connection.send(wire.encode(_failure(self.number, *code_of(error))))
@@ -444,6 +456,8 @@ class RemoteMessaging(MeshObserver):
             fail(ask, ResultLostError(f"the message was handled, but {text}"))
         elif code is None:
             ask.set_result(value)
+        elif error is not None and not self.mesh.gate.admit_inner(connection, error):
+            fail(ask, ApplicationError(text or ""))
         elif error is not None:
             fail(ask, application_error(self.node.wire.values, text or "", error))
         else:
@@ -500,6 +514,8 @@ class RemoteMessaging(MeshObserver):
             # Asks that arrived together are handled together: the actor runs after the last one is delivered.
             # But a watch begins at once, because the next message may end its actor.
             self.node.registry.deliver(actor, (content, asker), eager=connection.ends_batch or actor == ACTOR)
+            if connection.is_limited and not asker.is_answered:
+                connection.share.begin_ask(asker)
 
 
 def _failure(number: int, code: str, kind: str, text: str) -> AskResponse:

@@ -12,9 +12,10 @@ from casty.actor import Actor, Context
 from casty.base.containers import OrderedSet
 from casty.base.text import shown
 from casty.errors import CastyError, OverloadedError
+from casty.network.options import checked_node_id
 from casty.remote.watches import ACTOR
 from casty.runtime.context import MessageContext
-from casty.runtime.registry import Registry
+from casty.runtime.registry import Registry, check_name
 
 OPEN_MAX: Final = 100_000
 """The most asks of one op that wait for an answer. They are long, so a peer could otherwise fill the memory."""
@@ -102,10 +103,13 @@ class ActorService(Service):
     async def receive(self, msg: dict[str, Any], ctx: Context[dict[str, Any]]) -> None:
         match msg:
             case {"op": "watch", "actor": str(address), "node": str(node_id)}:
+                checked_node_id(node_id)
                 # By cell: the watch of an actor that has just ended must still get its answer.
                 cell = self._registry.find(address)
                 self.watches.answer((node_id, cell), ctx, partial(self._end_of, address))
             case {"op": "group", "group": str(name), "known": int(known), "node": str(node_id)}:
+                checked_node_id(node_id)
+                check_name(name, "group")
                 self.groups.answer((node_id, name), ctx, partial(self._members_of, name, known))
             case _:
                 raise ValueError(f"{ACTOR} takes the ops watch and group with their fields, not {shown(msg)}")

@@ -29,6 +29,7 @@ class RemoteContext(MeshObserver):
     def __init__(self, node: Node, mesh: Mesh, tracing: Tracing) -> None:
         """Surrounds the present handlers of ACTOR_MSG and ASK_REQ."""
         self._node = node
+        self._gate = mesh.gate
         self._tracing = tracing
         self._log = LimitedLogger(logger, node.log_limiter)
         self._values: dict[Connection, dict[object, object]] = {}
@@ -59,6 +60,8 @@ class RemoteContext(MeshObserver):
         return self._node.wire.encode(SenderContext(values))
 
     def _on_context(self, connection: Connection, message: SenderContext) -> None:
+        if not self._gate.admit_inner(connection, message.values):
+            return
         try:
             values = self._node.wire.values.decode(message.values)
         except SerializationError as error:

@@ -2,8 +2,8 @@
 answers.
 
 What must never happen: a client that asks for large replies, or does not read them, holds up the others or
-fills the memory. So its requests wait while answers wait for it, and only so many requests may wait (spec
-MSG-10).
+fills the memory. So its requests wait while answers wait for it, and only as many may wait as its `Share`
+allows (spec MSG-10, CLIENT-5).
 """
 
 from __future__ import annotations
@@ -14,9 +14,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from casty.errors import CastyError, MessageTooLargeError, NodeUnreachableError
+from casty.errors import CastyError, MessageTooLargeError, NodeUnreachableError, SerializationError
 from casty.network.endpoint import TICK_SECONDS, Endpoint
 from casty.network.send_queue import SendQueue
+from casty.network.shares import Account, Share
 from casty.raft.types import Millis
 from casty.replicated.requests import (
     FRAME_BYTES,
@@ -30,13 +31,11 @@ from casty.replicated.requests import (
 )
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.transaction import Owner
+from casty.values.packing import LIGHT_BYTES_MAX, too_heavy, weight_of
 
 PROMISED_BYTES_MAX: Final = 4 << 20
 """So many bytes of one caller's answers may wait for their batches: as many as the open batches usually
 hold."""
-
-HELD_BYTES_MAX = 64 << 20
-"""So many bytes of one caller's requests may wait. That is four times what Casty's own client sends."""
 
 REQUEST_BYTES: Final = 256
 """About what a decoded request takes in memory, besides its data."""
@@ -48,11 +47,14 @@ class OpenFrame:
 
     caller: Caller
     requests: RequestFrame
+    account: Account
     size: int
-    """In memory, in bytes."""
+    """In memory, in bytes. The account has them until the last request has run."""
     arrived: Millis
     may_wait: bool = True
     """Whether its observers may wait for a change."""
+    weight_max: int | None = None
+    """The limit for decoding each value in its requests; None if they need no check."""
     position: int = 0
     """That of the next request."""
     progress: object = None
@@ -67,8 +69,25 @@ class OpenFrame:
 
     def refuse(self, error: CastyError) -> None:
         """Refuses the requests that have not run."""
-        self.caller.release(self.size)
+        self.account.add(-self.size)
         self.caller.respond([refusal(item[0], error) for item in self.requests.items[self.position :]])
+
+    def refuse_name(self, number: int, error: SerializationError) -> None:
+        """Refuses a request with an invalid address or key."""
+        self.caller.share.refuse("name", str(error))
+        self.respond(number, error)
+
+    def refuse_if_heavy(self, item: Sequence[Any]) -> bool:
+        """Refuses a request if decoding its message or its context would cost too much (spec CLIENT-6)."""
+        most = self.weight_max
+        if most is None or self.progress is not None:
+            return False
+        for part in item:
+            if type(part) is bytes and len(part) > LIGHT_BYTES_MAX and weight_of(part, most) > most:
+                self.caller.share.refuse("decoding", str(error := too_heavy(most)))
+                self.respond(item[0], error)
+                return True
+        return False
 
 
 type Run = Callable[[OpenFrame, Sequence[Any]], bool]
@@ -104,7 +123,9 @@ class RequestQueue:
 
     def drop(self) -> None:
         """Forgets all requests that wait, without an answer."""
-        self._frames = deque()
+        frames, self._frames = self._frames, deque()
+        for frame in frames:
+            frame.account.add(-frame.size)
 
     def _step(self) -> bool:
         frames = self._frames
@@ -114,15 +135,17 @@ class RequestQueue:
         items = frame.requests.items
         if frame.position < len(items):
             frame.position += 1  # before the run, so that a request that raises does not run again
+            item = items[frame.position - 1]
             try:
-                is_done = self._run(frame, items[frame.position - 1])
+                is_refused = frame.weight_max is not None and frame.refuse_if_heavy(item)
+                is_done = is_refused or self._run(frame, item)
             except Exception:
                 self.resume()  # the scheduler forgets a source that raises, but the other requests still wait
                 raise
             if not is_done:
                 frame.position -= 1
         if frame.position == len(items) and frames is self._frames:
-            self._caller.release(frames.popleft().size)
+            frame.account.add(-frames.popleft().size)
         return bool(self._frames)
 
 
@@ -134,10 +157,12 @@ class Caller:
         endpoint: Endpoint,
         scheduler: Scheduler,
         owner: Owner,
+        share: Share,
         send: Callable[[list[Answer]], None],
         out: SendQueue | None,
     ) -> None:
         self.owner = owner
+        self.share = share
         self.is_busy = False
         """Its requests must wait, because too many of its answers do."""
         self._endpoint = endpoint
@@ -145,7 +170,6 @@ class Caller:
         self._send = send
         self._out = out
         self._queues: dict[Kind, RequestQueue] = {}
-        self._held_bytes = 0
         self._promised_bytes = 0
         self._unsent: deque[Answer] = deque()
         self._unsent_bytes = 0
@@ -174,18 +198,6 @@ class Caller:
         return any(self._queues.values())
 
     # --------------------------------------------------------------------------------------------- the limits
-
-    @property
-    def is_overloaded(self) -> bool:
-        """Whether too many of its requests wait."""
-        return self._held_bytes > HELD_BYTES_MAX
-
-    def hold(self, size: int) -> None:
-        """Counts requests that wait, until `release`."""
-        self._held_bytes += size
-
-    def release(self, size: int) -> None:
-        self._held_bytes -= size
 
     def promise(self, size: int) -> None:
         """Counts an answer that waits for its batch, until `respond` gets it."""
@@ -216,6 +228,8 @@ class Caller:
         while self._unsent and (out is None or not out.is_paused):
             self._send_frame()
         is_unread = out is not None and out.is_paused and not out.is_closed
+        if is_unread or self.share.unsent_bytes:
+            self.share.note_unsent(sum([len(data) for _, _, data in self._unsent]) if is_unread else 0)
         if not is_unread:
             self._unsent.clear()
         elif not self._waits_for_reader:

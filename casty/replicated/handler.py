@@ -17,10 +17,10 @@ from casty.replicated.clock import LogClock
 from casty.replicated.leader import Leader, LeaderObserver
 from casty.replicated.messages import Messages
 from casty.replicated.reads import Reads
-from casty.replicated.requests import FORWARD, READS, RENEW, Answer, RequestFrame
+from casty.replicated.requests import FEED, FORWARD, OBSERVE, READS, RENEW, Answer, RequestFrame
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.transaction import Owner
-from casty.values.packing import pack
+from casty.values.packing import LIGHT_BYTES_MAX, pack
 from casty.wire.messages import Requests, Responses
 
 
@@ -56,7 +56,8 @@ class RequestHandler(MeshObserver, LeaderObserver):
         requests = RequestFrame.decode(message.requests)
         if (caller := self._callers.get(connection)) is None:
             send = partial(self._send, connection)
-            caller = Caller(self._node, self._scheduler, _owner_of(connection.caller), send, connection.out)
+            owner = _owner_of(connection.caller)
+            caller = Caller(self._node, self._scheduler, owner, connection.share, send, connection.out)
             self._callers[connection] = caller
         self._take(caller, requests, len(message.requests))
 
@@ -65,16 +66,23 @@ class RequestHandler(MeshObserver, LeaderObserver):
         if self._own is None:
             certificates = self._mesh.certificates
             owner = _owner_of(None if certificates is None else certificates.own)
-            self._own = Caller(self._node, self._scheduler, owner, respond, None)
+            self._own = Caller(self._node, self._scheduler, owner, self._mesh.gate.own_share(), respond, None)
         self._take(self._own, requests, size)
 
     def _send(self, connection: Connection, answers: list[Answer]) -> None:
         connection.send(self._node.wire.encode(Responses(pack(answers))), flush=True)
 
     def _take(self, caller: Caller, requests: RequestFrame, size: int) -> None:
-        error = self._refusal(caller, requests.kind)
-        frame = OpenFrame(caller, requests, size + REQUEST_BYTES * (1 + len(requests.items)), self._clock.now())
-        caller.hold(frame.size)
+        share = caller.share
+        account = share.observers if requests.kind in (OBSERVE, FEED) else share.requests
+        held = size + REQUEST_BYTES * (1 + len(requests.items))
+        weight_max = None
+        if size > LIGHT_BYTES_MAX and share.weight_max is not None:
+            sizes = [len(part) for item in requests.items for part in item if type(part) is bytes]
+            weight_max = share.weight_max if max(sizes, default=0) > LIGHT_BYTES_MAX else None
+        frame = OpenFrame(caller, requests, account, held, self._clock.now(), weight_max=weight_max)
+        error = self._refusal(frame)
+        account.add(held)
         if error is not None:
             frame.refuse(error)
         elif requests.kind in READS:
@@ -87,13 +95,13 @@ class RequestHandler(MeshObserver, LeaderObserver):
             self._messages.note_arrival(frame)
             caller.queue(Kind.CLIENTS, self._messages.run).add(frame)
 
-    def _refusal(self, caller: Caller, kind: str) -> CastyError | None:
-        if kind == FORWARD and not caller.owner.is_member:
-            self._node.refused["role"] += 1
-            return SerializationError(f"a request of the kind {FORWARD} needs the role {MEMBER}")
-        if caller.is_overloaded:
-            self._node.refused["overloaded"] += 1
-            return OverloadedError("too many requests of this client wait")
+    def _refusal(self, frame: OpenFrame) -> CastyError | None:
+        kind, share = frame.requests.kind, frame.caller.share
+        if kind == FORWARD and not frame.caller.owner.is_member:
+            share.refuse("role", text := f"a request of the kind {FORWARD} needs the role {MEMBER}")
+            return SerializationError(text)
+        if not frame.account.has_room(frame.size):
+            return OverloadedError(share.refuse_more(frame.account))
         return None if kind in READS else self._leader.refusal()
 
     def writes_refused(self, error: CastyError) -> None:

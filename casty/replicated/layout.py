@@ -29,6 +29,7 @@ from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
 from casty.base.sorted_map import SortedMap, end_of
+from casty.base.text import CONTROL
 from casty.raft.types import Millis
 from casty.replicated.causes import derive
 from casty.replicated.store import STAMP_BYTES, TIME_BYTES, Writes
@@ -88,7 +89,7 @@ def is_address(text: str) -> bool:
     """Whether a replicated actor can have this address."""
     name, slash, key = text.partition("/")
     most = OWN_ADDRESS_BYTES_MAX if name[:1] == "$" else ADDRESS_BYTES_MAX
-    return bool(name) and bool(key or not slash) and "\0" not in text and len(text.encode()) <= most
+    return bool(name) and bool(key or not slash) and len(text.encode()) <= most and not CONTROL.search(text)
 
 
 def actor_key(address: str) -> bytes:

@@ -6,6 +6,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Final
 
+from casty.base.limited_logger import LimitedLogger
+from casty.base.logs import logger_of
 from casty.base.text import shown
 from casty.errors import CastyError, DiskFullError, NotExecutedError, SerializationError, StoreFullError
 from casty.network.node import Node
@@ -39,6 +41,8 @@ from casty.replicated.store import Writes
 from casty.replicated.timers import Timers
 from casty.replicated.transaction import UnreadableError
 
+logger = logger_of(__name__)
+
 OUTBOX_MAX = 10_000
 """If so many messages wait for one receiver, a client's message that would add one fails (ACTOR-57)."""
 
@@ -53,6 +57,7 @@ class Messages:
         self, node: Node, leader: Leader, executor: Executor, timers: Timers, deploys: Deploys
     ) -> None:
         self._node = node
+        self._log = LimitedLogger(logger, node.log_limiter)
         self._leader = leader
         self._executor = executor
         self._timers = timers
@@ -64,6 +69,8 @@ class Messages:
         requests = frame.requests
         if self._leader.is_ready and (session := self._session_of(frame)) is not None:
             self._leader.sessions.acknowledge(session, requests.first_open)
+            if session.party != frame.caller.share.party:
+                session.count_for(frame.caller.share.party)
 
     def run(self, frame: OpenFrame, item: Sequence[Any]) -> bool:
         """See `callers.Run`."""
@@ -82,7 +89,7 @@ class Messages:
         number, address, token = item
         leader, caller = self._leader, frame.caller
         if not address.startswith(PREFIX) or not layout.is_address(address):
-            self._refuse(caller, number, SerializationError(f"{shown(address)} is not the address of a lease"))
+            frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
             return True
         status, data, writes, _, _ = self._executor.run(
             leader.pending, address, renewal(token), None, caller.owner
@@ -96,6 +103,8 @@ class Messages:
 
     def _refuse(self, caller: Caller, number: int, error: CastyError) -> None:
         self._node.refused["disk_full"] += isinstance(error, DiskFullError)
+        if isinstance(error, SerializationError):
+            caller.share.refuse("name", str(error))
         caller.respond_soon(refusal(number, error))
 
     # ---------------------------------------------------------------------------------------------- sessions
@@ -106,7 +115,12 @@ class Messages:
     def _open(self, caller: Caller) -> bytes:
         if (error := self._leader.way_out_refusal(RECORD_BYTES, WHOLE_MARGIN)) is not None:
             raise error
-        return self._leader.sessions.open(caller.owner.name).id
+        sessions = self._leader.sessions
+        if sessions.is_full:
+            self._node.refused["sessions"] += 1
+            text = "all sessions are in use, so the client that has the most loses its least recently used"
+            self._log.warning(text, key=("sessions",))
+        return sessions.open(caller.owner.name, caller.share.party).id
 
     def _close(self, frame: OpenFrame) -> bytes:
         if (session := self._session_of(frame)) is not None:

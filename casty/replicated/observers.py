@@ -47,14 +47,15 @@ class Observers:
         caller, size = origin.caller, REQUEST_BYTES + sum([len(each) for each in item if type(each) is bytes])
         if (frame := self._frames.get((keys, caller))) is None:
             requests = origin.requests._replace(items=[])
-            frame = self._frames[keys, caller] = OpenFrame(caller, requests, 0, origin.arrived, may_wait=False)
+            frame = OpenFrame(caller, requests, origin.account, 0, origin.arrived, may_wait=False)
+            self._frames[keys, caller] = frame
             self._by_age[frame] = keys, self._node.loop.time()
             for key in keys:
                 self._by_key.setdefault(key, OrderedSet()).add(frame)
             size += REQUEST_BYTES * (len(keys) - 1)
         frame.requests.items.append(item)
         frame.size += size
-        caller.hold(size)
+        frame.account.add(size)
 
     def _note_change(self, writes: Writes | None) -> None:
         if not self._by_key:

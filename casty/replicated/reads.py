@@ -118,7 +118,7 @@ class Reads:
         number, address, message, context = item
         query = address, message, context
         if not layout.is_address(address):
-            frame.respond(number, _address_error(address))
+            frame.refuse_name(number, _address_error(address))
         elif (result := self._run(frame, query, partial(frame.respond, number))) is not None:
             frame.caller.respond_soon((number, result.status, result.data))
         return True
@@ -130,7 +130,7 @@ class Reads:
         query = (address, message, context)
         version, shared = self._version_of(keys), self._shared.get(query)
         if not layout.is_address(address):  # before it waits, because such a text may be large
-            frame.respond(number, _address_error(address))
+            frame.refuse_name(number, _address_error(address))
         elif version == known:
             self._wait(frame, item, keys)
         elif (
@@ -213,12 +213,12 @@ class Reads:
         size = REQUEST_BYTES + len(query[1]) + len(query[2] or b"")
 
         def end(outcome: Response | CastyError) -> None:
-            frame.caller.release(size)
+            frame.account.add(-size)
             if isinstance(outcome, CastyError):
                 outcome = NotExecutedError(f"another member can run the query, but has not answered: {outcome}")
             done(outcome)
 
-        frame.caller.hold(size)
+        frame.account.add(size)
         try:
             if (connection := self._remote.connection_to(node_id)) is None:
                 raise NotExecutedError(f"{node_id} is not connected")

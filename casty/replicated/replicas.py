@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from casty.base import _protocol as p
+from casty.base.text import CONTROL
 from casty.errors import CastyError
 from casty.log.host import RaftHost
 from casty.log.leader_route import LeaderRoute
@@ -125,7 +126,7 @@ class Replicas:
     def class_at(self, address: str) -> str | None:
         """The class of the replicated actor with that address; None if this node has none."""
         actor_class = self.executor.classes.get(address.partition("/")[0])
-        return None if actor_class is None else class_name(actor_class.kind)
+        return None if actor_class is None or CONTROL.search(address) else class_name(actor_class.kind)
 
     async def top(self) -> dict[str, Any]:
         """The busiest and the largest actors on this node, as the op `top` answers (spec REPLICA-12)."""

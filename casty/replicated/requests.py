@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 from casty.base.text import shown
 from casty.errors import CastyError, ProtocolError
 from casty.log.log_service import ERRORS, code_of
-from casty.values.packing import has_form, is_array, pack, unpack, unpack_arrays
+from casty.values.packing import has_form, is_array, pack, unpack, weight_of
 
 ACTOR: Final = "$replicas"
 """The actor of each member that lists keys, and answers operators."""
@@ -161,7 +161,7 @@ def decode_answers(data: bytes) -> list[Answer]:
 
 def _unpacked(data: bytes) -> object:
     try:
-        return unpack(data) if len(data) <= FRAME_BYTES else unpack_arrays(data, ITEMS_MAX, _ELEMENTS_MAX)
+        return data if len(data) > FRAME_BYTES and weight_of(data, _WEIGHT_MAX) > _WEIGHT_MAX else unpack(data)
     except Exception:
         return data
 
@@ -172,8 +172,8 @@ def _bad(field: str, value: object, expected: str) -> ProtocolError:
 
 _STATUSES: Final = frozenset({OK, REJECTED, FAILED, EXPIRED, OUTDATED, EARLY, UNCHANGED})
 
-_ELEMENTS_MAX: Final = 4 + 8 * ITEMS_MAX
-"""Those of a frame with the longest kind of request."""
+_WEIGHT_MAX: Final = 16 * ITEMS_MAX
+"""More than that of a frame with the longest kind of request."""
 
 _FRAME: Final = [(str, bytes, int, list)]
 _ANSWER: Final = [(int, str, bytes)]

@@ -53,11 +53,13 @@ class _Group(NamedTuple):
 class Session:
     """One client, as the pending state has it."""
 
-    __slots__ = ("first_open", "groups", "id", "last", "new_replies", "owner", "stored_bytes", "used")
+    __slots__ = ("first_open", "groups", "id", "last", "new_replies", "owner", "party", "stored_bytes", "used")
 
     def __init__(self, session_id: bytes, owner: str, last: int, used: Millis) -> None:
         self.id = session_id
         self.owner = owner
+        self.party = owner
+        """Whose share it counts for. Without TLS that is the host, once this leader has heard from it."""
         self.last = last
         """The highest serial that has run."""
         self.used = used
@@ -68,6 +70,9 @@ class Session:
         self.stored_bytes = 0
         self.new_replies: list[Reply] = []
         """Those of the next batch."""
+
+    def count_for(self, party: str) -> None:
+        self.party = party
 
     def replies_key(self, serial: int) -> bytes:
         return REPLIES + self.id + serial.to_bytes(8)
@@ -86,12 +91,17 @@ class Sessions:
         self._last_read: tuple[bytes, dict[int, Response]] = (b"", {})
         """Copies come in a row, so one group is decoded once for all of them."""
 
-    def open(self, owner: str) -> Session:
-        """Opens a session. At the limit, the owner with the most sessions loses its oldest (spec SESSION-4)."""
-        if len(self._open) >= SESSIONS_MAX:
-            [(largest, _)] = Counter([each.owner for each in self._open.values()]).most_common(1)
-            self.close(next(each for each in self._open.values() if each.owner == largest))
+    @property
+    def is_full(self) -> bool:
+        return len(self._open) >= SESSIONS_MAX
+
+    def open(self, owner: str, party: str | None = None) -> Session:
+        """Opens a session. At the limit, the party with the most sessions loses its oldest (spec SESSION-4)."""
+        if self.is_full:
+            [(largest, _)] = Counter([each.party for each in self._open.values()]).most_common(1)
+            self.close(next(each for each in self._open.values() if each.party == largest))
         session = Session(self._random_bytes(SESSION_BYTES), owner, 0, self._pending.now)
+        session.party = party or owner
         self._open[session.id] = session
         self._use(session)
         return session

@@ -76,14 +76,14 @@ def _reject_mixed_zones(keys: list[object]) -> None:
 
 def parts_of(key: object) -> Iterator[object]:
     """The key and all its parts, at any depth."""
-    yield key
-    kind = type(key)
-    if kind in (tuple, frozenset):
-        for item in _content(key):
-            yield from parts_of(item)
-    elif kind not in _SIMPLE and is_record(kind):
-        for item in _fields(key):
-            yield from parts_of(item)
+    parts = [key]  # nested generators would pass each part through all levels above it
+    while parts:
+        yield (part := parts.pop())
+        kind = type(part)
+        if kind in (tuple, frozenset):
+            parts += _content(part)
+        elif kind not in _SIMPLE and is_record(kind):
+            parts += _fields(part)
 
 
 def _fields(value: object) -> Iterator[object]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Container, Iterable, Iterator
+from itertools import islice
 from types import MappingProxyType
 from typing import Any, Final, TypeGuard
 
@@ -21,8 +22,19 @@ from msgpack.exceptions import (
     StackError,
 )
 
-from casty.base._protocol import DEPTH_MAX, EXT_DATACLASS, EXT_NAMES, EXT_RAW
+from casty.base._protocol import (
+    DEPTH_MAX,
+    EXT_DATACLASS,
+    EXT_FROZENSET,
+    EXT_NAMES,
+    EXT_RAW,
+    EXT_SET,
+    FRAME_BYTES_MAX,
+    OPTIONAL_BYTES_MAX,
+    WEIGHT_MAX,
+)
 from casty.base.text import clipped, text_of
+from casty.errors import SerializationError
 from casty.values.keys import check_keys
 
 type Extension = Any
@@ -33,6 +45,9 @@ _CHECK_BYTES_MIN: Final = 1024
 
 _LARGE_BYTES_MIN: Final = 16 * 1024
 """Maps in smaller payloads are created in milliseconds, even if all keys have the same hash."""
+
+_FIELDS_MAX: Final = 64
+"""`packed_field` looks at so many fields. No frame has more, but a hostile one may have millions."""
 
 
 def pack(value: object) -> bytes:
@@ -142,20 +157,6 @@ def unpack_checked(data: bytes, extension_hook: Callable[[int, bytes], object]) 
     return unpackb(data, ext_hook=extension_hook, object_pairs_hook=_map_of, strict_map_key=False)
 
 
-def unpack_arrays(data: bytes, length_max: int, elements_max: int) -> object:
-    """Like `unpack`, for arrays of scalars. It raises ValueError as soon as one array is longer, or all have
-    more elements. So few bytes cannot become millions of objects."""
-
-    def count(array: list[object]) -> list[object]:
-        nonlocal elements_max
-        elements_max -= len(array)
-        if elements_max < 0:
-            raise ValueError("the arrays have too many elements")
-        return array
-
-    return unpackb(data, list_hook=count, max_array_len=length_max, max_map_len=0, max_ext_len=0)
-
-
 def _map_of(pairs: list[tuple[Any, Any]]) -> dict[Any, Any]:
     check_keys([key for key, _ in pairs])
     return dict(pairs)
@@ -190,9 +191,9 @@ def split_map(data: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def packed_field(data: bytes, name: str) -> bytes | None:
-    """The packed value of that key; None if `data` is not a map, lacks the key, or is invalid before it."""
+    """The packed value of that key; None unless `data` is a map that has it among its first valid fields."""
     try:
-        fields = split_map(data) if is_packed_map(data) else ()
+        fields = islice(split_map(data), _FIELDS_MAX) if is_packed_map(data) else ()
         return next((value for key, value in fields if key == pack(name)), None)
     except Exception:  # any error means that the data is invalid
         return None
@@ -325,6 +326,74 @@ def _open(data: bytes, at: int) -> tuple[int, int, int]:
     if code == 0xFF:
         raise TimestampError
     return int(code in _PACKED), start, start + length
+
+
+LIGHT_BYTES_MAX: Final = 256
+"""Data of this size needs no call of `weight_of`."""
+
+_FLAT_BYTES_MAX: Final = 4096
+_FLAT_SETS_MAX: Final = 8
+"""Data of this size is decoded in milliseconds, unless it has more frozensets inside each other."""
+
+_CONTAINER_WEIGHT: Final = 3
+_EXTENSION_WEIGHT: Final = 8
+_TIMESTAMP_WEIGHT: Final = 1024
+"""No valid value has one. As keys, many with the same hash would take quadratic time."""
+_COPIED_BYTES: Final = 256
+_SET_FACTOR: Final = 3
+_MARK: Final = ord("?")
+"""Ends the name of a field whose value is packed in a bin (spec COMMIT-8)."""
+
+
+def weight_of(data: bytes, limit: int) -> int:
+    """What decoding would cost in time and memory, in units of one number (spec CLIENT-6); 0 if very little.
+
+    It creates no values, and stops soon after `limit`. Of invalid data it counts what a decoder could reach.
+    """
+    if len(data) <= _FLAT_BYTES_MAX and data.count(EXT_FROZENSET) <= _FLAT_SETS_MAX:
+        return 0
+    weight, sizes = 0, _SIZES
+    parts = [(0, len(data), 1)]  # the data, and the bodies of extension values: start, end and factor
+    while parts:
+        at, end, factor = parts.pop()
+        is_body = at > 0
+        while at < end and weight <= limit:
+            byte = data[at]
+            if size := sizes[byte]:
+                at += size
+                weight += factor
+            elif byte < 0xA0 or byte >= 0xDC:
+                at += 1 + _COUNT_WIDTHS.get(byte, 0)
+                weight += factor * _CONTAINER_WEIGHT
+            elif width := _BLOB_WIDTHS.get(byte):
+                size = int.from_bytes(data[at + 1 : at + 1 + width])
+                is_marked = is_body and data[at - 1] == _MARK and byte < 0xD9 and size <= OPTIONAL_BYTES_MAX
+                at += 1 + width + size
+                weight += factor * (_EXTENSION_WEIGHT * size + 1 if is_marked else 1)
+            else:
+                width = _EXT_WIDTHS.get(byte, 0)
+                start = at + 2 + width
+                at = start + (int.from_bytes(data[at + 1 : start - 1]) if width else _FIXEXT_LENGTHS[byte])
+                if at <= end:
+                    code = data[start - 1]
+                    weight += factor * _EXTENSION_WEIGHT + (at - start) // _COPIED_BYTES
+                    weight += _TIMESTAMP_WEIGHT * (code == 0xFF)
+                    if code in _PACKED:  # each set around a value checks it again
+                        parts.append((start, at, factor + _SET_FACTOR * (code in (EXT_SET, EXT_FROZENSET))))
+    return weight
+
+
+def weight_limit(frame_bytes_max: int) -> int:
+    """The most that a value of a client may weigh. It grows with frames above the default size."""
+    return max(WEIGHT_MAX, WEIGHT_MAX * frame_bytes_max // FRAME_BYTES_MAX)
+
+
+def too_heavy(limit: int) -> SerializationError:
+    """The error for a value whose `weight_of` is above the limit."""
+    return SerializationError(
+        f"the value has too many parts: decoding it costs more than {limit:,} numbers would. Send it in "
+        "pieces or as bytes, or raise max_frame_size on the receiver"
+    )
 
 
 _SIZES: Final = (

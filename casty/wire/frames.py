@@ -116,6 +116,11 @@ class FrameDecoder:
         frame: Frame = _new(Frame, (kind, name, buffer[payload_start:end]))
         return frame
 
+    @property
+    def buffered_bytes(self) -> int:
+        """The bytes that have arrived, and that no returned frame has had."""
+        return len(self._buffer) - self._start
+
     def receive_eof(self) -> str | None:
         """Describes an incomplete frame at the end of the stream: "stream ended after 3 of 11 bytes"; else
         None.
@@ -123,7 +128,7 @@ class FrameDecoder:
         Call it after `next_frame` has returned None.
         """
         buffer = self._buffer[self._start : self._start + _HEAD.size + _NAME_BYTES_MAX + 4]
-        arrived = len(self._buffer) - self._start
+        arrived = self.buffered_bytes
         if arrived == 0:
             return None
         if arrived < _HEAD.size:

@@ -344,8 +344,8 @@ class MessageCodec:
         return message
 
     def ask_id(self, frame: Frame) -> int | None:
-        """The id of an ASK_REQ that `decode` has rejected; None if the id cannot be read."""
-        data = packed_field(frame.payload, "id") if frame.type == p.ASK_REQ else None
+        """The id of an ASK_REQ or ASK_RES that is not decoded; None if the id cannot be read."""
+        data = packed_field(frame.payload, "id") if frame.type in (p.ASK_REQ, p.ASK_RES) else None
         id = self._value(data) if data is not None and len(data) <= _U64_BYTES_MAX else None
         return id if is_u64(id) else None
 

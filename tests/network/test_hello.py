@@ -80,20 +80,19 @@ async def test_half_a_hello_is_answered_with_hello_timeout(monkeypatch: pytest.M
         assert await peer.refused() == "HELLO_TIMEOUT"
 
 
-async def test_at_most_64_connections_without_a_hello_are_accepted() -> None:
-    """The limit pending_hellos_max; connections with a hello do not count."""
+async def test_at_most_64_connections_wait_for_a_hello() -> None:
+    """CLIENT-5, pending_hellos_max: one more replaces the oldest; connections with a hello do not count."""
     async with client(node_id="a") as a:
         strangers: list[Peer] = []
-        for number in range(64):
+        for number in range(65):
             reader, writer = await asyncio.open_connection(*a.listen)
             strangers.append(Peer(reader, writer, f"s{number}"))
-        await until(lambda: len(a._parts.mesh.routes.pending) == 64)
-        async with peer_of(a, greet=False) as one_more:
-            assert await one_more.refused() is None
-        for stranger in strangers:
+        assert await strangers[0].refused() is None
+        for stranger in strangers[1:]:
             await stranger.greet()
         async with peer_of(a) as peer:
             assert await peer.ask("nobody", 1)
+        assert a._parts.node.refused == {"handshakes": 1}
         for stranger in strangers:
             stranger.close()
         await until(lambda: not a._parts.mesh.routes.all())

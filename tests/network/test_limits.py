@@ -27,7 +27,6 @@ def test_the_limits_of_the_code_are_those_of_the_specification() -> None:
     """protocol.toml: the constants of the code have other names."""
     assert p.HELLO_BYTES_MAX == connection.HELLO_BYTES_MAX
     assert p.HELLO_SECONDS_MAX == mesh.HELLO_SECONDS
-    assert p.PENDING_HELLOS_MAX == mesh.PENDING_MAX
     assert p.PING_IDLE_SECONDS == mesh.PING_SECONDS
     assert p.PING_DEAD_SECONDS == mesh.DEAD_SECONDS
     assert p.PEERS_MAX == book.PEERS_MAX

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from casty.base._protocol import PENDING_HELLOS_MAX
 from casty.network import listener as listener_module
 from casty.network.address import Address
 from casty.network.connection import Connection
 from casty.network.listener import Listener
-from casty.network.mesh import PENDING_MAX
 from tests.cluster.harness import client, until, within
 from tests.network.test_tls import authority
 from tests.support.peers import peer_of
@@ -74,7 +74,7 @@ async def test_addresses_of_other_machines_are_skipped(left: int, monkeypatch: p
 async def test_the_second_listener_on_a_port_gets_an_error_with_the_address() -> None:
     """Both may bind the port before either listens."""
     one, two = (
-        Listener(_no_connection, lambda: True, tls=None, tls_seconds=1, note=lambda about, text: None)
+        Listener(_no_connection, client(node_id="a")._parts.mesh.gate, tls=None, tls_seconds=1)
         for _ in range(2)
     )
     address = await one.listen(Address("127.0.0.1", 0))
@@ -110,14 +110,12 @@ async def test_an_invalid_host_name_is_refused() -> None:
 async def test_a_connection_in_its_tls_handshake_counts_as_pending(tmp_path: Path) -> None:
     """The limit pending_hellos_max: a TLS handshake that never ends counts like a missing hello."""
     async with client(node_id="a", tls=authority(tmp_path).issue("a")) as a:
-        assert a._parts.mesh.listener is not None
-        async with dialled_by(a.listen, PENDING_MAX):
-            await until(lambda: a._parts.mesh.listener and len(a._parts.mesh.listener.arriving) == PENDING_MAX)
-            async with dialled_by(a.listen, 3) as too_many:
-                for reader in too_many:
-                    assert await within(reader.read()) == b""
-            assert len(a._parts.mesh.listener.arriving) == PENDING_MAX
-        await until(lambda: a._parts.mesh.listener and not a._parts.mesh.listener.arriving)
+        handshakes = a._parts.mesh.gate.handshakes
+        async with dialled_by(a.listen, PENDING_HELLOS_MAX + 3) as readers:
+            for reader in readers[:3]:
+                assert await within(reader.read()) == b""
+            assert len(handshakes) == PENDING_HELLOS_MAX
+        await until(lambda: not handshakes)
         assert not a._parts.mesh.routes.all()
 
 
@@ -127,17 +125,13 @@ async def test_unfinished_connections_end_with_their_node(tmp_path: Path) -> Non
         async with client(node_id="a", tls=tls) as a:
             pairs = [await asyncio.open_connection(*a.listen) for _ in range(3)]
             assert a._parts.mesh.listener is not None
-            await until(
-                lambda: (
-                    a._parts.mesh.listener and (a._parts.mesh.listener.arriving or a._parts.mesh.routes.pending)
-                )
-            )
+            await until(lambda: a._parts.mesh.gate.handshakes)
             await within(a.shutdown())
             for reader, writer in pairs:
                 with contextlib.suppress(ConnectionError):
                     assert await within(reader.read()) == b""
                 writer.close()
-            assert not a._parts.mesh.listener.arriving
+            assert not a._parts.mesh.listener._joining
         assert {task for task in asyncio.all_tasks() if task is not asyncio.current_task()} == set()
 
 
@@ -173,7 +167,7 @@ def test_connections_leave_an_eighth_of_the_descriptors(
 ) -> None:
     """And at least 16, for the log, snapshots and directories."""
     monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
-    assert listener_module._descriptors_for_connections() == most
+    assert listener_module.descriptors_for_connections() == most
 
 
 async def test_a_pause_ends_with_its_listener(monkeypatch: pytest.MonkeyPatch) -> None:

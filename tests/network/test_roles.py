@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import asyncio
+import re
 import ssl
 import time
 from collections.abc import AsyncIterator
@@ -31,7 +32,7 @@ from casty import (
 )
 from casty.base import _protocol as p
 from casty.cluster.admin import status
-from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPERATIONS
+from casty.network.roles import ADMINISTRATOR, CLIENT, FRAMES, MEMBER, OPEN_ACTORS, OPERATIONS, Role
 from casty.network.tls import Certificates
 from casty.network.x509 import Caller, read_pem
 from casty.raft.types import ClusterId, NodeId
@@ -133,6 +134,21 @@ def test_the_table_has_every_frame_and_every_operation() -> None:
     assert SERVICES.keys() == OPERATIONS.keys()
     assert set(CALLS) == {(a, op) for a, ops in OPERATIONS.items() for op in ops if ops[op] is ADMINISTRATOR}
     assert len(RAFT) == 9
+
+
+def test_the_manual_says_what_each_role_may_send() -> None:
+    page = (ROOT / "casty" / "docs" / "operations" / "security.md").read_text()
+    rows = [line.split("|")[2:-1] for line in page.splitlines() if re.search(r"\| (yes|no) \|$", line)]
+    stated = {
+        name: [role for role, answer in zip(Role, answers, strict=True) if answer.strip() == "yes"]
+        for names, *answers in rows
+        for name in re.findall("`(.+?)`", names)
+    }
+    lowest = {p.TYPE_NAMES[kind]: role for kind, role in FRAMES.items()} | dict.fromkeys(OPEN_ACTORS, CLIENT)
+    lowest |= {f"{actor} {op}": role for actor, ops in OPERATIONS.items() for op, role in ops.items()}
+    allowed = {name: [role for role in Role if role >= needed] for name, needed in lowest.items()}
+    workers = [role for role in Role if role.may_work]
+    assert stated == allowed | {"$jobs take": workers, "$jobs report": workers}
 
 
 @pytest.mark.event_loops

@@ -62,6 +62,6 @@ def test_the_program_prints_what_the_page_says(name: str, tmp_path: Path) -> Non
 def test_the_fixed_limits_are_those_of_the_code() -> None:
     table = (DOCS / "reference" / "limits.md").read_text().partition("## Fixed limits")[2]
     stated = [int(number.replace(",", "")) for number in re.findall(r"\| (\d[\d,]*\d)", table)]
-    wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX]
+    wire = [p.MEMBERS_MAX, p.FRAME_BYTES_MAX, p.NAME_BYTES_MAX, p.DEPTH_MAX, p.WEIGHT_MAX]
     replicated = [SESSIONS_MAX, OUTBOX_MAX, DEPTH_MAX, KEY_BYTES_MAX, DELETION_MILLIS // 3_600_000]
     assert stated == [*wire, *replicated, MILLIS_MAX // 1000, p.GROUP_MEMBERS_MAX]

@@ -162,12 +162,11 @@ async def test_a_malformed_frame_ends_its_connection_and_reaches_no_log(
     assert leader.commit_index == index
 
 
-async def test_only_so_many_requests_of_one_client_wait(
-    cluster: Cluster, raw: RawClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_only_so_many_requests_of_one_client_wait(cluster: Cluster, raw: RawClient) -> None:
     """MSG-10, SESSION-3: the others are refused at once, and may be repeated. Another client is not refused."""
-    monkeypatch.setattr(callers, "HELD_BYTES_MAX", 5000)
     session, calls = await raw.open(), list[asyncio.Task[Any]]()
+    for system in cluster.systems.values():
+        system._parts.mesh.gate._pools[0].limit = 5000
     async with cluster.connect() as other:
         await other.ref("it/b", Scripted).ask(ADD)
         await hold_commits(cluster)

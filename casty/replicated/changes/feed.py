@@ -135,7 +135,9 @@ class Feeds:
         """The page to fill, or the outcome. None if the request waits."""
         _, name, query, _, known, is_up_to_date = item
         if not layout.is_address(name) or "/" in name:
-            return SerializationError(f"the changes are those of {shown(name)}; expected the name of actors")
+            text = f"the changes are those of {shown(name)}; expected the name of actors"
+            frame.caller.share.refuse("name", text)
+            return SerializationError(text)
         data, keys = self._store.data, (switch_key(name), last_change_key(name))
         switch = Switch.find(data, name)
         if switch is None and name not in self._declared:

@@ -40,7 +40,7 @@ from casty.replicated.pauses import ALL, Pauses
 from casty.replicated.store import TIME_BYTES
 from casty.replicated.table import Table
 from casty.values.application_errors import text_in
-from casty.values.packing import check_msgpack, pack, record_of_packed
+from casty.values.packing import check_msgpack, pack, record_of_packed, too_heavy, weight_limit, weight_of
 
 TAKE_MAX: Final = 64
 TAKE_BYTES: Final = 256 << 10
@@ -223,6 +223,8 @@ class JobQueue(ReplicatedActor[list[Any]]):
         if outcome in ("done", "rejected"):
             check_msgpack(data)  # it becomes a part of a message
             self._invocation.check_job_size("its result", data)
+            if weight_of(data, most := weight_limit(self._invocation.environment.bytes_max)) > most:
+                raise too_heavy(most)
         if stamp not in self.progress:
             return
         seen, text = Progress(*self.progress[stamp]), data[:PROBLEM_MAX].decode(errors="replace")

@@ -1,0 +1,387 @@
+"""`Gate`: what strangers and clients may send and use, on real sockets (CLIENT-5, CLIENT-6)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import tracemalloc
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from typing import Any
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import casty
+from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty.base import _protocol as p
+from casty.network import gate
+from casty.network.shares import Pool, party_of_host
+from casty.raft.types import NodeId
+from casty.replicated import sessions
+from casty.replicated.requests import EXPIRED, OK
+from casty.testing import Cluster
+from casty.values.packing import weight_of
+from casty.wire.frames import encode_frame
+from tests.cluster.actors import Echo
+from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
+from tests.network.test_roles import context, leader
+from tests.network.test_tls import authority
+from tests.replicated.inside import RawClient
+from tests.support.peers import Peer, frame, peer_of
+
+LIGHT: dict[str, Any] = {"light": True, "requests": 3}
+HEAVY: list[list[int]] = [[]] * (p.WEIGHT_MAX // 3 + 1)
+FORGED = "x\nINFO forged"
+
+
+class Length(ReplicatedActor[Any]):
+    async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        if isinstance(msg, str):
+            raise ValueError(msg)
+        ctx.reply(len(msg))
+
+
+class Silent(Actor[Any]):
+    async def receive(self, msg: Any, ctx: Context[Any]) -> None:
+        if msg == "answer":
+            ctx.reply(1)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("length", Length)
+
+
+def refused(system: DistributedActorSystem) -> dict[str, int]:
+    return +system._parts.node.refused
+
+
+async def request(peer: Peer, kind: str, *items: object) -> list[str]:
+    """The statuses of the next responses."""
+    peer.say(p.REQUESTS, "", {"requests": msgpack.packb([kind, b"", 0, items])})
+    while (said := await peer.next()).type != p.RESPONSES:
+        pass
+    return [status for _, status, _ in msgpack.unpackb(said.payload["responses"])]
+
+
+# ---------------------------------------------------------------------------------------------------- shares
+
+
+def test_a_host_is_an_address_or_an_ipv6_network() -> None:
+    hosts = ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.2", "2001:db8::1", "2001:db8::2%eth0", "2001:db8:0:1::1"]
+    parties = [party_of_host(host) for host in hosts]
+    assert [parties.index(party) for party in parties] == [0, 0, 2, 3, 3, 5]
+
+
+@given(st.lists(st.tuples(st.integers(0, 5), st.integers(1, 1000)), min_size=20))
+def test_a_pool_is_bounded_and_has_room_for_a_modest_party(takes: list[tuple[int, int]]) -> None:
+    """CLIENT-5: also if a party opens a new connection for each request."""
+    pool = Pool("overloaded", 1000)
+    accounts, modest = [pool.open(party) for party in "aaabb"], pool.open("c")
+    for at, size in takes:
+        account = accounts[at] if at < len(accounts) else pool.open("a")
+        assert account.has_room(size) or pool.used + size > pool.limit
+        if account.has_room(size):
+            account.add(size)
+        if account not in accounts:
+            account.close()
+        pool.sweep()
+        assert pool.used <= 3 * pool.limit
+        assert modest.has_room(pool.limit // 3)
+
+
+@pytest.mark.event_loops
+async def test_idle_sockets_of_one_host_replace_only_each_other(tmp_path: Path) -> None:
+    """CLIENT-5, [ACTOR-87]: the oldest handshake of all is that of another host, and it stays."""
+    ca = authority(tmp_path)
+    async with leader(ca) as n1, AsyncExitStack() as stack:
+        reader, writer = await asyncio.open_connection(*n1.listen)
+        stack.enter_context(closing(writer))
+        for _ in range(100):
+            _, idle = await asyncio.open_connection(*n1.listen, local_addr=("127.0.0.66", 0))
+            stack.enter_context(closing(idle))
+        await until(lambda: refused(n1) == {"handshakes": 101 - p.PENDING_HELLOS_MAX})
+        await writer.start_tls(context(ca.issue("web", role="client")), server_hostname="n1")
+        await Peer(reader, writer).greet(**LIGHT)
+
+
+async def test_the_party_with_the_most_connections_loses_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CLIENT-5, [ACTOR-87]: members and administrators need no place."""
+    monkeypatch.setattr(gate, "CONNECTIONS_MAX", 4)
+    ca = authority(tmp_path)
+    async with leader(ca) as n1, AsyncExitStack() as stack:
+
+        async def connect(name: str, role: str) -> Peer:
+            tls = context(ca.issue(name, role=role))
+            return await stack.enter_async_context(peer_of(n1, name, tls=tls, **LIGHT))
+
+        kept = [await connect("web", "client")]
+        greedy = [await connect("greedy", "client") for _ in range(3)]
+        kept += [await connect("ops", "administrator"), await connect("n2", "member")]
+        assert not refused(n1)
+        kept += [await connect("greedy", "client"), await connect("shop", "client")]
+        for peer in greedy[:2]:
+            await peer.refused()
+        for peer in [*kept, greedy[2]]:
+            assert "value" in await peer.ask("$cluster", {"op": "status"})
+        assert refused(n1) == {"connections": 2}
+
+
+async def test_open_asks_and_watches_have_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
+    monkeypatch.setattr(gate, "POOL_BYTES", 11 * gate.ASK_BYTES)
+    ca = authority(tmp_path)
+    greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
+    async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
+        await n1.spawn(Silent, name="silent")
+        pools = n1._parts.mesh.gate._pools
+        async with peer_of(n1, "greedy", tls=greedy) as peer, peer_of(n1, "twin", tls=greedy) as twin:
+            peer.send(*[frame(p.ASK_REQ, "silent", {"id": n, "message": "answer"}) for n in range(8)])
+            await peer.answer(7)
+            assert pools[0].used == 0
+            for number in range(10):
+                peer.say(p.ASK_REQ, "silent", {"id": number, "message": 1, "timeout_ms": 3_600_000})
+                group = {"op": "group", "group": f"g{number}", "known": 0, "node": "greedy"}
+                peer.say(p.ASK_REQ, "$actors", {"id": 100 + number, "message": group})
+            assert (await peer.ask("silent", "answer", 10))["error_type"] == "OverloadedError"
+            assert (await peer.ask("$actors", {"op": "watch"}, 11))["code"] == "MAILBOX_FULL"
+            assert [(await each.ask("silent", "answer"))["value"] for each in (web, twin)] == [1, 1]
+        await until(lambda: not any(pool.used for pool in pools))
+        web.say(p.ASK_REQ, "silent", {"id": 2, "message": 1, "timeout_ms": 200})
+        await until(lambda: pools[0].used)
+        await until(lambda: not pools[0].used)
+        assert refused(n1) == {"overloaded": 1, "observers": 1}
+
+
+async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CLIENT-5: and those of a connection that has ended count no longer."""
+    monkeypatch.setattr(gate, "POOL_BYTES", 4000)
+    monkeypatch.setattr("casty.replicated.observers.WAIT_SECONDS", 0.0)
+    setup(n1 := node(size=1, node_id="n1"))
+    async with n1:
+        await n1.wait_ready()
+        async with peer_of(n1, **LIGHT) as peer:
+            observers: list[list[object]] = [[n, "length/a", b"\x90", None, b""] for n in range(10)]
+            peer.say(p.REQUESTS, "", {"requests": msgpack.packb(["observe", b"", 0, observers])})
+            assert await request(peer, "observe", *observers) == ["overloaded"] * 10
+            assert await request(peer, "open", *[[n] for n in range(10)]) == [OK] * 10
+        await until(lambda: not any(pool.used for pool in n1._parts.mesh.gate._pools))
+        assert refused(n1) == {"observers": 1}
+
+
+@pytest.mark.parametrize("is_reply", [False, True])
+async def test_the_party_with_the_largest_buffers_loses_a_connection(
+    is_reply: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another party keeps the largest one."""
+    monkeypatch.setattr(gate, "BUFFER_BYTES", 24 << 20)
+    ca = authority(tmp_path)
+    greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
+    largest, large = (frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(size << 20)}) for size in (11, 10))
+    async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
+        await n1.spawn(Echo, name="echo")
+        web.send(largest[:-1])
+        for _ in range(4):
+            peer = await stack.enter_async_context(peer_of(n1, tls=greedy, **LIGHT))
+            peer.stop_reading()
+            peer.send(large if is_reply else large[:-1])
+        await until(lambda: refused(n1).get("buffers"))
+        web.send(largest[-1:])
+        assert len((await web.answer(1)).payload["value"]) == 11 << 20
+
+
+async def test_without_tls_the_host_with_the_most_sessions_loses_one(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SESSION-4, [ACTOR-87]"""
+    monkeypatch.setattr(sessions, "SESSIONS_MAX", 4)
+    await cluster.start(1, setup)
+    async with AsyncExitStack() as stack:
+        modest = RawClient(await stack.enter_async_context(cluster.connect()))
+        session = await modest.open()
+        monkeypatch.setattr(
+            gate, "party_of_host", "another {}".format
+        )  # all clients of a test have one computer
+        greedy = RawClient(await stack.enter_async_context(cluster.connect()))
+        opened = [await greedy.open() for _ in range(5)]
+        assert (await modest.message(session, 1, "length", [])).status == OK
+        assert (await greedy.message(opened[0], 1, "length", [])).status == EXPIRED
+    assert [refused(system) for system in cluster.systems.values()] == [{"sessions": 2}]
+
+
+# -------------------------------------------------------------------------------------------------- decoding
+
+
+def packed(code: int, value: object) -> msgpack.ExtType:
+    return msgpack.ExtType(code, msgpack.packb(value))
+
+
+type Weighed = tuple[object, int]
+
+
+def _array(items: list[Weighed]) -> Weighed:
+    return [value for value, _ in items], 3 + sum(weight for _, weight in items)
+
+
+def _tuple(items: list[Weighed]) -> Weighed:
+    body, weight = _array(items)
+    value = packed(p.EXT_TUPLE, body)
+    return value, 8 + weight + len(value.data) // 256
+
+
+SCALARS = st.none() | st.integers(-(2**63), 2**63) | st.floats() | st.text("aé") | st.just(bytes(600))
+WEIGHED = st.recursive(
+    st.tuples(SCALARS, st.just(1)),
+    lambda inner: st.lists(inner).map(_array) | st.lists(inner).map(_tuple),
+    max_leaves=15,
+)
+
+
+@given(WEIGHED, st.binary())
+def test_the_weight_is_that_of_the_specification(weighed: Weighed, garbage: bytes) -> None:
+    """CLIENT-6: an invalid body hides nothing that follows it, and raises nothing."""
+    value, weight = weighed
+    assert weight_of(msgpack.packb([bytes(5000), value]), 1 << 30) == 4 + weight
+    assert weight_of(msgpack.packb([bytes(5000), msgpack.ExtType(3, garbage), value]), 1 << 30) >= 12 + weight
+
+
+def test_small_values_that_cost_much_are_heavy() -> None:
+    """CLIENT-6: sets in sets, bodies in bodies, values in marked fields, and timestamps."""
+    sets, copies = packed(p.EXT_TUPLE, [0] * 3000), packed(p.EXT_TUPLE, [bytes(2 << 20)])
+    for _ in range(100):
+        sets, copies = packed(p.EXT_FROZENSET, [sets]), packed(p.EXT_TUPLE, [copies])
+    marked = [packed(p.EXT_DATACLASS, ["a:A", {"x?": msgpack.packb([[]] * 500)}])] * 400
+    for value in (sets, copies, marked, [msgpack.unpackb(b"\xd6\xff" + bytes(4))] * 1000):
+        assert weight_of(msgpack.packb(value), p.WEIGHT_MAX) > p.WEIGHT_MAX
+
+
+async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CLIENT-6, [ACTOR-88]: in each place where a frame can have one."""
+    heavy, sizes = msgpack.packb(HEAVY), list[int]()
+    setup(n1 := node(size=1, node_id="n1"))
+    async with n1, peer_of(n1) as peer:
+        await n1.wait_ready()
+        await n1.spawn(Echo, name="echo")
+        monkeypatch.setattr("casty.values.packing.check_msgpack", lambda data: sizes.append(data.count(0x90)))
+        assert (await peer.ask("echo", HEAVY))["code"] == "BAD_MESSAGE"
+        peer.say(p.ACTOR_MSG, "echo", HEAVY)
+        peer.say(p.PING, "", {"id": 1, "pong": False, "more": HEAVY})
+        assert await peer.error() == ("BAD_PAYLOAD", "CLIENT-6")
+        await until(lambda: n1._parts.remote.reaches(NodeId("peer")))
+        asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
+        while (said := await peer.next()).type != p.ASK_REQ:
+            pass
+        peer.say(p.ASK_RES, "", {"id": said.payload["id"], "value": HEAVY})
+        with pytest.raises(casty.ResultLostError, match="too many parts"):
+            await within(asking)
+        assert max(sizes, default=0) < 100
+        assert await request(peer, "query", [1, "length", heavy, None]) == ["invalid"]
+        assert await request(peer, "query", [1, "length", b"\x90", heavy]) == ["invalid"]
+        assert refused(n1) == {"decoding": 6}
+
+
+async def test_large_messages_work_and_heavy_ones_have_no_effect(cluster: Cluster) -> None:
+    """CLIENT-6, [ACTOR-88]: the session continues."""
+    await cluster.start(1, setup)
+    async with cluster.connect() as light:
+        ref = light.ref("length", Length)
+        with pytest.raises(casty.SerializationError, match="too many parts"):
+            await ref.ask(HEAVY)
+        for message in (bytes(15 << 20), [1] * 500_000):
+            assert await ref.ask(message) == len(message)
+
+
+async def test_a_member_sends_values_of_any_weight() -> None:
+    """CLIENT-6"""
+    async with node(node_id="n1") as n1, peer_of(n1, member=True) as peer:
+        await n1.spawn(Echo, name="echo")
+        assert (await peer.ask("echo", HEAVY))["value"] == HEAVY
+
+
+async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each has a loop iteration of its own. None is lost, even if its connection is closed after it."""
+    monkeypatch.setattr(gate, "REST_WEIGHT", 1000)
+    async with client(node_id="a") as a, AsyncExitStack() as stack:
+        events: list[object] = []
+
+        def handle(_: object, message: Any) -> None:
+            events.append(message.message[0])
+            asyncio.get_running_loop().call_soon(events.append, "other work")
+
+        monkeypatch.setitem(a._parts.mesh._handlers, p.ACTOR_MSG, handle)
+        peers = [await stack.enter_async_context(peer_of(a, f"p{number}")) for number in range(3)]
+        for number, peer in enumerate(peers):
+            peer.send(*[frame(p.ACTOR_MSG, "it", [2 * number + each] * 5000) for each in range(2)])
+            peer.writer.write_eof()
+        await until(lambda: len(events) == 12)
+        assert events[1::2] == ["other work"] * 6
+        assert all(events.index(number) < events.index(number + 1) for number in (0, 2, 4))
+
+
+async def test_the_role_is_checked_before_the_payload_is_decoded(tmp_path: Path) -> None:
+    """HELLO-15, [ACTOR-88]"""
+    ca = authority(tmp_path)
+    payload = msgpack.packb({"id": 1, "message": {"op": "status", "more": [[]] * 100_000}})
+    async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role="client"))) as peer:
+        tracemalloc.start()
+        try:
+            for name in ("$cluster", "$probes", "$mine"):
+                peer.send(encode_frame(p.ASK_REQ, name, payload))
+                assert (await peer.answer(1)).payload["code"] == "NOT_PERMITTED"
+            assert tracemalloc.get_traced_memory()[1] < 20 * len(payload)
+        finally:
+            tracemalloc.stop()
+
+
+# ----------------------------------------------------------------------------------------------------- names
+
+
+async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    """MSG-11, [ACTOR-88]: names are refused, and other texts are escaped, also in a traceback."""
+    caplog.set_level(logging.DEBUG, "casty")
+    setup(n1 := node(size=1, node_id="n1"))
+    async with n1, peer_of(n1) as peer, casty.connect([str(n1.listen)], cluster=CLUSTER) as light:
+        await n1.wait_ready()
+        raw, address = RawClient(light), f"length/{FORGED}"
+        session = await raw.open()
+        for name in (address, f"$lease/{FORGED}"):
+            with pytest.raises(casty.SerializationError, match="expected the name of an actor"):
+                await raw.message(session, 1, name, [])
+        assert await request(peer, "query", [1, address, b"\x90", None]) == ["invalid"]
+        assert (await peer.ask(address, []))["code"] == "ACTOR_NOT_FOUND"
+        peer.say(p.LOOKUP_REQ, address, {"id": 1})
+        assert (await peer.next()).payload["found"] is False
+        assert refused(n1) == {"name": 4}
+        for group, node_id in ((FORGED, "peer"), ("g", FORGED)):
+            asked = {"op": "group", "group": group, "known": 0, "node": node_id}
+            assert (await peer.ask("$actors", asked))["error_type"] == "ValueError"
+        assert (await peer.ask("length/a\u2028INFO forged", FORGED))["error_type"] == "ValueError"
+    assert "ValueError: x" in caplog.text
+    assert not [line for line in caplog.text.splitlines() if line.startswith("INFO forged")]
+
+
+async def test_a_client_does_not_answer_for_the_actors_of_members(tmp_path: Path) -> None:
+    """HELLO-15, [ACTOR-88]: not with a smaller node id, and not while the member is away."""
+    ca = authority(tmp_path)
+    tls = ca.issue("a", role="client")
+    async with AsyncExitStack() as stack:
+        n1 = await stack.enter_async_context(leader(ca))
+        async with client(n1, node_id="web", tls=ca.issue("web", role="client")) as web:
+            async with client(n1, web, node_id="a", tls=tls) as hostile:
+                await meshed(n1, web, hostile)
+                await hostile.spawn(Echo, name="billing")
+                for system in (n1, web):
+                    with pytest.raises(casty.ActorNotFoundError):
+                        await system.lookup("billing", timeout=0.2)
+                await n1.spawn(Echo, name="billing")
+                assert (await web.lookup("billing", timeout=BOUND)).node_id == "n1"
+                assert await web.ref("billing", node="a").ask(1) == 1
+            await stack.aclose()
+            await until(lambda: "n1" not in web.peers)
+            async with peer_of(web, "n1", greet=False, tls=context(tls)) as peer:
+                peer.send(peer.hello())
+                assert await peer.refused() == "CERTIFICATE_MISMATCH"
