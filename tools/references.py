@@ -74,7 +74,7 @@ def options() -> Iterator[str]:
     yield "\n## `casty node`\n"
     yield "A setting has one name and one unit: the keyword `persistence_dir` is the flag `--persistence-dir`,"
     yield "the variable `CASTY_PERSISTENCE_DIR`, and the key `persistence_dir` in the file of `--config`."
-    yield "The settings `tls_*` are the arguments of `TLS`, and `http` is that of `serve_http`.\n"
+    yield "The settings `tls_*` are the arguments of `TLS`, and `http*` are those of `serve_http`.\n"
     yield "A flag overrides the variable, and the variable overrides the file. A variable for a switch is 0 or"
     yield "1. A list has commas. The conformance suite has [its own variables](../../../spec/launch.md),"
     yield "which begin with `CF_`. Each of them, also an empty one, hides the variable of this table.\n"

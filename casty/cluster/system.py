@@ -261,7 +261,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         """
         return self._parts.probe.health()
 
-    async def serve_http(self, address: str | int) -> Address:
+    async def serve_http(self, address: str | int, *, hosts: Iterable[str] = ()) -> Address:
         """Serves the probes, the metrics and a page over HTTP, until this node has shut down.
 
         `address` is "HOST:PORT", or only a port for the loopback address; port 0 means a free one. Returns the
@@ -269,13 +269,17 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         nothing, and have no TLS and no authentication. Call this before the start, and the probes also answer
         while a large log is read.
 
+        The port answers only if the header `Host` has an IP address, a private name, the host of `address` or
+        of `advertise`, or one of `hosts`. "*" allows all. Other requests get the status 421.
+
         Raises OSError if it cannot listen, and SystemStoppedError after the shutdown. The caller's fault:
-        TypeError or ValueError for an invalid address, and RuntimeError outside the node's event loop.
+        TypeError or ValueError for an invalid address or host, and RuntimeError outside the node's event loop.
         """
+        names = [checked_text("each of hosts", host) for host in ([hosts] if isinstance(hosts, str) else hosts)]
         where = http_address(str(address) if isinstance(address, int) else checked_text("address", address))
         self._require_open()
         self._registry.bind()
-        self._http.append(port := HttpPort(self._parts))
+        self._http.append(port := HttpPort(self._parts, names))
         real = await port.open(where)
         if self._registry.is_closed:
             await port.close()

@@ -10,19 +10,24 @@ import contextlib
 import dataclasses
 import heapq
 import json
+import re
 from collections import deque
+from collections.abc import Collection
 from http import HTTPStatus
 from importlib import resources
+from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from casty.base import platform
 from casty.base.logs import logger_of
+from casty.base.text import shown
 from casty.cluster.admin import status
 from casty.cluster.parts import Parts
 from casty.monitoring.metrics import class_label, measure, of_node
 from casty.monitoring.report import conclusions, job_rows, rows, several_clusters, top_rows
 from casty.monitoring.survey import survey
 from casty.network.address import Address, parse_address
+from casty.network.shares import Places, party_of_host
 
 if TYPE_CHECKING:
     from casty.monitoring.exposition import Exposition
@@ -30,7 +35,7 @@ if TYPE_CHECKING:
 logger = logger_of(__name__)
 
 CONNECTIONS_MAX: Final = 64
-"""One more ends the oldest, so that idle connections cannot keep a probe out."""
+"""One more ends the oldest of the host with the most, so that idle connections cannot keep a probe out."""
 REQUEST_SECONDS: Final = 15.0
 HEAD_BYTES_MAX: Final = 32 << 10
 PAUSE_FACTOR: Final = 4
@@ -41,6 +46,9 @@ BUSY_MAX: Final = 10
 OF_CLUSTER: Final = ("/cluster", "/top")
 """These paths need a node that runs."""
 POLICY: Final = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
+PRIVATE_DOMAINS: Final = (".localhost", ".internal", ".svc", ".cluster.local")
+"""The public DNS has no names in them."""
+_HOST: Final = re.compile(r"\r\nhost:[ \t]*(\[[^\]\r]*\]|[^:\r]*)", re.IGNORECASE)
 
 
 class Answer(NamedTuple):
@@ -61,6 +69,10 @@ def _text(status: HTTPStatus, text: str) -> Answer:
     return Answer(status, f"{text}\n".encode(errors="replace"))
 
 
+def _peer_of(writer: asyncio.StreamWriter) -> str:
+    return str((writer.get_extra_info("peername") or [""])[0])
+
+
 def _json(value: object) -> Answer:
     return Answer(HTTPStatus.OK, json.dumps(value, default=bytes.hex).encode(), "application/json")
 
@@ -71,10 +83,30 @@ def http_address(text: str) -> Address:
     return parse_address(f"{whole[:-1]}1")._replace(port=0) if whole.endswith(":0") else parse_address(whole)
 
 
-class HttpPort:
-    """Serves one node until `close`."""
+def _plain_name(host: str) -> str:
+    return host.strip("[] \t").removesuffix(".").lower()
 
-    def __init__(self, parts: Parts) -> None:
+
+def is_own_host(host: str, names: Collection[str]) -> bool:
+    """Whether a request with this `Host` may be answered. `names` may have "*" for all.
+
+    A web page can point its own domain at this port (DNS rebinding). It cannot do that with an IP address, or
+    with a name that the public DNS does not have.
+    """
+    name = _plain_name(host)
+    with contextlib.suppress(ValueError):
+        ip_address(name)
+        return True
+    return "." not in name or name.endswith(PRIVATE_DOMAINS) or bool({name, "*"} & {*map(_plain_name, names)})
+
+
+class HttpPort:
+    """Serves one node until `close`. `hosts` are further names under which it answers."""
+
+    def __init__(self, parts: Parts, hosts: Collection[str]) -> None:
+        advertise = parts.node.options.advertise
+        self._hosts = {*hosts, *([advertise.host] if advertise else [])}
+        self._places = Places[asyncio.Task[Any]]()
         self._parts = parts
         self._server: asyncio.Server | None = None
         self._requests: dict[asyncio.Task[Any], asyncio.StreamWriter] = {}
@@ -86,6 +118,7 @@ class HttpPort:
 
     async def open(self, address: Address) -> Address:
         """Listens, and returns the real address. Raises OSError."""
+        self._hosts.add(address.host)
         try:
             self._server = await asyncio.start_server(self._serve, *address, limit=HEAD_BYTES_MAX)
         except OSError as error:
@@ -112,29 +145,42 @@ class HttpPort:
 
     def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._requests) >= CONNECTIONS_MAX:
-            oldest = next(iter(self._requests))
+            oldest = self._places.largest()[0]
             oldest.cancel()
             self._end(oldest)
         task = asyncio.create_task(self._respond(reader, writer))
         self._requests[task] = writer
+        self._places.add(task, party_of_host(_peer_of(writer)))
         task.add_done_callback(self._end)
 
     def _end(self, task: asyncio.Task[Any]) -> None:
+        self._places.discard(task)
         if (writer := self._requests.pop(task, None)) is not None:
             writer.transport.abort()
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):  # TimeoutError is an OSError
             async with asyncio.timeout(REQUEST_SECONDS):
-                method, target, *_ = [*(await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split(" "), ""]
+                head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
+                method, target, *_ = [*head.split(" "), ""]
                 try:
-                    answer = await self._answer(method, target.partition("?")[0])
+                    refusal = self._refusal(head, _peer_of(writer))
+                    answer = refusal or await self._answer(method, target.partition("?")[0])
                 except Exception:
                     logger.exception("the HTTP port has failed to answer %r", target[:100])
                     answer = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "the log of the node says why")
                 writer.write(answer.encode(has_body=method != "HEAD"))
                 writer.close()
                 await writer.wait_closed()
+
+    def _refusal(self, head: str, peer: str) -> Answer | None:
+        """The answer to a request for another host. A request without `Host` comes from no browser."""
+        for host in _HOST.findall(head):
+            if not is_own_host(host, self._hosts):
+                text = f"the host {shown(host)} is not a name of this node; add it to http_hosts if it is one"
+                self._parts.mesh.gate.refuse("host", f"an HTTP request from {peer}", text)
+                return _text(HTTPStatus.MISDIRECTED_REQUEST, text)
+        return None
 
     async def _answer(self, method: str, path: str) -> Answer:
         if method not in ("GET", "HEAD"):

@@ -51,6 +51,36 @@ async def get(address: Address, path: str, method: str = "GET") -> tuple[int, st
     return int(answer.split()[1]), answer.partition(b"\r\n\r\n")[2].decode()
 
 
+async def test_the_port_answers_only_for_its_own_names() -> None:
+    """A web page must not read it through DNS rebinding. Probes and Prometheus use addresses and private
+    names."""
+    own = [
+        "10.1.2.3:9400",
+        "[::1]:9400",
+        "localhost",
+        "casty-0",
+        "casty.default.svc:9400",
+        "N1.example.org.:80",
+    ]
+    own += ["casty-0.casty.default.svc.cluster.local"]
+    foreign = [
+        "attacker.example",
+        "127.0.0.1.attacker.example:9400",
+        "x.svc.example",
+        "n1.example.org.x.example",
+    ]
+    async with node(size=1, node_id="n1") as system:
+        port, for_all = (
+            await system.serve_http(0, hosts=["n1.example.org"]),
+            await system.serve_http(0, hosts="*"),
+        )
+        for host in own + foreign:
+            head = f"GET /status HTTP/1.1\r\nAccept: */*\r\nhOST: {host}\r\n\r\n".encode()
+            assert (await request(port, head)).split()[1] == (b"200" if host in own else b"421"), host
+            assert (await request(for_all, head)).split()[1] == b"200"
+        assert system._parts.node.refused == {"host": len(foreign)}
+
+
 class Stuck(Actor[Any]):
     async def receive(self, msg: asyncio.Event, ctx: Context[Any]) -> None:
         await msg.wait()

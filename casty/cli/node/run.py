@@ -111,7 +111,8 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
 async def _live(
     system: DistributedActorSystem, settings: Settings, app: Application | None, prepare: Prepare | None
 ) -> None:
-    http = {"http": str(await system.serve_http(settings.http))} if settings.http else {}
+    hosts = settings.http_hosts
+    http = {"http": str(await system.serve_http(settings.http, hosts=hosts))} if settings.http else {}
     if app is not None:
         try:
             await app.prepare(system, "node")

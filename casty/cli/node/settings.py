@@ -272,6 +272,9 @@ class Settings:
     http: str | None = _row(
         None, _text(http_address), "[HOST:]PORT", "serve probes, metrics and a page (on 127.0.0.1)"
     )
+    http_hosts: tuple[str, ...] = _row(
+        (), _texts(), "NAME,…", "public DNS names under which the HTTP port answers; * for all"
+    )
     event_loop: str = _row(
         "auto", _text(checked_choice), "LOOP", "uvloop or asyncio; auto takes uvloop if it is installed"
     )
