@@ -197,7 +197,7 @@ def _chunks(data: SortedMap) -> Iterator[bytes]:
 
 def head_of(chunks: Iterator[bytes]) -> tuple[bytes, Millis]:
     """The stamp and the time in a snapshot of a store. It reads only the first chunks. Raises ValueError."""
-    return _checked_head(next((items[:2] for items in _pairs(chunks) if items), []))
+    return _checked_head(next((items[:2] for items in _pairs(chunks) if items), list[bytes]()))
 
 
 def _checked_head(head: list[bytes]) -> tuple[bytes, Millis]:

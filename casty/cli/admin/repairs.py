@@ -182,7 +182,8 @@ async def _delete(system: DistributedActorSystem, arguments: argparse.Namespace)
     total = (await ask(system, {"op": "count", **selection}, arguments.timeout))["actors"]
     what = name if prefix is None else f"{name}/{prefix}*"
     if not total:
-        raise ActorNotFoundError(f"no replicated actor {what!r} is stored")
+        hint = "; --prefix '' selects all actors of a name" if prefix is None and "/" not in name else ""
+        raise ActorNotFoundError(f"no replicated actor {what!r} is stored{hint}")
     await _confirm(
         f"This deletes {counted(total, 'actor')} for good, with all rows and timers: {what}", arguments
     )
