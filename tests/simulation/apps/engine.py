@@ -157,7 +157,9 @@ class Engine(LeaderObserver):
 
         def evict(pending: PendingState) -> None:
             sessions = self._leader.sessions
-            for session in [sessions.open("") for _ in range(SESSIONS_MAX)]:
+            for number in range(SESSIONS_MAX):
+                sessions.open("", f"host {number}")  # of equal parties, the oldest loses its session
+            for session in list(sessions._open.values()):
                 sessions.close(session)
 
         await self._leader.change(evict)
