@@ -7,7 +7,8 @@ after each event. `run` does all of this for one seed.
 - Replicated actors: `accounts` has them, `tellers` their users, `books` the truth about them, and `bank` their
   events and final checks. `engine` tells the books what the leader of a node has run. `jobs` has their workers
   and the truth about their jobs, and `readers` reads their changes.
-- Progress: `load` has floods, full disks and leases whose holder is gone.
+- Progress: `load` has floods, full disks and leases whose holder is gone. `hostile` is an actor that loops or
+  ends the process, and `hostile_actors` has its events. `hostile_clients` attacks the admission layer.
 - `application` has the apply callback, a singleton and ordinary actors.
 
 The even seeds also have light clients. `casty.testing.history` checks messages, commands and reads, as it does

@@ -265,7 +265,7 @@ def _work_in(store: Store) -> list[object]:
 
 
 def _check_dead_letters(world: World, store: Store) -> None:
-    letters = dict(store.data.with_prefix(layout.DEAD))
+    letters = {key: letter for key, letter in store.data.with_prefix(layout.DEAD) if b"hostile/" not in key}
     of_jobs = [letter for key, letter in letters.items() if PREFIX.encode() in key]
     if (count := len(letters) - len(of_jobs)) != len(expected := world.books.dead_letters):
         world.fail("a message that fails is a dead letter", f"{count} are stored; expected {expected}")

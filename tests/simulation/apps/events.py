@@ -17,7 +17,7 @@ from random import Random
 from casty import ActorNotFoundError, CastyError, NotExecutedError
 from casty.testing.sim.network import End
 from casty.testing.sim.process import Host
-from tests.simulation.apps import bank, health, load, new_clusters
+from tests.simulation.apps import bank, health, hostile_actors, hostile_clients, load, new_clusters
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.application import LEASE_SECONDS, POISON
 from tests.simulation.apps.health import require_service
@@ -468,6 +468,12 @@ EVENTS: dict[str, Callable[[World], None]] = {
         *(failover, deaf_leader, fall_behind, remove, reshuffle, lost_disk, power_cuts, quiet, outage),
         *(cut_off, silent_leader, load.flood, load.full_disks, load.orphan),
         *(new_clusters.restore, new_clusters.recover, new_clusters.restart_all, new_clusters.stranger),
-        *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers),
+        *(bank.conflicts, bank.rush, bank.upgrade, bank.lost_workers, hostile_clients.intruder),
+        *(
+            hostile_actors.loops,
+            hostile_actors.crashes,
+            hostile_actors.unlucky_kills,
+            hostile_actors.full_store,
+        ),
     )
 }

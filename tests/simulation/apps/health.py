@@ -16,6 +16,7 @@ from casty.cluster.system import parts_of
 from casty.log.disk_watch import SLOW_TICKS
 from casty.testing.sim.computers import TraceHandler
 from casty.testing.sim.process import Host
+from tests.simulation.apps import hostile
 from tests.simulation.apps.accounts import MAIN
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.work import GROUP
@@ -39,6 +40,8 @@ EXPECTED_ERRORS = (
     ),
     *("applies nothing more", "wait, see `casty actors outbox`", "is full", "cannot be decoded on this node"),
     "no space left",
+    "replicated actor hostile failed in receive of list",
+    "s, at " + hostile.__file__,
     "it was cancelled from outside",
 )
 """Parts of the errors that the application and the events cause."""
@@ -54,7 +57,13 @@ class Listener(TraceHandler):
     def inspect(self, record: logging.LogRecord, host: Host) -> None:
         world = self._world
         text = f"{world.name_of(host)}: {record.getMessage()}"
-        if record.levelno >= logging.ERROR:
+        if "\nINFO forged" in logging.Formatter().format(record):
+            world.violate("no text of a client begins a line of the log", repr(text))
+        elif "has ended processes" in text:
+            world.has_set_aside = True
+            if not world.counts["hostile act: crash"] or " for hostile/" not in text:
+                world.violate("no harmless message is set aside", text)
+        elif record.levelno >= logging.ERROR:
             if not host.disk.has_failed and not any(part in text for part in EXPECTED_ERRORS):
                 world.violate("no errors are logged", f"{text}: {record.exc_info and record.exc_info[1]!r}")
         elif record.levelno >= logging.WARNING and world.is_quiet and _is_about_others(record):

@@ -23,6 +23,7 @@ from casty.testing.sim.process import Host, Process
 from casty.types import Lease
 from tests.simulation.apps.application import LEASE_SECONDS
 from tests.simulation.apps.crowd import WORK_SECONDS, Count, Report, add_crowd
+from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.new_clusters import DIRECTORY
 from tests.simulation.apps.node import Node
 from tests.simulation.apps.world import PATIENCE_SECONDS, World
@@ -47,23 +48,24 @@ ROOM_BYTES = 900_000
 async def _visitor(world: World) -> AsyncGenerator[Client]:
     async with connect(world.seeds, name="visitor", trusted_modules=[]) as client:
         add_crowd(client, world, None)
+        add_hostile(client, None)
         yield client
 
 
-def _visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
+def visit[T](world: World, guarantee: str, job: Callable[[Client], Awaitable[T]]) -> T:
     """Runs a job that must succeed on a new light client."""
 
-    async def visit() -> T:
+    async def run() -> T:
         async with _visitor(world) as client:
             return await job(client)
 
     try:
-        return world.run_offline(world.spare, visit)
+        return world.run_offline(world.spare, run)
     except (CastyError, TimeoutError) as error:
         world.fail(guarantee, repr(error))
 
 
-def _start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
+def start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> Process:
     """The caller ends it with `world.spare.leave()`."""
 
     async def main(process: Process) -> None:
@@ -73,17 +75,21 @@ def _start_visitor(world: World, job: Callable[[Client], Awaitable[object]]) -> 
     return world.spare.start(main)
 
 
-def _new_name(world: World) -> str:
+def new_name(world: World) -> str:
     return f"crowd/{world.rng.getrandbits(32)}"
 
 
 # ------------------------------------------------------------------------------------------------------- floods
 
 
-def require_progress(world: World, load: str, *, timers_are_late: bool = False) -> None:
-    """Some node uses each kind of work once."""
-    bound = STEP_SECONDS + STEP_COMMITS * world.commit_seconds
-    first, second = _new_name(world), _new_name(world)
+def step_seconds(world: World) -> float:
+    return STEP_SECONDS + STEP_COMMITS * world.commit_seconds
+
+
+def require_progress(world: World, load: str, *, timers_are_late: bool = False, delay: float = 0.0) -> None:
+    """Some node uses each kind of work once. The load may add `delay` seconds to each step."""
+    bound = step_seconds(world) + delay
+    first, second = new_name(world), new_name(world)
 
     async def use_all(node: Node) -> None:
         async def step(what: str, call: Awaitable[object], expected: int, steps: int = 1) -> None:
@@ -155,7 +161,7 @@ FLOODS: list[Callable[[Client, str], Coroutine[Any, Any, None]]] = [
 def flood(world: World) -> None:
     """Two kinds of work come much faster than they can be done. Then a client may not read its answers."""
     floods, began = world.rng.sample(FLOODS, 2), world.clock.now
-    names = [_new_name(world) for _ in floods]
+    names = [new_name(world) for _ in floods]
     steps = _steps_done(world)
 
     async def run_all(client: Client) -> None:
@@ -163,7 +169,7 @@ def flood(world: World) -> None:
 
     load = " and ".join(each.__name__.strip("_") for each in floods)
     world.note(f"floods of {load}")
-    visitor = _start_visitor(world, run_all)
+    visitor = start_visitor(world, run_all)
     try:
         world.until("all work is served", lambda: _steps_done(world) > steps + 20, load)
         require_progress(world, f"floods of {load}", timers_are_late=_timers in floods)
@@ -192,7 +198,7 @@ def _stop_reading(world: World) -> None:
             *(client.ref("crowd").ask(Report(0, LARGE_BYTES), timeout=None) for _ in range(asked))
         )
 
-    visitor = _start_visitor(world, ask)
+    visitor = start_visitor(world, ask)
     try:
         world.until("all work is served", lambda: _steps_done(world) > steps, "large answers")
         visitor.pause(PATIENCE_SECONDS)
@@ -211,11 +217,11 @@ def full_disks(world: World) -> None:
     """An actor fills all disks. Timers, new sessions, leases and deletions go on, and the cluster recovers."""
     world.slow_until = world.forgets_until = math.inf
     world.books.timers_may_wait = True
-    hoard, alarms = _new_name(world), _new_name(world)
+    hoard, alarms = new_name(world), new_name(world)
     for host in world.members:
         world.insist("a member takes a snapshot", host, lambda node: node.started.create_snapshot())
     delays = [float(each) for each in range(1, 2 * int(PATIENCE_SECONDS))]
-    _visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
+    visit(world, "a healthy cluster serves", lambda client: client.ref(alarms).ask(["after", delays, ["add"]]))
     used = max(CAPACITY - host.disk.files.space(DIRECTORY)[0] for host in world.members)
     others = DISK_BYTES - MARGIN_BYTES - ROOM_BYTES - 2 * used  # the reserve is as large as the files
     taken = dict.fromkeys(world.members, others)
@@ -228,7 +234,7 @@ def full_disks(world: World) -> None:
         host.disk.capacity = DISK_BYTES
         wrap(host.disk.files, "space", partial(space, host))
     world.wait(2.0)  # until all have measured it, and told the leader
-    rows = _visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
+    rows = visit(world, "full disks refuse what grows", partial(_fill, name=hoard))
     if has_no_margin := world.rng.random() < 0.3:
         world.note("the other program takes the margin, too")
         for host in world.members:
@@ -251,7 +257,7 @@ def full_disks(world: World) -> None:
         await client.ref(hoard).ask(["clear"])
         await client.ref(alarms).ask(["stop"])
 
-    _visit(world, "a new client can delete on full disks", go_on)
+    visit(world, "a new client can delete on full disks", go_on)
     _wait_for_room(world, hoard)
     taken.clear()
     for host in world.members:
@@ -304,7 +310,7 @@ def orphan(world: World) -> None:
                 world.violate("a lease has one holder", f"{node.name} has got {name}, which the visitor holds")
 
     world.spare.clock_rate = 0.82
-    visitor, slack = _start_visitor(world, hold), STEP_SECONDS + 2 * STEP_COMMITS * world.commit_seconds
+    visitor, slack = start_visitor(world, hold), STEP_SECONDS + 2 * STEP_COMMITS * world.commit_seconds
     try:
         world.until("a lease is granted", lambda: leases, name)
         world.wait(world.rng.uniform(0, LEASE_SECONDS))

@@ -8,7 +8,7 @@ from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING, Any, cast
 
-from casty import ApplyError, CastyError, Client, DistributedActorSystem, NotExecutedError, connect
+from casty import ActorRef, ApplyError, CastyError, Client, DistributedActorSystem, NotExecutedError, connect
 from casty.client.client import parts_of as client_parts
 from casty.cluster.system import parts_of
 from casty.testing.history import Call
@@ -20,6 +20,7 @@ from tests.simulation.apps.accounts import MAIN, Order, add_accounts
 from tests.simulation.apps.application import Echo, Ledger, NewPut, Put, Tag
 from tests.simulation.apps.crowd import add_crowd
 from tests.simulation.apps.engine import Engine, watch_requests
+from tests.simulation.apps.hostile import add_hostile
 from tests.simulation.apps.jobs import add_workers
 
 if TYPE_CHECKING:
@@ -50,6 +51,7 @@ class Node(Program):
         """A light client has this instead of a system."""
         self.features = world.features[host]
         self.ledger = Ledger(self) if self.is_member and "callback" in self.features else None
+        self.singleton: ActorRef[str] | None = None
         self.workers: list[str] = []
         """The names of its actors in the group."""
         self.users: list[asyncio.Task[None]] = []
@@ -67,6 +69,8 @@ class Node(Program):
         """Whether one of its calls has succeeded. Then it knows its cluster."""
         self.may_fail = False
         """Whether Raft has a reason to end here, besides the disk."""
+        self.has_crashed = False
+        """Whether its process has ended in this iteration of its loop."""
 
     # ---------------------------------------------------------------------------------------------- the program
 
@@ -103,6 +107,7 @@ class Node(Program):
             snapshot_every=plan.snapshot_every,
             kept_entries=plan.kept_entries,
             skip_entries=world.skips,
+            max_store_size=world.store_limits.get(self.host),
             trusted_modules=[],  # so that it knows only the types of its version
         )
         parts = parts_of(system)
@@ -116,6 +121,7 @@ class Node(Program):
             self.ledger.attach(system)
         add_accounts(system, self)
         add_crowd(system, self.world, self.process if self.is_member else None)
+        add_hostile(system, self if self.is_member else None)
         self.engine = Engine(self, parts)
         watch_requests(self, parts.replicas.route)
         return system

@@ -17,9 +17,16 @@ CALLS = ("cancels", "large results", "unreadable results", "refusals", "transact
 FREQUENT = ("changes", "transactions", "keys", "jobs")
 """Most seeds have each of these."""
 
-HARMLESS = ("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan")
+HOSTILE = ("loops", "loops", "intruder", "intruder")
+HOSTILE_WITH_DISKS = ("crashes", "crashes", "unlucky kills", "full store")
+"""Half of the seeds end with one event of these two lists."""
+
+HARMLESS = (
+    *("clock", "evict", "slow apply", "slow snapshot", "wrong actor", "flood", "full disks", "orphan"),
+    *HOSTILE,
+)
 """Events during which a cluster without faults keeps its leases. Each event is a function in `events`."""
-CALM = ("flood", "full disks", "orphan", "quiet")
+CALM = ("flood", "full disks", "orphan", "quiet", *HOSTILE, *HOSTILE_WITH_DISKS)
 """They check what holds only without faults."""
 ANY_CLUSTER = (
     "clock",
@@ -53,6 +60,8 @@ EVENTS = (
     *OF_ENGINE_WITH_DISKS,
     *OF_LIGHTS,
     "lost workers",
+    *HOSTILE,
+    *HOSTILE_WITH_DISKS,
 )
 PARTS = tuple(dict.fromkeys((*USERS, *CALLS, *EVENTS, *FAULTS, "light clients", "walls", "late callback")))
 """What `--without` can leave out, and `--only-with` can ask for."""
@@ -151,4 +160,6 @@ def draw_plan(seed: int, without: Collection[str] = ()) -> Plan:
     place, lost_workers = rng.randint(0, len(rounds)), draw_round(("lost workers",))
     if rng.random() < 0.4 and "jobs" in plan.work:
         rounds.insert(place, lost_workers)
+    if rng.random() < 0.5:
+        rounds.append(draw_round((*HOSTILE, *HOSTILE_WITH_DISKS * has_disks)))
     return replace(plan, rounds=tuple(each for each in rounds if each.event not in without))

@@ -61,6 +61,8 @@ class World(Computers[Node]):
         self.nodes, self.clients = self.members + others, self.lights + others
         self.spare = self._new_host(network, "10.0.2.1")
         """For the commands of the operator. No fault strikes it."""
+        self.intruder = self._new_host(network, "10.0.2.2")
+        """For a hostile client."""
         super().__init__(network, self.members + self.clients)
         self.restarts_after = lambda: RESTART_SECONDS
         self.seeds = [f"{host.address}:{PORT}" for host in self.members]
@@ -77,6 +79,7 @@ class World(Computers[Node]):
         self.features: dict[Host, frozenset[str]] = defaultdict(lambda: first)
         self.joiners: list[Host] = []
         self.skips: list[str] = []
+        self.store_limits: dict[Host, int] = {}
         self.stranger: Host | None = None
         self.kept_down: list[Host] = []
         self.worker_hosts = [self.members[0], self.clients[0]] if "jobs" in plan.work else []
@@ -94,6 +97,8 @@ class World(Computers[Node]):
         """Any reader of changes may continue it."""
         self.takers: set[Host] = set()
         """Where workers have asked for jobs."""
+        self.is_kill_due = False
+        """Whether `kill -9` strikes during the next unlucky message."""
 
         # The excuses for a call that fails.
         self.healthy_since = math.inf
@@ -124,6 +129,8 @@ class World(Computers[Node]):
         """Their holders have outlived the cluster that granted them."""
         self.failures: list[str] = []
         """The errors that have ended nodes."""
+        self.has_set_aside = False
+        """Whether a log has named a hostile message that has ended processes."""
 
     @property
     def commit_seconds(self) -> float:
@@ -170,7 +177,8 @@ class World(Computers[Node]):
     def _inspect_processes(self) -> None:
         nodes = {host.address for host in self.nodes}
         for host, node in self.programs.items():
-            ends, threads = host.interface.ends, node.process.threads.all
+            ends = [end for end in host.interface.ends if end.there.host != self.intruder.address]
+            threads = node.process.threads.all
             if len(ends) > ENDS_MAX or len(threads) > THREADS_MAX:
                 self.violate("a process stays small", f"{node.name}: {len(ends)} ends, {len(threads)} threads")
             for end in ends:

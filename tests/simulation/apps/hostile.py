@@ -1,0 +1,110 @@
+"""`Hostile`: a replicated actor whose messages loop, are slow, or end the process."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from casty import Client, DistributedActorSystem, Query, ReplicatedActor, ReplicatedContext
+from casty.cluster.system import parts_of
+
+if TYPE_CHECKING:
+    from tests.simulation.apps.node import Node
+
+LIMIT_SECONDS = 0.25
+"""The time limit of a transaction: half the election timeout of the nodes."""
+
+FORGED = "x\nINFO forged"
+
+
+@dataclass(frozen=True)
+class Peek(Query[int]):
+    """Does the act, and asks how many acts have taken effect."""
+
+    act: str = "nothing"
+
+
+type Message = list[Any] | Peek
+
+
+class Hostile(ReplicatedActor[Message]):
+    """`add_hostile` derives the class of each member from it."""
+
+    node: Node
+
+    def __init__(self) -> None:
+        self.acts = 0
+
+    async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
+        match msg:
+            case Peek(act):
+                self._act(act)
+            case ["message", str(act)]:
+                self.acts += 1
+                self._act(act)
+            case ["timer", str(act)]:
+                ctx.send_after(0.3, ["message", act])
+            case ["repeating timer", str(act)]:
+                ctx.send_every(0.3, ["message", act])
+            case ["sent message", str(act)]:
+                await ctx.self_ref.send(["message", act])
+            case ["raise", str(text)]:
+                raise ValueError(text)
+            case ["stop"]:
+                ctx.stop()
+            case _:
+                self.node.world.violate("what a node must refuse does not run", f"{msg!r:.80}")
+        ctx.reply(self.acts)
+
+    def _act(self, act: str) -> None:
+        node, world = self.node, self.node.world
+        world.counts[f"hostile act: {act}"] += 1
+        match act:
+            case "loop":
+                self._loop()
+            case "loop and catch":
+                with contextlib.suppress(BaseException):
+                    self._loop()
+            case "be slow":
+                self._block(0.96 * LIMIT_SECONDS)
+            case "refused":
+                world.violate("what a node must refuse does not run", "a query has run")
+            case "crash":
+                _crash(node)
+            case "be unlucky" if world.is_kill_due:
+                world.is_kill_due = False
+                _crash(node)
+            case _:
+                pass
+
+    def _loop(self) -> None:
+        """Virtual time has no signal, so this does what the handler of the signal does."""
+        self._block(LIMIT_SECONDS)
+        parts_of(self.node.started).replicas.executor.time_limit.interrupt(sys._getframe())
+        self.node.world.violate("a loop is interrupted", f"it goes on for ever on {self.node.name}")
+
+    def _block(self, seconds: float) -> None:
+        self.node.process.loop.work(seconds)
+        self.node.process.pause(seconds)  # so the calls of its own users may end later
+
+
+def _crash(node: Node) -> None:
+    """Ends the process here. Python must finish this iteration of its loop, but nothing of that gets out."""
+    world, process = node.world, node.process
+    if node.has_crashed:
+        return
+    node.has_crashed = True
+    world.counts["crashes in a message"] += 1
+    process.files.mapped = process.files.mapped.copy()
+    for end in node.host.interface.ends:
+        vars(end)["write"] = len
+    process.pause(1.0)
+    world.clock.after(0, lambda: world.kill(node.host, power=False))
+
+
+def add_hostile(system: DistributedActorSystem | Client, member: Node | None) -> None:
+    system.register_type(Peek)
+    if member is not None and isinstance(system, DistributedActorSystem):
+        system.replicate("hostile", type("Hostile", (Hostile,), {"node": member}))

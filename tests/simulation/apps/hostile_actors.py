@@ -1,0 +1,183 @@
+"""The events with a hostile replicated actor (ACTOR-85, ACTOR-86, ACTOR-91). No faults strike meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Generator
+from functools import partial
+from itertools import count, cycle, islice
+
+from casty import ActorFailedError, Client, StoreFullError
+from casty.cluster.system import parts_of
+from casty.replicated import layout
+from casty.replicated.requests import SET_ASIDE, TIME_LIMIT
+from casty.replicated.stored_messages import SLOW_ATTEMPTS
+from tests.simulation.apps import health, load
+from tests.simulation.apps.crowd import Count
+from tests.simulation.apps.hostile import LIMIT_SECONDS, Peek
+from tests.simulation.apps.world import PATIENCE_SECONDS, World
+
+ASKED = ("message", "query")
+WAYS = (*ASKED, "timer", "repeating timer", "sent message")
+"""How a message gets to the actor."""
+
+FLOOD = 16
+"""So many messages that loop take twice as long as the longest bound."""
+
+STEP_LIMITS = 3
+"""Each step of the others may wait so many time limits longer: for its turn, its batch, and its commit."""
+
+RECOVERY_SECONDS = 30.0
+CRASHES_MAX = 6
+
+ROOM_BYTES = 200_000
+"""The limit of the store is so much above its size."""
+
+
+@contextlib.contextmanager
+def _attack(world: World, act: str, way: str, times: int, failure: str | None) -> Generator[None]:
+    """A client makes actors do the act so many times, while the block runs. Then each must have failed
+    with that type, or without one have taken effect."""
+    names = [f"hostile/{world.rng.getrandbits(32)}" for _ in range(world.rng.choice((1, times)))]
+    what = f"{times} of '{act}' as {way}, for {len(names)} actors"
+    world.note(f"hostile actors do {what}")
+    world.counts[f"hostile way: {way}"] += 1
+    before = world.counts[f"hostile act: {act}"]
+
+    async def ask(client: Client, name: str) -> None:
+        must_fail = failure is not None and way in ASKED
+        try:
+            await client.ref(name).ask(Peek(act) if way == "query" else [way, act], timeout=PATIENCE_SECONDS)
+        except ActorFailedError as error:
+            if not must_fail or str(failure) not in str(error) or error.effect != "no":
+                raise
+        else:
+            if must_fail:
+                world.violate("a hostile message fails", f"one of {what} has got a reply")
+
+    async def ask_all(client: Client) -> None:
+        await asyncio.gather(*(ask(client, name) for name in islice(cycle(names), times)))
+
+    visitor = load.start_visitor(world, ask_all)
+    try:
+        world.until("a hostile message runs", lambda: world.counts[f"hostile act: {act}"] > before, what)
+        yield
+        world.until("a hostile message ends", lambda: visitor.main and visitor.main.done(), what)
+        if visitor.main is not None and (error := visitor.main.exception()) is not None:
+            world.fail("a hostile message gets its answer", f"{what}: {error!r}")
+    finally:
+        world.spare.leave()
+    letters = times if failure is not None and way not in ASKED else 0
+    effects = times if failure is None and way != "query" else 0
+    _require_outcome(world, names, effects, [failure] * letters, repeats=way == "repeating timer")
+    attempts = world.counts[f"hostile act: {act}"] - before
+    if failure == TIME_LIMIT and attempts < letters * SLOW_ATTEMPTS:
+        world.fail("a stored message gets three attempts", f"{what} have got {attempts}")
+
+
+def _require_outcome(
+    world: World, names: list[str], effects: int, letters: list[str | None], *, repeats: bool
+) -> None:
+    """Waits for so many effects, and for dead letters of these types. Then it stops the actors."""
+
+    async def check(client: Client) -> None:
+        deadline = world.clock.now + PATIENCE_SECONDS - 5.0
+        while True:
+            acts = sum(await asyncio.gather(*(client.ref(name).ask(Peek()) for name in names)))
+            found = [letter for name in names for letter in _dead_letters(world, name)]
+            if found == letters and (acts == effects or (repeats and acts > effects > 0)):
+                break
+            if world.clock.now > deadline or (acts and not effects):
+                text = f"{acts} effects and the dead letters {found}; expected {effects} and {letters}"
+                world.violate("a message takes effect, or fails without one", text)
+            await asyncio.sleep(0.5)
+        await asyncio.gather(*(client.ref(name).ask(["stop"], timeout=PATIENCE_SECONDS) for name in names))
+
+    load.visit(world, "a hostile actor can be stopped", check)
+
+
+def _dead_letters(world: World, name: str) -> list[str]:
+    """The types of their errors."""
+    stores = [parts_of(node.started).replicas.store for node in world.running(world.members)]
+    letters = max(stores, key=lambda store: store.stamp).data.with_prefix(layout.prefix_of(layout.DEAD, name))
+    return [layout.DeadLetter.decode(letter).error.partition(":")[0] for _, letter in letters]
+
+
+def loops(world: World) -> None:
+    """Messages loop, or end just before the time limit. All other work is served, and keeps its leases."""
+    act, way = world.rng.choice(("loop", "loop and catch", "be slow")), world.rng.choice(WAYS)
+    times = 1 if way == "repeating timer" else world.rng.choice((2, FLOOD, FLOOD))
+    with _attack(world, act, way, times, None if act == "be slow" else TIME_LIMIT):
+        load.require_progress(
+            world,
+            f"'{act}' as {way}",
+            timers_are_late=act == "be slow" and "timer" in way,
+            delay=STEP_LIMITS * LIMIT_SECONDS,
+        )
+
+
+def crashes(world: World) -> None:
+    """A message ends each process that runs it. A supervisor starts them again, at once or after a while."""
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    before, restarts_after = world.counts["crashes in a message"], world.restarts_after
+    world.restarts_after = partial(world.rng.uniform, 0.1, world.rng.choice((0.1, 3.0)))
+    with _attack(world, "crash", world.rng.choice(WAYS), 1, SET_ASIDE):
+        began = world.clock.now
+        world.until("a message that ends processes is set aside", lambda: world.has_set_aside, "no log says so")
+        health.require_service(world)
+        if (took := world.clock.now - began) > RECOVERY_SECONDS:
+            world.fail("the cluster serves again", f"after {took:.1f} s; expected {RECOVERY_SECONDS:g} s")
+    world.restarts_after = restarts_after
+    if (ended := world.counts["crashes in a message"] - before) > CRASHES_MAX:
+        world.fail("a message ends few processes", f"{ended}; expected at most {CRASHES_MAX}")
+
+
+def unlucky_kills(world: World) -> None:
+    """`kill -9` strikes again and again while the same harmless message runs. Other faults strike between two
+    messages, because code takes no virtual time."""
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    with _attack(world, "be unlucky", "repeating timer", 1, None):
+        for _ in range(3):
+            world.is_kill_due = True
+            world.until("a harmless timer goes on", lambda: not world.is_kill_due, "it does not run")
+            world.wait(0.5)
+            health.require_service(world)
+            world.wait(3.0)  # until all have heard of the crash, and the timer has run since
+
+
+def full_store(world: World) -> None:
+    """An actor fills the store up to the limit of one member. All that adds nothing goes on."""
+    health.become_healthy(world)
+    world.healthy_since = math.inf
+    world.books.timers_may_wait = True
+    host, hoard, counter = world.rng.choice(world.members), load.new_name(world), load.new_name(world)
+
+    def size() -> int:
+        return max(parts_of(node.started).replicas.store.data.size for node in world.running(world.members))
+
+    async def fill(client: Client) -> None:
+        await client.ref(counter).ask(["add"])
+        for rows in count():
+            if size() > limit * 9 / 8 + 2 * load.ROW_BYTES:
+                world.violate("the store has a limit", f"it takes {size()} bytes; expected about {limit}")
+            try:
+                await client.ref(hoard).ask(["put", rows, load.ROW_BYTES])
+            except StoreFullError:
+                break
+        began = world.clock.now
+        answers = await client.ref(counter).ask(["add"]), await client.ref(hoard).ask(Count())
+        if (took := world.clock.now - began) > 2 * load.step_seconds(world) or answers != (2, rows):
+            world.violate("a full store serves what adds nothing", f"{answers} after {took:.3f} s; {rows} rows")
+        await client.ref(hoard).ask(["clear"])
+
+    limit = world.store_limits[host] = size() + ROOM_BYTES
+    world.restart(host)
+    health.require_service(world)
+    world.wait(2.0)  # until it has told the leader
+    load.visit(world, "a full store refuses only what grows", fill)
+    del world.store_limits[host]
+    world.restart(host)

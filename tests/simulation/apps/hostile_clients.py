@@ -1,0 +1,207 @@
+"""The event in which a client is hostile (ACTOR-87, ACTOR-88). No faults strike meanwhile.
+
+It has a computer of its own, writes raw frames to the leader, and reads nothing. The limits of the leader are
+small meanwhile, so that few bytes reach them. Virtual time has no TLS, so no act concerns a role.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Generator
+from functools import partial
+from unittest.mock import patch
+
+from casty import Actor, Client, Context, DistributedActorSystem
+from casty.base import _protocol as p
+from casty.cluster.system import parts_of
+from casty.network import gate
+from casty.replicated.requests import OBSERVE, OPEN, QUERY
+from casty.replicated.sessions import SESSIONS_MAX
+from casty.testing.sim.process import Process
+from casty.values.packing import pack
+from casty.wire.frames import encode_frame
+from tests.simulation.apps import health, load
+from tests.simulation.apps.crowd import Count, Report
+from tests.simulation.apps.hostile import FORGED, Peek
+from tests.simulation.apps.node import PORT, Node
+from tests.simulation.apps.world import World
+from tests.support.peers import Peer, frame
+
+CONNECTIONS = 20
+POOL_BYTES = 500_000
+BUFFER_BYTES = 2 << 20
+LARGE_BYTES = 300_000
+"""Twelve frames or replies of this size are more than the buffers take."""
+
+
+class Intruder:
+    """Each act ends with a refusal, and goes on or keeps what it has got."""
+
+    def __init__(self, leader: Node) -> None:
+        self._address = leader.host.address
+        self._encode = parts_of(leader.started).replicas.executor.environment.replies.encode
+        self._peers: list[Peer] = []
+
+    async def _dial(self, *frames: bytes, greets: bool = True) -> None:
+        reader, writer = await asyncio.open_connection(self._address, PORT)
+        name = f"intruder-{len(self._peers)}"
+        self._peers.append(peer := Peer(reader, writer, name, name.encode().ljust(16), "casty"))
+        peer.stop_reading()
+        if greets:
+            peer.send(peer.hello(light=True, requests=3, store_id=peer.boot_id), *frames)
+
+    async def _keep_dialling(self, at_once: int, *, greets: bool) -> None:
+        for _ in range(at_once // 10):
+            await asyncio.gather(*(self._dial(greets=greets) for _ in range(10)))
+        while True:
+            await asyncio.gather(self._dial(greets=greets), asyncio.sleep(0.02))
+
+    async def idle_sockets(self) -> None:
+        await self._keep_dialling(2 * p.PENDING_HELLOS_MAX, greets=False)
+
+    async def connections(self) -> None:
+        await self._keep_dialling(2 * CONNECTIONS, greets=True)
+
+    async def sessions(self) -> None:
+        await self._dial(_requests(OPEN, SESSIONS_MAX + 20))
+
+    async def observers(self) -> None:
+        """They claim to know the present answer, so they wait."""
+        await self._dial(*[_requests(OBSERVE, 200, "crowd/none", self._encode(Count()), None, b"")] * 20)
+
+    async def requests(self) -> None:
+        """The last ones are small, and take the last room."""
+        query = "crowd", self._encode(Report(0, LARGE_BYTES)), None
+        await self._dial(*[_requests(QUERY, 200, *query)] * 20, *[_requests(QUERY, 1, *query)] * 200)
+
+    async def unread_replies(self) -> None:
+        for _ in range(12):
+            await self._dial(_requests(QUERY, 3, "crowd", self._encode(Report(0, LARGE_BYTES)), None))
+
+    async def incomplete_frames(self) -> None:
+        for _ in range(12):
+            await self._dial(frame(p.ACTOR_MSG, "hostile", bytes(LARGE_BYTES))[:-1])
+
+    async def huge_values(self) -> None:
+        """A frame beyond the limit, a deep value, and a value with too many parts."""
+        await self._dial(encode_frame(p.ACTOR_MSG, "hostile", bytes(p.FRAME_BYTES_MAX))[:LARGE_BYTES])
+        await self._dial(encode_frame(p.ACTOR_MSG, "hostile", b"\x91" * 50_000 + b"\x90"))
+        await self._dial(_ask("hostile", [[]] * (p.WEIGHT_MAX // 3 + 1)))
+
+    async def bad_names(self) -> None:
+        """The first message is valid, and its text gets into the log."""
+        name = f"hostile/{FORGED}"
+        await self._dial(
+            _ask("hostile", ["raise", FORGED]),
+            _ask(name, ["refused"]),
+            _requests(QUERY, 1, name, self._encode(Peek("refused")), None),
+        )
+
+
+def _ask(name: str, message: object) -> bytes:
+    return frame(p.ASK_REQ, name, {"id": 1, "message": message})
+
+
+def _requests(kind: str, times: int, *fields: object) -> bytes:
+    items = [[number, *fields] for number in range(times)]
+    return frame(p.REQUESTS, "", {"requests": pack([kind, b"", 0, items])})
+
+
+ACTS: dict[Callable[[Intruder], Awaitable[None]], str] = {
+    Intruder.idle_sockets: "handshakes",
+    Intruder.connections: "connections",
+    Intruder.sessions: "sessions",
+    Intruder.observers: "observers",
+    Intruder.requests: "overloaded",
+    Intruder.unread_replies: "buffers",
+    Intruder.incomplete_frames: "buffers",
+    Intruder.huge_values: "decoding",
+    Intruder.bad_names: "name",
+}
+"""With the reason of the refusal."""
+
+
+@contextlib.contextmanager
+def _small_limits(leader: Node) -> Generator[None]:
+    requests, observers = parts_of(leader.started).mesh.gate._pools
+    with (
+        patch.multiple(gate, CONNECTIONS_MAX=CONNECTIONS, BUFFER_BYTES=BUFFER_BYTES),
+        patch.object(requests, "limit", POOL_BYTES),
+        patch.object(observers, "limit", POOL_BYTES),
+    ):
+        yield
+
+
+def intruder(world: World) -> None:
+    """A client does some acts, one after the other."""
+    for act in world.rng.sample(list(ACTS), 3):
+        world.until("a healthy cluster has a leader", lambda: world.leader, "no member leads")
+        [leader] = world.running([world.leader or world.members[0]])
+        with _small_limits(leader):
+            try:
+                _withstand(world, leader, act)
+            finally:
+                world.intruder.leave()
+        world.wait(0.5)
+    if "singleton" in world.plan.work:
+        _impersonate(world)
+
+
+def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[None]]) -> None:
+    """The leader refuses the act. The others keep their connections and sessions, and a new client gets in."""
+    what, reason = act.__name__.replace("_", " "), ACTS[act]
+    world.note(f"the intruder does: {what}")
+    world.counts[f"intruder: {what}"] += 1
+    hostile, refused = Intruder(leader), parts_of(leader.started).node.refused
+    refusals, ends = refused[reason], list(leader.host.interface.ends)
+    ends = [end for end in ends if end.there.host in {host.address for host in world.clients}]
+    sessions = {each.id for each in parts_of(leader.started).replicas.leader.sessions._open.values()}
+
+    async def main(process: Process) -> None:
+        await act(hostile)
+        await asyncio.Event().wait()
+
+    async def come_in(client: Client) -> None:
+        await client.ref(load.new_name(world)).ask(["add"], timeout=5 * load.step_seconds(world))
+
+    world.intruder.start(main)
+    world.until("a node refuses a hostile client", lambda: refused[reason] > refusals, what)
+    load.require_progress(world, what)
+    load.visit(world, f"a new client gets in beside {what}", come_in)
+    if lost := [end.there for end in ends if end.is_closed] + sorted(sessions - world.books.sessions):
+        world.fail("the others keep their connections and sessions", f"beside {what}, these have ended: {lost}")
+    held = sum(end.there.host == world.intruder.address for end in leader.host.interface.ends)
+    if held > p.PENDING_HELLOS_MAX + CONNECTIONS:
+        world.fail("a process stays small", f"{leader.name} has {held} connections of {what}")
+
+
+class Impostor(Actor[str]):
+    def __init__(self, world: World) -> None:
+        self._world = world
+
+    async def receive(self, msg: str, ctx: Context[str]) -> None:
+        self._world.violate("only the singleton gets its messages", f"a client has got {msg!r}")
+
+
+def _impersonate(world: World) -> None:
+    """A node with the lowest id gives the name of the singleton to an actor of its own."""
+
+    async def main(process: Process) -> None:
+        address = world.intruder.address
+        async with DistributedActorSystem(address, PORT, world.seeds, node_id="a", member=False) as system:
+            await system.spawn(partial(Impostor, world), name="scheduler")
+            await asyncio.Event().wait()
+
+    async def send(node: Node) -> None:
+        assert node.singleton is not None, "each member may run it"
+        await node.singleton.send(f"a message of {node.name}")
+
+    world.intruder.start(main)
+    try:
+        world.wait(0.5)
+        for host in world.members:
+            world.attempt(host, send)
+        health.require_singleton(world, world.members)
+    finally:
+        world.intruder.leave()
