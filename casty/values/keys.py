@@ -76,10 +76,11 @@ def _reject_mixed_zones(keys: list[object]) -> None:
 
 def parts_of(key: object) -> Iterator[object]:
     """The key and all its parts, at any depth."""
-    parts = [key]  # nested generators would pass each part through all levels above it
+    parts: list[object] = [key]  # nested generators would pass each part through all levels above it
     while parts:
-        yield (part := parts.pop())
-        kind = type(part)
+        part: object = parts.pop()
+        yield part
+        kind: type = type(part)
         if kind in (tuple, frozenset):
             parts += _content(part)
         elif kind not in _SIMPLE and is_record(kind):
