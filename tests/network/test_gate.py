@@ -185,11 +185,14 @@ async def test_the_party_with_the_largest_buffers_loses_a_connection(
     async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
         await n1.spawn(Echo, name="echo")
         web.send(largest[:-1])
+        connections = set(n1._parts.mesh.gate.clients)
         for _ in range(4):
             peer = await stack.enter_async_context(peer_of(n1, tls=greedy, **LIGHT))
             peer.stop_reading()
             peer.send(large if is_reply else large[:-1])
-        await until(lambda: refused(n1).get("buffers"))
+            connections.update(n1._parts.mesh.gate.clients)
+        await until(lambda: refused(n1).get("buffers") and any(each.lost for each in connections))
+        assert not any(each.buffered_bytes for each in connections if each.lost)
         web.send(largest[-1:])
         assert len((await web.answer(1)).payload["value"]) == 11 << 20
 
