@@ -194,7 +194,8 @@ class Executor:
         """Calls the user's code for a message, which may loop or end the process. Raises _AbortedError."""
         if invocation.name in self._built_in:
             return work(invocation, message)
-        address, crashes, limit = invocation.address, self._crashes, self.time_limit
+        address = invocation.address
+        crashes, limit = self._crashes, self.time_limit
         if not crashes.enter(number := id_of(address, message)):
             text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
             raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
@@ -275,7 +276,8 @@ class Executor:
         meter = self._node.registry.meter
         if meter is None or (actor_class := self.classes.get(invocation.name)) is None:
             return self._run(invocation, data)
-        totals, began, before = meter.totals[actor_class.kind], perf_counter(), self._measured_seconds
+        totals = meter.totals[actor_class.kind]
+        began, before = perf_counter(), self._measured_seconds
         response = self._run(invocation, data)
         own_seconds = perf_counter() - began - (self._measured_seconds - before)
         self._measured_seconds += own_seconds

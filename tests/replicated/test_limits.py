@@ -58,7 +58,7 @@ def recurse(depth: int = 90) -> int:
 
 def log() -> NoReturn:
     while True:
-        logging.getLogger("nobody").debug("again")
+        logging.getLogger(__name__).debug("again")
 
 
 def read_socket() -> None:

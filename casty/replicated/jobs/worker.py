@@ -251,7 +251,8 @@ class Worker:
         if self._is_stopping or deadline - now < timeout / 2:  # other handlers may have blocked the loop
             return "returned", b""
         ctx = JobContext(causes.text_of(attempt.id), attempt.number, attempt.actor)
-        tracing, scope, thread = self._endpoint.tracing, asyncio.timeout_at(deadline), None
+        tracing = self._endpoint.tracing
+        scope, thread = asyncio.timeout_at(deadline), None
         try:
             with nullcontext() if tracing is None else tracing.around("work", self._client.ref(ctx.actor), job):
                 if _is_async(self._handler):
