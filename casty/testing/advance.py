@@ -28,7 +28,7 @@ TAKE_SECONDS: Final = 15.0
 
 def idle_seconds(leader: Replicas) -> float:
     """The time until a timer is due or a key expires; 0 while a job runs, or while a worker may take one."""
-    view = View(leader.store.data, leader.clock.now())
+    view = View(leader.leader.pending.data, leader.clock.now())  # `next_time` is ahead of the store, too
     for key, _ in view.data.with_prefix(layout.actor_key(PREFIX)):
         answer = leader.executor.run(view, key[len(layout.ACTORS) :].decode(), STATUS, None)
         status = Status(*cast("list[Any]", unpack(answer.data)))
