@@ -30,7 +30,10 @@ FILE: Final = "running"
 CRASH_SECONDS: Final = 600
 """A crash counts so long. A deploy may have corrected the code by then."""
 
-CRASHES_MAX: Final = 8
+SUSPECT_SECONDS: Final = 60
+"""A message that ends processes comes again at once. A later end is another accident."""
+
+CRASHES_MAX: Final = 32
 """A member keeps so many of its own."""
 
 _CRASH: Final = struct.Struct(">QQ")
@@ -41,9 +44,13 @@ _WAS_SUSPECT: Final = 1
 """The lowest bit of an id in the file or in a hello."""
 
 
-def id_of(address: str, message: bytes) -> int:
-    """Equal messages for one actor have one id. So it also names a request that a client repeats."""
-    return crc32(message) << 32 | crc32(address.encode()) & ~_WAS_SUSPECT
+_NAME_BITS: Final = 0xFFFF_FFFE
+
+
+def id_of(name: str, address: str, identity: bytes) -> int:
+    """`identity` is the cause of a stored message. Of a request it is the message, which a client may
+    repeat."""
+    return crc32(identity, crc32(address.encode())) << 32 | crc32(name.encode()) & _NAME_BITS
 
 
 class Crashes(MeshObserver):
@@ -57,6 +64,7 @@ class Crashes(MeshObserver):
         self._suspects: dict[int, int] = {}
         self._set_aside: dict[int, int] = {}
         """Both have the time of the crash for each id."""
+        self._all: set[tuple[int, int]] = set()
         mesh.subscribe(self)
         node.on_tick(self._forget_old)
 
@@ -89,18 +97,38 @@ class Crashes(MeshObserver):
                 self._learn(hello.crashes[: CRASHES_MAX * _CRASH.size])
 
     def _learn(self, crashes: bytes) -> None:
-        for noted, time in _CRASH.iter_unpack(crashes):
-            if self._counts(time):
-                known = self._set_aside if noted & _WAS_SUSPECT else self._suspects
-                known[noted & ~_WAS_SUSPECT] = time
+        for noted, time in set(_CRASH.iter_unpack(crashes)) - self._all:
+            self._all.add((noted, time))
+            known = self._set_aside if noted & _WAS_SUSPECT else self._suspects
+            known[noted & ~_WAS_SUSPECT] = time
+        self._forget_old()
 
-    def _counts(self, time: int) -> bool:
-        return abs(self._platform.time() - time) < CRASH_SECONDS
+    def _counts(self, time: int, seconds: int = CRASH_SECONDS) -> bool:
+        return abs(self._platform.time() - time) < seconds
 
     def _forget_old(self) -> None:
-        for known in (self._suspects, self._set_aside):
-            for each in [each for each, time in known.items() if not self._counts(time)]:
-                del known[each]
+        if self._all:
+            self._all = {(noted, time) for noted, time in self._all if self._counts(time)}
+            self._set_aside = {each: time for each, time in self._set_aside.items() if self._counts(time)}
+            self._suspects = {
+                each: time for each, time in self._suspects.items() if self._counts(time, SUSPECT_SECONDS)
+            }
+
+    @property
+    def are_several(self) -> bool:
+        return len(self._all) > 1
+
+    def delay(self, message_id: int, *, is_committed: bool) -> str | None:
+        """Why a stored message must wait because of other messages for actors of its name; None if it may
+        run."""
+        name = message_id & _NAME_BITS
+        if message_id in self._set_aside:
+            return None
+        if sum(each & _NAME_BITS == name for each in self._set_aside) > 1:
+            return f"several messages for actors of this name have ended processes within {CRASH_SECONDS} s"
+        if not is_committed and sum(each & _NAME_BITS == name for each, _ in self._all) > 1:
+            return "it waits for its commit, so that it has the same id after a crash"
+        return None
 
     def enter(self, message_id: int) -> bool:
         """Notes that the message runs until `leave`. Returns False instead if it is set aside."""

@@ -120,7 +120,7 @@ class Executor:
         self.failures = Failures(node, self.environment)
         self.busiest = Busiest(node)
         self.time_limit = TimeLimit(node.options.transaction_seconds)
-        self._crashes = crashes
+        self.crashes = crashes
         self._interrupted = ""
         """The actor and the message that have met the time limit."""
         self._node = node
@@ -185,18 +185,24 @@ class Executor:
         if context is not None:
             restore_context(variables, self._tracing, self.environment.replies, context)
         try:
-            status, data = variables.run(self._guarded, self._invoke, invocation, message)
+            status, data = variables.run(self._guarded, self._invoke, invocation, message, cause)
         except _AbortedError as error:
             return Result(*error.response, Writes(), read=transaction.read or (address,))
         return Result(status, data, *transaction.result(), transaction.read)
 
-    def _guarded[T](self, work: Callable[[Invocation, bytes], T], invocation: Invocation, message: bytes) -> T:
+    def _guarded[T](
+        self,
+        work: Callable[[Invocation, bytes], T],
+        invocation: Invocation,
+        message: bytes,
+        cause: bytes | None = None,
+    ) -> T:
         """Calls the user's code for a message, which may loop or end the process. Raises _AbortedError."""
         if invocation.name in self._built_in:
             return work(invocation, message)
         address = invocation.address
-        crashes, limit = self._crashes, self.time_limit
-        if not crashes.enter(number := id_of(address, message)):
+        crashes, limit = self.crashes, self.time_limit
+        if not crashes.enter(number := id_of(invocation.name, address, cause or message)):
             text = f"{_kind_in(message)} for {address} has ended processes (message {number:016x})"
             raise self._abort(address, SET_ASIDE, f"{text}, so it is set aside for {CRASH_SECONDS} s")
         limit.enter()

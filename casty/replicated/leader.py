@@ -244,6 +244,9 @@ class Leader(SliceObserver):
 
     # ------------------------------------------------------------------------------------------ transactions
 
+    def is_committed(self, key: bytes) -> bool:
+        return self._store.data.get(key) is not None
+
     def fits(self, size: int) -> bool:
         """Whether a batch with `size` bytes of writes fits an entry."""
         return size + HEAD_BYTES <= self._host.proposals.bytes_max

@@ -15,6 +15,7 @@ from typing import Final
 
 from casty.base.text import shown
 from casty.errors import CastyError
+from casty.log.crashes import id_of
 from casty.network.node import Node
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
@@ -89,11 +90,15 @@ class StoredMessages(LeaderObserver, ABC):
     ) -> str | None:
         """Runs a message. Returns why it must wait, or None. After a hand-over there is no pending state.
 
-        `consume` has the writes that remove the message, and `before` those of them that `receive` may look at.
+        `consume` has the writes that remove the message, its own key first. `receive` may look at `before`.
         """
         leader = self._leader
         if self._slow and not self._is_retrying and _kind_of(address, stored) in self._slow:
             return "another message of its type has met the time limit"
+        if (crashes := self._executor.crashes).are_several:
+            number = id_of(address.partition("/")[0], address, stored.cause)
+            if delay := crashes.delay(number, is_committed=leader.is_committed(next(iter(consume.keys)))):
+                return delay
         try:
             status, data, writes, sent, _ = self._executor.run(
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before

@@ -4,7 +4,8 @@ How it works. A transaction begins in the first milliseconds of a time slice, so
 slice. Two means interrupt. SIGALRM also ends a `sleep`, a socket call and a regular expression; it needs the
 main thread. `sys.monitoring` ends Python code in any thread, also a loop that catches every exception.
 
-What must never happen: the exception begins in Casty's own code or in `logging`, which may hold a lock. And a
+What must never happen: the exception leaves a lock held, or Casty's own state half changed. So it begins in
+Python's library only in a loop or in a call that blocks, and in Casty only where values are converted. And a
 pause of the whole process must not count: it looks like one long step, so the limit is counted in several.
 """
 
@@ -17,10 +18,14 @@ import signal
 import sys
 import sysconfig
 import threading
+import traceback
+from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Final
 
 from casty.replicated.scheduler import SliceObserver
+
+STEPS: Final = 10
 
 STUCK_LIMITS: Final = 6
 STUCK_SECONDS_MIN: Final = 3.0
@@ -28,6 +33,7 @@ STUCK_SECONDS_MIN: Final = 3.0
 
 _CASTY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _PROGRAMS: Final = _CASTY + "docs", _CASTY + "cli"
+_VALUES: Final = _CASTY + "values"
 _LOGGING: Final = os.path.dirname(logging.__file__)
 _PYTHON: Final = sysconfig.get_path("stdlib")
 
@@ -51,8 +57,11 @@ class TimeLimit(SliceObserver):
         self._stuck_seconds = max(STUCK_SECONDS_MIN, STUCK_LIMITS * seconds)
         self._is_running = False
         self._thread_id = 0
-        self._slice = self._alarmed_slice = self._late_slice = self._seen_slice = 0
+        self._slice = self._late_slice = self._seen_slice = 0
         self._seen_seconds = 0.0
+        self._alarms = 0
+        self._alarmed_at = (0, 0)
+        """The frame and the instruction at the last alarm."""
         self._handler = self._on_alarm
         self._has_alarm = self._is_armed = self._ends_process = False
         self._tool_id: int | None = None
@@ -81,9 +90,16 @@ class TimeLimit(SliceObserver):
 
     def slice_begins(self) -> None:
         self._slice += 1
+        self._alarms = 0
         self._is_armed = self._has_alarm and signal.getsignal(signal.SIGALRM) is self._handler
+        self._set_timers()
+
+    def _set_timers(self) -> None:
         if self._is_armed:
-            signal.setitimer(signal.ITIMER_REAL, self.seconds / 2)
+            step = self.seconds / STEPS
+            signal.setitimer(
+                signal.ITIMER_REAL, step, step
+            )  # it repeats, because a full stack fails the handler
         if self._ends_process:
             signal.setitimer(signal.ITIMER_VIRTUAL, self._stuck_seconds)
 
@@ -117,30 +133,32 @@ class TimeLimit(SliceObserver):
         self._seen_slice = present
         if self.seconds and self._seen_seconds >= self._stuck_seconds:
             self.is_stuck = True
-        if self.seconds and not self._is_armed and self._seen_seconds >= self.seconds:
+        if self.seconds and self._seen_seconds >= (2 if self._is_armed else 1) * self.seconds:
             self._monitor(present)
 
     def _on_alarm(self, number: int, frame: FrameType | None) -> None:
-        if not self._is_armed:
+        if not self._is_armed or frame is None:
             return
-        signal.setitimer(signal.ITIMER_REAL, self.seconds / 2)
-        was_alarmed, self._alarmed_slice = self._alarmed_slice == self._slice, self._slice
-        if was_alarmed and self._is_running and frame is not None:
+        self._set_timers()
+        self._alarms += 1
+        before, self._alarmed_at = self._alarmed_at, (id(frame), frame.f_lasti)
+        if self._alarms >= STEPS and self._is_running:
             self._monitor(self._slice)
-            self.interrupt(frame)
+            self.interrupt(frame, is_busy=before == self._alarmed_at)
 
-    def interrupt(self, frame: FrameType) -> None:
-        """Raises TimeLimitExceeded, unless this frame must not get it."""
+    def interrupt(self, frame: FrameType, *, is_busy: bool = False) -> None:
+        """Raises TimeLimitExceeded, unless this frame must not get it. A busy one loops or waits."""
         file = frame.f_code.co_filename
-        if not self._is_running or _is_casty(file) or file.startswith(_LOGGING):
+        is_safe = file.startswith(_VALUES) if _is_casty(file) else is_busy or not _is_python(file)
+        if not (self._is_running and is_safe):
             return
-        self.place = self.place or place_of(frame)
-        if self._tool_id is not None:
+        if not self.place and self._tool_id is not None:
             sys.monitoring.set_events(self._tool_id, _EVENTS.JUMP)  # so `finally` blocks can call functions
+        self.place = self.place or place_of(frame)
         raise TimeLimitExceeded
 
     def _monitor(self, late_slice: int) -> None:
-        """Interrupts the next call, and then each turn of a loop."""
+        """Interrupts each call and each turn of a loop."""
         with self._lock:
             self._late_slice = late_slice
             free = (each for each in _TOOL_IDS if sys.monitoring.get_tool(each) is None)
@@ -158,7 +176,8 @@ class TimeLimit(SliceObserver):
         if self._late_slice != self._slice:  # the other thread has come too late
             self._stop_monitoring()
         else:
-            self.interrupt(sys._getframe(1))  # pyright: ignore[reportPrivateUsage] (documented)
+            frame = sys._getframe(1)  # pyright: ignore[reportPrivateUsage] (documented)
+            self.interrupt(frame, is_busy=target >= 0 and not code.co_filename.startswith(_LOGGING))
 
     def _stop_monitoring(self) -> None:
         with self._lock:
@@ -172,17 +191,16 @@ def _is_casty(file: str) -> bool:
     return file.startswith(_CASTY) and not file.startswith(_PROGRAMS)
 
 
+def _is_python(file: str) -> bool:
+    return file.startswith((_PYTHON, "<frozen")) and "site-packages" not in file
+
+
 def place_of(frame: FrameType) -> str:
-    """The innermost line of the user's code: not that of Python or of a package, if there is another."""
-    frames: list[FrameType] = []
-    outer: FrameType | None = frame
-    while outer is not None and not (frames and _is_casty(outer.f_code.co_filename)):
-        frames += [] if _is_casty(outer.f_code.co_filename) else [outer]
-        outer = outer.f_back
-    own = [each for each in frames if not _is_library(each.f_code.co_filename)]
-    found = (own or frames[-1:] or [frame])[0]
+    """The innermost line of the user's code in this transaction; not that of a package, if there is another."""
+    stack = takewhile(lambda each: each[0].f_code.co_name != "_run_turn", traceback.walk_stack(frame))
+    frames = [each for each, _ in stack]
+    files = {each: each.f_code.co_filename for each in frames}
+    foreign = [each for each in frames if not _is_casty(files[each]) and not _is_python(files[each])]
+    own = [each for each in foreign if "site-packages" not in files[each] and files[each][0] != "<"]
+    found = (own or foreign[-1:] or [frame])[0]
     return f"{found.f_code.co_filename}:{found.f_lineno}, {found.f_code.co_qualname}"
-
-
-def _is_library(file: str) -> bool:
-    return file.startswith((_PYTHON, "<")) or "site-packages" in file

@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
-import logging
+import logging.handlers
 import os
+import queue
 import re
 import signal
 import socket
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from itertools import count
 from pathlib import Path
 from typing import Any, NoReturn
+from uuid import uuid4
 
 import pytest
 
@@ -34,6 +37,10 @@ from casty import (
 from casty.cluster import loop_watchdog
 from tests.cluster.harness import free_port, until
 from tests.processes.nodes import ALONE, BOUND, NodeProcess, node
+
+_records = queue.Queue[logging.LogRecord]()
+_logger = logging.Logger(__name__)
+_logger.addHandler(logging.handlers.QueueHandler(_records))
 
 
 def spin() -> NoReturn:
@@ -56,9 +63,17 @@ def recurse(depth: int = 90) -> int:
     return depth and recurse(depth - 1) + recurse(depth - 1)
 
 
+def retry() -> None:
+    try:
+        retry()
+    except BaseException:
+        retry()
+
+
 def log() -> NoReturn:
     while True:
-        logging.getLogger(__name__).debug("again")
+        _logger.error("again")
+        _records.get()
 
 
 def read_socket() -> None:
@@ -74,11 +89,12 @@ def deadlock() -> None:
     libc.pthread_mutex_lock(mutex)
 
 
-IN_PYTHON = {each.__name__: each for each in (spin, catch_all, give_up, recurse, log)}
+IN_PYTHON = {each.__name__: each for each in (spin, catch_all, give_up, recurse, retry, log)}
 ACTS: dict[str, Callable[[], object]] = {
     **IN_PYTHON,
     "sleep": lambda: time.sleep(3600),
     "socket": read_socket,
+    "event": lambda: threading.Event().wait(),
     "regex": lambda: re.match(r"(a+)+$", "a" * 80 + "b"),
     "slow": lambda: time.sleep(0.35),
     "crash": lambda: os.kill(os.getpid(), signal.SIGKILL),
@@ -91,6 +107,7 @@ ACTS: dict[str, Callable[[], object]] = {
 @dataclass(frozen=True)
 class Act:
     what: str
+    nonce: str = ""
 
 
 @dataclass(frozen=True)
@@ -123,6 +140,8 @@ class Buggy(ReplicatedActor[Message]):
 
     async def receive(self, msg: Message, ctx: ReplicatedContext[Message]) -> None:
         match msg:
+            case Look("large"):
+                ctx.reply([[(1, 2)] * 5000] * 5000)
             case Act(what) | Look(what):
                 self.runs += isinstance(msg, Act)
                 ACTS[what]()
@@ -130,7 +149,7 @@ class Buggy(ReplicatedActor[Message]):
                 with contextlib.suppress(BaseException):
                     await ctx.ref("buggy/inner", Buggy).ask(Act(what))
             case Plan(what, "send"):
-                await ctx.self_ref.send(Act(what))
+                await ctx.self_ref.send(Act(what, str(uuid4())))
             case Plan(what, "every"):
                 ctx.send_every(1, Act(what))
             case Plan(what, _, times):
@@ -175,7 +194,7 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
     async with alone(tmp_path) as (member, client):
         buggy = client.ref("buggy/a", Buggy)
         messages: list[Message] = [
-            *map(Act, (*IN_PYTHON, "sleep", "socket", "regex")),
+            *map(Act, (*IN_PYTHON, "sleep", "socket", "event", "regex")),
             Look("spin"),
             Built("spin"),
         ]
@@ -188,6 +207,8 @@ async def test_casty_node_interrupts_any_code_and_names_its_line(tmp_path: Path)
             assert caught.value.effect == "no"
         with pytest.raises(ActorFailedError, match="type 'Act' for buggy/inner has taken"):
             await buggy.ask(Plan("spin", "ask"), timeout=BOUND)
+        with pytest.raises(ActorFailedError, match=r"TimeLimitExceeded.*Buggy.receive"):
+            await buggy.ask(Look("large"), timeout=BOUND)
         assert [key async for key in client.keys("buggy")] == []
         assert re.search(r"ERROR .*'Act' for buggy/a has taken .*test_limits.py:\d+, spin", member.log)
 
@@ -206,6 +227,7 @@ def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
             assert await system.ref("buggy", Buggy).ask(Act("nothing"), timeout=BOUND) == 1
 
     asyncio.run(asyncio.to_thread(asyncio.run, serve()))
+    assert not _records.mutex.locked()
 
 
 @pytest.mark.slow
@@ -262,7 +284,8 @@ async def test_a_node_whose_loop_stays_blocked_ends(tmp_path: Path, is_told: boo
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    ("what", "how"), [("crash", "every"), ("crash", "ask"), ("deadlock", "send"), ("compute", "timer")]
+    ("what", "how"),
+    [("crash", "every"), ("crash", "ask"), ("deadlock", "send"), ("compute", "every"), ("crash", "timer")],
 )
 async def test_a_message_that_ends_or_hangs_each_leader_is_set_aside(
     tmp_path: Path, what: str, how: str
@@ -289,11 +312,11 @@ async def test_a_message_that_ends_or_hangs_each_leader_is_set_aside(
                 break
             if how in ("ask", "send") or not attempt:  # these end the leader before their commit
                 with contextlib.suppress(CastyError):
-                    await client.ref("buggy/a", Buggy).ask(Plan(what, how), timeout=1)
+                    await client.ref("buggy/a", Buggy).ask(Plan(what, how, times=20), timeout=1)
             await asyncio.sleep(0.2)
-        assert await client.ref("good", Buggy).ask(Act("nothing"), timeout=BOUND) == 1
+        assert await client.ref("good", Buggy).ask(Act("nothing"), timeout=2 * BOUND) == 1
         print(f"{len(ends)} processes have ended in {time.monotonic() - began:.1f} s")
         assert await client.ref("buggy/a", Buggy).ask(Look(), timeout=BOUND) == 0
-        assert 2 <= len(ends) <= 6
+        assert 2 <= len(ends) <= 16
         for supervisor in supervisors:
             supervisor.cancel()
