@@ -72,8 +72,8 @@ class Intruder:
 
     async def requests(self) -> None:
         """The last ones are small, and take the last room."""
-        query = "crowd", self._encode(Report(0, LARGE_BYTES)), None
-        await self._dial(*[_requests(QUERY, 200, *query)] * 20, *[_requests(QUERY, 1, *query)] * 200)
+        large = _requests(QUERY, 200, "crowd", self._encode(Report(0, LARGE_BYTES)), None)
+        await self._dial(*[large] * 20, *[_requests(QUERY, 1, "x", b"", None)] * 200)
 
     async def unread_replies(self) -> None:
         for _ in range(12):
@@ -156,7 +156,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
     hostile, refused = Intruder(leader), parts_of(leader.started).node.refused
     refusals, ends = refused[reason], list(leader.host.interface.ends)
     ends = [end for end in ends if end.there.host in {host.address for host in world.clients}]
-    sessions = {each.id for each in parts_of(leader.started).replicas.leader.sessions._open.values()}
+    sessions = _sessions(leader)
 
     async def main(process: Process) -> None:
         await act(hostile)
@@ -167,13 +167,20 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
 
     world.intruder.start(main)
     world.until("a node refuses a hostile client", lambda: refused[reason] > refusals, what)
+    world.wait(8 * world.plan.latency[1])  # until the rest of the act has arrived
     load.require_progress(world, what)
     load.visit(world, f"a new client gets in beside {what}", come_in)
-    if lost := [end.there for end in ends if end.is_closed] + sorted(sessions - world.books.sessions):
+    if lost := [end.there for end in ends if end.is_closed] + sorted(sessions - _sessions(leader)):
         world.fail("the others keep their connections and sessions", f"beside {what}, these have ended: {lost}")
     held = sum(end.there.host == world.intruder.address for end in leader.host.interface.ends)
     if held > p.PENDING_HELLOS_MAX + CONNECTIONS:
         world.fail("a process stays small", f"{leader.name} has {held} connections of {what}")
+
+
+def _sessions(leader: Node) -> set[bytes]:
+    """The open sessions of all but the intruder."""
+    sessions = parts_of(leader.started).replicas.leader.sessions._open.values()
+    return {each.id for each in sessions if each.party != leader.world.intruder.address}
 
 
 class Impostor(Actor[str]):
