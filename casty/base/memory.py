@@ -13,14 +13,14 @@ def memory_bytes(root: Path = Path("/")) -> int:
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]  # Linux and macOS have both
     for file in _limit_files(root):
         with suppress(OSError, ValueError):  # a group without a limit has no such file, or says "max"
-            limits.append(int(file.read_text()))
+            limits.append(int(file.read_text(encoding="utf-8")))
     return min(limits)
 
 
 def _limit_files(root: Path) -> Iterator[Path]:
     """The files of the groups and of all their parents. A container may see its own group as the top one."""
     try:
-        lines = (root / "proc/self/cgroup").read_text(errors="surrogateescape").splitlines()
+        lines = (root / "proc/self/cgroup").read_text(encoding="utf-8", errors="surrogateescape").splitlines()
     except OSError:
         return
     for line in lines:
