@@ -68,12 +68,15 @@ class Intruder:
 
     async def observers(self) -> None:
         """They claim to know the present answer, so they wait."""
-        await self._dial(*[_requests(OBSERVE, 200, "crowd/none", self._encode(Count()), None, b"")] * 20)
+        await self._fill_pool(OBSERVE, "crowd/none", self._encode(Count()), None, b"")
 
     async def requests(self) -> None:
-        """The last ones are small, and take the last room."""
-        large = _requests(QUERY, 200, "crowd", self._encode(Report(0, LARGE_BYTES)), None)
-        await self._dial(*[large] * 20, *[_requests(QUERY, 1, "x", b"", None)] * 200)
+        """They wait, because the first answers are unread."""
+        await self._fill_pool(QUERY, "crowd", self._encode(Report(0, LARGE_BYTES)), None)
+
+    async def _fill_pool(self, kind: str, *fields: object) -> None:
+        """Ever smaller frames take the last room. A node stops reading after too many refusals."""
+        await self._dial(*(_requests(kind, times, *fields) for times in [200] * 9 + [10] * 16 + [1] * 10))
 
     async def unread_replies(self) -> None:
         for _ in range(12):
@@ -87,7 +90,7 @@ class Intruder:
         """A frame beyond the limit, a deep value, and a value with too many parts."""
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", bytes(p.FRAME_BYTES_MAX))[:LARGE_BYTES])
         await self._dial(encode_frame(p.ACTOR_MSG, "hostile", b"\x91" * 50_000 + b"\x90"))
-        await self._dial(_ask("hostile", [[]] * (p.WEIGHT_MAX // 3 + 1)))
+        await self._dial(_ask("hostile", [list[int]()] * (p.WEIGHT_MAX // 3 + 1)))
 
     async def bad_names(self) -> None:
         """The first message is valid, and its text gets into the log."""
