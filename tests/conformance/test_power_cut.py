@@ -73,10 +73,15 @@ MAPPED = "mmap(NULL, 4096, PROT_READ|PROT_WRITE, MAP_SHARED, 5<~/data/a.tmp>, 0)
 
 
 def test_a_node_that_also_writes_through_its_memory_is_not_checked(tmp_path: Path) -> None:
-    with pytest.raises(Unsupported, match=r"a\.tmp by mmap"):
-        remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED)
+    """Unless it never syncs that file: then nothing of it must survive."""
+    syncs = "fsync(5<~/data/a.tmp>) = 0", "msync(0x7f00, 4096, MS_SYNC) = 0"
+    for sync in syncs:
+        with pytest.raises(Unsupported, match=r"a\.tmp by mmap"):
+            remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED, sync)
+    left = remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED, "fsync(6<~/data>) = 0")
+    assert left[-1] == {".": None, "a.tmp": b""}
     for old, new in (("|PROT_WRITE", ""), ("SHARED", "PRIVATE"), ("data", "other")):
-        assert remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED.replace(old, new))
+        assert remains_of(tmp_path, *CREATED, OPENED, WRITTEN, MAPPED.replace(old, new), *syncs)
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from conformance.outcome import HarnessError, Unsupported
 WRITES: Final = "write,pwrite64,writev,pwritev,pwritev2"
 """System calls that write to a file."""
 CALLS: Final = (
-    f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,mmap,"
+    f"{WRITES},read,readv,lseek,open,openat,creat,ftruncate,fallocate,fsync,fdatasync,mmap,msync,"
     "mkdir,mkdirat,rename,renameat,renameat2,link,linkat,unlink,unlinkat,rmdir"
 )
 """System calls that a trace needs for `power_cuts`."""
@@ -69,8 +69,8 @@ def _tail(log: Path) -> bytes:
 def power_cuts(log: Path, data_dir: Path) -> list[PowerCut]:
     """All different remains of a power cut during the trace, in their order.
 
-    Raises `Unsupported` if the trace shows no write to a file of the directory, or that the node can write to
-    one through its memory.
+    Raises `Unsupported` if the trace shows no write to a file of the directory, or that the node syncs one
+    that it can write to through its memory. A power cut may lose all of such a file that is never synced.
     """
     disk = _Disk(data_dir)
     synced = PowerCut({}, "the start", 0)
@@ -203,6 +203,7 @@ class _Disk:
         self._top = _Folder()
         """The directory that contains the data directory. The suite has created it."""
         self._open: dict[str, _Open] = {}
+        self._mapped: dict[_File, str] = {}
 
     def apply(self, name: str, arguments: str, result: int) -> bool:
         """Makes the change of a call. Returns whether a power cut now may leave something else than before."""
@@ -215,8 +216,13 @@ class _Disk:
                 return False
             case "mmap":
                 path = _shared_file(arguments)
-                if path is not None and "PROT_WRITE" in arguments and self._place(str(path)) is not None:
-                    raise Unsupported(f"the node writes to {path.name} by mmap, which strace does not show")
+                place = self._place(str(path)) if path is not None and "PROT_WRITE" in arguments else None
+                if place is not None and isinstance(file := place[0].names.get(place[1]), _File):
+                    self._mapped[file] = place[1]
+                return False
+            case "msync" | "fsync" | "fdatasync" if mapped := self._mapped_in(name, arguments):
+                raise Unsupported(f"the node writes to {mapped} by mmap, which strace does not show")
+            case "msync":
                 return False
             case "lseek" | "ftruncate" | "fallocate" | "fsync" | "fdatasync":
                 return self._on_descriptor(name, arguments, result)
@@ -224,6 +230,13 @@ class _Disk:
                 return self._written(name, arguments, result)
             case _:
                 return self._names_changed(name, arguments)
+
+    def _mapped_in(self, name: str, arguments: str) -> str | None:
+        """The name of a mapped file that this call may sync. msync names no file."""
+        if name == "msync":
+            return next(iter(self._mapped.values()), None)
+        opened = self._file(arguments)
+        return None if opened is None else self._mapped.get(opened.file)
 
     def remains(self, *, has_new_names: bool) -> Iterator[tuple[bool, Remains]]:
         """What may be left now: exactly what is synced (true); with new names, also all of them with the synced
