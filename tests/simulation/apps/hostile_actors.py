@@ -37,9 +37,9 @@ ROOM_BYTES = 200_000
 
 
 @contextlib.contextmanager
-def _attack(world: World, act: str, way: str, times: int, failure: str | None) -> Generator[None]:
+def _attack(world: World, act: str, way: str, times: int, failure: str | None) -> Generator[int]:
     """A client makes actors do the act so many times, while the block runs. Then each must have failed
-    with that type, or without one have taken effect."""
+    with that type, or without one have taken effect. Yields the number of the actors."""
     names = [f"hostile/{world.rng.getrandbits(32)}" for _ in range(world.rng.choice((1, times)))]
     what = f"{times} of '{act}' as {way}, for {len(names)} actors"
     world.note(f"hostile actors do {what}")
@@ -63,7 +63,7 @@ def _attack(world: World, act: str, way: str, times: int, failure: str | None) -
     visitor = load.start_visitor(world, ask_all)
     try:
         world.until("a hostile message runs", lambda: world.counts[f"hostile act: {act}"] > before, what)
-        yield
+        yield len(names)
         world.until("a hostile message ends", lambda: visitor.main and visitor.main.done(), what)
         if visitor.main is not None and (error := visitor.main.exception()) is not None:
             world.fail("a hostile message gets its answer", f"{what}: {error!r}")
@@ -109,12 +109,14 @@ def loops(world: World) -> None:
     """Messages loop, or end just before the time limit. All other work is served, and keeps its leases."""
     act, way = world.rng.choice(("loop", "loop and catch", "be slow")), world.rng.choice(WAYS)
     times = 1 if way == "repeating timer" else world.rng.choice((2, FLOOD, FLOOD))
-    with _attack(world, act, way, times, None if act == "be slow" else TIME_LIMIT):
+    with _attack(world, act, way, times, None if act == "be slow" else TIME_LIMIT) as actors:
+        # The receivers of sent messages take turns, and a message within the limit loses none.
+        turns = actors - 1 if (act, way) == ("be slow", "sent message") else 0
         load.require_progress(
             world,
             f"'{act}' as {way}",
             timers_are_late=act == "be slow" and "timer" in way,
-            delay=STEP_LIMITS * LIMIT_SECONDS,
+            delay=(STEP_LIMITS + turns) * LIMIT_SECONDS,
         )
 
 

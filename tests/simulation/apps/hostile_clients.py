@@ -75,8 +75,11 @@ class Intruder:
         await self._fill_pool(QUERY, "crowd", self._encode(Report(0, LARGE_BYTES)), None)
 
     async def _fill_pool(self, kind: str, *fields: object) -> None:
-        """Ever smaller frames take the last room. A node stops reading after too many refusals."""
-        await self._dial(*(_requests(kind, times, *fields) for times in [200] * 9 + [10] * 16 + [1] * 10))
+        """Ever smaller frames take the last room. The leader may stop reading them, so another connection
+        gets the refusal."""
+        await self._dial(*(_requests(kind, times, *fields) for times in [1450] + [10] * 12 + [1] * 10))
+        await asyncio.sleep(0.1)
+        await self._dial(_requests(kind, 1450, *fields))
 
     async def unread_replies(self) -> None:
         for _ in range(12):
