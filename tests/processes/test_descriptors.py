@@ -26,7 +26,8 @@ TWO = ("--expected-cluster-size", "2", *STABLE)
 
 
 class Crowd:
-    """Connections that do nothing."""
+    """Connections that do nothing. They say that they are members, because those of clients have a lower
+    limit."""
 
     def __init__(self, crowded: NodeProcess) -> None:
         self.open: list[Peer] = []
@@ -37,7 +38,7 @@ class Crowd:
         """One more, which the node may accept or close."""
         peer = await self._node.connect(f"idle{len(self.open) + self.refused}")
         try:
-            await peer.greet()
+            await peer.greet(member=True, expected_size=2)
             self.open.append(peer)
         except (AssertionError, ConnectionError):
             self.refused += 1

@@ -124,7 +124,9 @@ def test_members_with_different_states_are_found() -> None:
     assert re.search(r"\d+\.\d{4} +--- \w+", trace)
 
 
-def answer_at_once(client: object, address: str, message: bytes, context: object, _: float, done: Done) -> Any:
+def answer_at_once(
+    client: object, address: str, message: bytes, context: object, _: float, done: Done, key: object = None
+) -> Any:
     done(Response(OK, NIL))
 
 
