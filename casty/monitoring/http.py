@@ -175,7 +175,9 @@ class HttpPort:
 
     def _refusal(self, head: str, peer: str) -> Answer | None:
         """The answer to a request for another host. A request without `Host` comes from no browser."""
-        for host in _HOST.findall(head):
+        if len(hosts := _HOST.findall(head)) > 1:  # RFC 9112 §3.2; a check of thousands would block the loop
+            return _text(HTTPStatus.BAD_REQUEST, f"a request has one Host, not {len(hosts)}")
+        for host in hosts:
             if not is_own_host(host, self._hosts):
                 text = f"the host {shown(host)} is not a name of this node; add it to http_hosts if it is one"
                 self._parts.mesh.gate.refuse("host", f"an HTTP request from {peer}", text)

@@ -79,6 +79,8 @@ async def test_the_port_answers_only_for_its_own_names() -> None:
             assert (await request(port, head)).split()[1] == (b"200" if host in own else b"421"), host
             assert (await request(for_all, head)).split()[1] == b"200"
         assert system._parts.node.refused == {"host": len(foreign)}
+        twice = b"GET /status HTTP/1.1\r\nHost: localhost\r\nHost: localhost\r\n\r\n"
+        assert (await request(port, twice)).split()[1] == b"400"
 
 
 class Stuck(Actor[Any]):
