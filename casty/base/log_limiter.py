@@ -6,7 +6,7 @@ Without this, a peer, a retry or a timer could fill the log with the same line.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -66,13 +66,23 @@ class LogLimiter:
 
     def _allow_new(self, key: Key, state: str, now: float) -> str | None:
         if key not in self._last and len(self._last) >= KEYS_MAX:
-            oldest = next(iter(self._last.values()))
-            if now - oldest.at < REPEAT_SECONDS:
+            if (replaced := self._replaced_by(key, now)) is None:
                 return self._leave_out(now)
-            self._last.popitem(last=False)
+            del self._last[replaced]
         self._last[key] = _Last(state, now)
         self._last.move_to_end(key)
         return ""
+
+    def _replaced_by(self, key: Key, now: float) -> Key | None:
+        """An old subject, or one of a kind that has most places. So a flood of one kind hides no other."""
+        oldest = next(iter(self._last))
+        if now - self._last[oldest].at >= REPEAT_SECONDS:
+            return oldest
+        kinds = Counter(each[:1] for each in self._last)
+        [(largest, count)] = kinds.most_common(1)
+        if count <= KEYS_MAX // 8 or 2 * kinds[key[:1]] >= count:
+            return None
+        return next(each for each in self._last if each[:1] == largest)
 
     def _leave_out(self, now: float) -> str | None:
         """Leaves the line out, because there were too many different ones lately. Now and then one line reports

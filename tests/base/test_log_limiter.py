@@ -56,6 +56,7 @@ def test_a_peer_that_invents_subjects_fills_neither_the_log_nor_the_memory() -> 
     assert said[:KEYS_MAX] == [""] * KEYS_MAX
     assert "too many different lines" in str(said[KEYS_MAX])
     assert said[KEYS_MAX + 1 :] == [None] * 99
+    assert log_limiter.allow(("lost", "n2"), "", 1.0) == "", "it hides no line of another kind"
     assert log_limiter.allow(("said", "later"), "", REPEAT_SECONDS + 2) == ""
 
 
