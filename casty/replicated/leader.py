@@ -69,7 +69,7 @@ QUEUE_SHARE: Final = NO_GROWTH_SHARE / 2
 """For attempts and results of jobs, so that a backlog can drain."""
 
 QUEUE_STORE_SHARE: Final = 1.125
-"""For the same reason, job queues may fill the store up to this share of its limit."""
+"""For the same reason, job queues and leases may fill the store up to this share of its limit."""
 
 LIMITED: Final = (Kind.CLIENTS, Kind.TIMERS, Kind.OUTBOX, Kind.BACKGROUND)
 WRITING: Final = (Kind.RENEWALS, *LIMITED)

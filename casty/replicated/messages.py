@@ -17,7 +17,7 @@ from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
 from casty.replicated.idempotency import run_once
 from casty.replicated.layout import OUTBOX, Channel
-from casty.replicated.leader import NO_GROWTH_SHARE, Leader
+from casty.replicated.leader import NO_GROWTH_SHARE, QUEUE_STORE_SHARE, Leader
 from casty.replicated.lease_actor import PREFIX, is_take, renewal
 from casty.replicated.requests import (
     DISK_FULL,
@@ -207,7 +207,11 @@ class Messages:
     ) -> NotExecutedError | None:
         if not address.startswith(PREFIX):
             return self._leader.admission(address, writes, size, reply)
-        return self._leader.way_out_refusal(size, WHOLE_MARGIN) if is_take(message) else None
+        if not is_take(message):
+            return None
+        leader, is_own = self._leader, address.startswith(f"{PREFIX}$")  # such as that of a singleton
+        full = None if is_own else leader.limit.refusal(leader.pending.data.size, QUEUE_STORE_SHARE)
+        return full or leader.way_out_refusal(size, WHOLE_MARGIN)
 
     def _fail(self, response: Response) -> Response:
         """Makes room for a failure. It is a write, too, so this raises the refusal of full disks."""

@@ -18,6 +18,7 @@ from casty.monitoring.report import State, conclusions
 from casty.monitoring.survey import survey
 from casty.replicated.store import CHUNK_BYTES, Store
 from casty.testing import Cluster
+from tests.replicated.inside import RawClient
 from tests.replicated.scripts import NOTES, STOP, Do, Scripted, do, echo, note, setup
 
 LIMIT = 200_000
@@ -148,3 +149,13 @@ def test_the_memory_is_that_of_the_container_or_else_of_the_machine(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     assert memory_bytes(tmp_path) == (expected or os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))
+
+
+async def test_leases_cannot_fill_the_memory(cluster: Cluster) -> None:
+    """[ACTOR-91], REQUEST-10."""
+    system = await cluster.start(3, setup, max_store_size=LIMIT)
+    await fill(system)
+    async with cluster.connect() as client:
+        answers = [await RawClient(client).take(f"{number:0200}", 3_600_000) for number in range(100)]
+    assert str(answers[-1]).startswith("$StoreFullError")
+    assert parts_of(cluster.systems["n1"]).replicas.store.data.size < 1.2 * LIMIT
