@@ -19,7 +19,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
-from typing import Final, cast
+from typing import Any, Final, cast
 
 from casty.base import _protocol as p
 from casty.base.limited_logger import LimitedLogger
@@ -68,6 +68,9 @@ REST_SECONDS: Final = 0.5e-6
 """After frames of that weight, the large frames of all clients wait so long for each unit. Otherwise many
 connections could block one iteration of the event loop, and with it the heartbeats."""
 
+TURN_SECONDS: Final = 0.02
+"""After the frames of all clients have taken so long, further ones wait for the next iteration of the loop."""
+
 _FOR_ACTORS: Final = frozenset({p.ACTOR_MSG, p.ASK_REQ})
 
 
@@ -87,9 +90,11 @@ class Gate:
         self._unchecked_bytes = 0
         self._weight = 0
         """That of the frames since the last rest or tick."""
+        self._seconds = 0.0
+        """The time that the frames of clients have taken since the last turn or tick."""
         self._rest = Timer(self._end_rest)
         self._waiting: dict[str, dict[Connection, Frame]] = {}
-        """The frames that wait for the end of the rest. The parties take turns."""
+        """The frames that wait for the next turn or the end of the rest. The parties take turns."""
         node.on_tick(self._tick)
 
     def refuse(self, reason: str, who: str, text: str, party: str = "") -> None:
@@ -142,7 +147,10 @@ class Gate:
         if connection.is_limited:
             share = connection.share
             self.clients.discard(connection)
-            self._waiting.get(share.party, {}).pop(connection, None)
+            if (frames := self._waiting.get(share.party)) is not None:
+                frames.pop(connection, None)
+                if not frames:
+                    del self._waiting[share.party]
             share.sweep()
             share.requests.close()
             share.observers.close()
@@ -168,6 +176,8 @@ class Gate:
     def _tick(self) -> None:
         if not self._waiting and self._weight < REST_WEIGHT:
             self._weight = 0
+        if self._seconds < TURN_SECONDS:
+            self._seconds = 0.0
         for pool in self._pools:
             pool.sweep()
         for connection in self.clients:
@@ -200,8 +210,21 @@ class Gate:
 
     # ----------------------------------------------------------------------------------------------- frames
 
+    def pass_on(self, connection: Connection, frame: Frame, handler: Callable[[Connection, Any], None]) -> None:
+        """Gives a client's frame to its handler, unless it must wait or is refused. Raises like `admit`."""
+        if self._seconds >= TURN_SECONDS or (self._weight >= REST_WEIGHT and _is_large(frame)):
+            connection.hold(keeps_reading=False)
+            self._waiting.setdefault(connection.share.party, {})[connection] = frame
+            return
+        began = self._node.loop.time()
+        try:
+            if (message := self.admit(connection, frame)) is not None:
+                handler(connection, message)
+        finally:
+            self._spend(self._node.loop.time() - began)
+
     def admit(self, connection: Connection, frame: Frame) -> object:
-        """The decoded frame; None if it is refused or must wait. Raises ProtocolError if it is malformed."""
+        """The decoded frame; None if it is refused. Raises ProtocolError if it is malformed."""
         kind, name, payload = frame
         size, is_for_actor = len(payload), kind in _FOR_ACTORS
         if connection.role is not MEMBER and not self._has_role(connection, frame):
@@ -214,10 +237,6 @@ class Gate:
                 self._answer(connection, frame, "ACTOR_NOT_FOUND", text)
                 return None
             if size > LIGHT_BYTES_MAX and share.weight_max is not None:
-                if self._weight >= REST_WEIGHT:
-                    connection.hold(keeps_reading=False)
-                    self._waiting.setdefault(share.party, {})[connection] = frame
-                    return None
                 if (weight := self._weigh(payload, share.weight_max)) > share.weight_max:
                     return self._unread(connection, frame, too_heavy(share.weight_max))
                 size += VALUE_BYTES * weight
@@ -308,15 +327,44 @@ class Gate:
 
     def _end_rest(self) -> None:
         self._weight = 0
-        while self._waiting and self._weight < REST_WEIGHT:
-            party = next(iter(self._waiting))
+        self._take_waiting()
+
+    def _spend(self, seconds: float) -> None:
+        before = self._seconds
+        self._seconds += seconds
+        if before < TURN_SECONDS <= self._seconds:
+            self._node.loop.call_soon(self._begin_turn)
+
+    def _begin_turn(self) -> None:
+        self._seconds = 0.0
+        self._take_waiting()
+
+    def _take_waiting(self) -> None:
+        while self._seconds < TURN_SECONDS:
+            began = self._node.loop.time()
+            if (connection := self._next_waiting()) is None:
+                return
+            searched = self._node.loop.time() - began
+            party = connection.share.party
             frames = self._waiting.pop(party)
+            frame = frames.pop(connection)
             if frames:
-                connection = next(iter(frames))
-                frame = frames.pop(connection)
                 self._waiting[party] = frames
-                connection.release()  # its next frames come in a later iteration
-                self._handle(connection, frame)
+            connection.release()  # its next frames come in a later iteration
+            self._handle(connection, frame)
+            self._spend(searched)
+
+    def _next_waiting(self) -> Connection | None:
+        """During a rest, the large frames keep their places."""
+        for frames in self._waiting.values():
+            for connection, frame in frames.items():
+                if self._weight < REST_WEIGHT or not _is_large(frame):
+                    return connection
+        return None
+
+
+def _is_large(frame: Frame) -> bool:
+    return len(frame.payload) > LIGHT_BYTES_MAX
 
 
 def log_call(actor: str, message: object, who: str) -> None:

@@ -418,7 +418,9 @@ class Mesh:
             if frame.type in NODE_NAMED and frame.name != connection.node_id:
                 text = f"a frame of {frame.name!r:.80} on the connection of {connection.node_id}"
                 raise ProtocolError("IDENTITY_CHANGED", "HELLO-8", text)
-            if connection.caller is None and not connection.is_limited and frame.name not in OPERATIONS:
+            if connection.is_limited:
+                self.gate.pass_on(connection, frame, handler)
+            elif connection.caller is None and frame.name not in OPERATIONS:
                 handler(connection, self.node.wire.decode(frame))
             elif (message := self.gate.admit(connection, frame)) is not None:
                 handler(connection, message)

@@ -325,6 +325,34 @@ async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatc
         assert all(events.index(number) < events.index(number + 1) for number in (0, 2, 4))
 
 
+async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-87]: the parties take turns, and each connection keeps its order."""
+    ca = authority(tmp_path)
+    greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
+    async with leader(ca) as n1, AsyncExitStack() as stack:
+        loop, events = asyncio.get_running_loop(), list[object]()
+
+        def handle(_: object, message: Any) -> None:
+            events.append(message.message)
+            loop.call_soon(events.append, "other work")
+            end = loop.time() + 2 * gate.TURN_SECONDS
+            while loop.time() < end:
+                pass
+
+        monkeypatch.setattr(gate, "TURN_SECONDS", 0.002)
+        monkeypatch.setitem(n1._parts.mesh._handlers, p.ACTOR_MSG, handle)
+        peers = [await stack.enter_async_context(peer_of(n1, f"greedy:{n}", tls=greedy)) for n in range(8)]
+        peers.append(await stack.enter_async_context(peer_of(n1, "web", tls=other)))
+        for number, peer in enumerate(peers):
+            peer.send(*[frame(p.ACTOR_MSG, "it", 2 * number + each) for each in range(2)])
+        await until(lambda: len(events) == 36)
+        assert events[1::2] == ["other work"] * 18
+        assert all(events.index(number) < events.index(number + 1) for number in range(0, 18, 2))
+        assert events[::2].index(16) < 5
+
+
 async def test_the_role_is_checked_before_the_payload_is_decoded(tmp_path: Path) -> None:
     """HELLO-15, [ACTOR-88]"""
     ca = authority(tmp_path)
