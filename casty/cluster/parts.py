@@ -93,7 +93,7 @@ class Parts:
         self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
         self.replica_client = ReplicaClient(node, self.replicas.route, messages)
         self.workers = Workers(node, self.replica_client, types, messages)
-        registry.set_fallback(Proxy(node, self.replica_client, self.replicas.class_at).take)
+        registry.set_fallback(Proxy(node, self.mesh.gate, self.replica_client, self.replicas.class_at).take)
         self.leases = LeaseClient(node, self.replica_client, lambda: options.member and not host.peers.gets_log)
         self.singletons = Singletons(node, self.remote, self.leases, self.replicas.leases)
         self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)

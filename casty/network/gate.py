@@ -26,7 +26,7 @@ from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.base.text import CONTROL, in_units, shown
 from casty.base.timer import Timer
-from casty.errors import ProtocolError, SerializationError
+from casty.errors import OverloadedError, ProtocolError, SerializationError
 from casty.network.connection import Connection
 from casty.network.listener import descriptors_for_connections
 from casty.network.node import Node
@@ -92,6 +92,8 @@ class Gate:
         """That of the frames since the last rest or tick."""
         self._seconds = 0.0
         """The time that the frames of clients have taken since the last turn or tick."""
+        self._sent: tuple[Share, int] | None = None
+        """The share and the size of a client's ACTOR_MSG, while it is handled."""
         self._rest = Timer(self._end_rest)
         self._waiting: dict[str, dict[Connection, Frame]] = {}
         """The frames that wait for the next turn or the end of the rest. The parties take turns."""
@@ -221,6 +223,7 @@ class Gate:
             if (message := self.admit(connection, frame)) is not None:
                 handler(connection, message)
         finally:
+            self._sent = None
             self._spend(self._node.loop.time() - began)
 
     def admit(self, connection: Connection, frame: Frame) -> object:
@@ -247,6 +250,8 @@ class Gate:
                     self._answer(connection, frame, "MAILBOX_FULL", share.refuse_more(account))
                     return None
                 share.admitted = account, size
+            elif kind == p.ACTOR_MSG:
+                self._sent = share, size + ASK_BYTES
         message = self._node.wire.decode(frame)
         if is_for_actor and name[:1] == "$":
             return self._admit_call(connection, frame, cast("ActorMessage | AskRequest", message))
@@ -304,6 +309,20 @@ class Gate:
         if frame.type == p.ASK_REQ:
             return AskRequest(frame.name, number, None, Undecodable(error))
         return AskResponse(number, Undecodable(error))
+
+    def charge_send(self) -> Callable[[], None] | None:
+        """Counts the ACTOR_MSG that is being handled as an open request, until the result is called.
+
+        Returns None if it is not from a client. Raises OverloadedError if the share has no room.
+        """
+        if self._sent is None:
+            return None
+        share, size = self._sent
+        account = share.requests
+        if not account.has_room(size):
+            raise OverloadedError(share.refuse_more(account))
+        account.add(size)
+        return partial(account.add, -size)
 
     def admit_inner(self, connection: Connection, data: bytes) -> bool:
         """Whether a value may be decoded that an admitted frame holds in a bin."""

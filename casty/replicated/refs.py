@@ -27,6 +27,7 @@ from casty.errors import (
 from casty.log.log_service import checked
 from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
+from casty.network.gate import Gate
 from casty.network.node import Node
 from casty.replicated.actor import ReplicatedRef, is_query
 from casty.replicated.context_variables import encode_context
@@ -176,6 +177,19 @@ class ReplicaClient:
         if (end := await self.sends.begin(address, message)) is not None:
             self.session.begin(address, data, context, SEND_SECONDS, partial(_end_send, end), key)
 
+    async def send_and_wait(self, address: str, message: object) -> None:
+        """Like `send`, but returns when the message has an outcome."""
+        data, context = self._encode(message)
+        if (end := await self.sends.begin(address, message)) is not None:
+            is_over = asyncio.Event()
+
+            def done(outcome: Response | CastyError) -> None:
+                is_over.set()
+                _end_send(end, outcome)
+
+            self.session.begin(address, data, context, SEND_SECONDS, done)
+            await is_over.wait()
+
     # ------------------------------------------------------------------------------------------------ reads
 
     async def _query(self, address: str, message: bytes, context: bytes | None, seconds: float) -> Response:
@@ -247,22 +261,33 @@ def _end_send(end: End, outcome: Response | CastyError) -> None:
 class Proxy:
     """Executes the messages of nodes that do not know replicated actors (spec REPLICA-13)."""
 
-    def __init__(self, node: Node, client: ReplicaClient, class_at: Callable[[str], str | None]) -> None:
+    def __init__(
+        self, node: Node, gate: Gate, client: ReplicaClient, class_at: Callable[[str], str | None]
+    ) -> None:
         self._node = node
+        self._gate = gate
         self._client = client
         self._class_at = class_at
 
     def take(self, address: str, envelope: Envelope) -> bool:
-        """Takes a message from another node, if this node has a replicated actor with that address."""
+        """Takes a message from another node, if this node has a replicated actor with that address.
+
+        Raises OverloadedError if too many messages of a client wait (spec CLIENT-5).
+        """
         if self._class_at(address) is None:
             return False
-        self._node.create_task(self._pass_on(address, *envelope), eager=True)
+        message, asker = envelope
+        release = self._gate.charge_send() if asker is None else None
+        self._node.create_task(self._pass_on(address, message, asker, release), eager=True)
         return True
 
-    async def _pass_on(self, address: str, message: object, asker: Asker | None) -> None:
+    async def _pass_on(
+        self, address: str, message: object, asker: Asker | None, release: Callable[[], None] | None
+    ) -> None:
         try:
             if asker is None:
-                await self._client.send(address, message)
+                send = self._client.send if release is None else self._client.send_and_wait
+                await send(address, message)
                 return
             value = await self._client.ask(address, message, SEND_SECONDS)
         except (CastyError, ApplicationError) as error:
@@ -270,6 +295,9 @@ class Proxy:
         else:
             if not asker.done():
                 asker.reply(value)
+        finally:
+            if release is not None:
+                release()
 
 
 def _ask_error(error: CastyError, address: str, message: object) -> CastyError:

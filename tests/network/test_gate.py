@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 import casty
 from casty import Actor, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
 from casty.base import _protocol as p
+from casty.dead_letters import DeadLetter
 from casty.network import gate
 from casty.network.shares import Pool, party_of_host
 from casty.raft.types import NodeId
@@ -42,6 +43,15 @@ class Length(ReplicatedActor[Any]):
         if isinstance(msg, str):
             raise ValueError(msg)
         ctx.reply(len(msg))
+
+
+class Notes(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.text = ""
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.text += str(msg)
+        ctx.reply(self.text)
 
 
 class Silent(Actor[Any]):
@@ -155,6 +165,24 @@ async def test_open_asks_and_watches_have_shares(tmp_path: Path, monkeypatch: py
         await until(lambda: pools[0].used)
         await until(lambda: not pools[0].used)
         assert refused(n1) == {"overloaded": 1, "observers": 1}
+
+
+async def test_messages_that_a_member_passes_on_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CLIENT-5, [ACTOR-87]: each counts until its outcome. The others keep their order."""
+    monkeypatch.setattr(gate, "POOL_BYTES", 6 * gate.ASK_BYTES)
+    monkeypatch.setattr("casty.replicated.sends.SENDS_MAX", 2)
+    n1 = node(size=1, node_id="n1")
+    n1.replicate("notes", Notes)
+    letters: list[DeadLetter] = []
+    monkeypatch.setattr(type(n1._parts.node.dead_letters), "add", staticmethod(letters.append))
+    async with n1, peer_of(n1) as peer:
+        await n1.wait_ready()
+        peer.send(*[frame(p.ACTOR_MSG, "notes", number) for number in range(8)])
+        await until(lambda: refused(n1) == {"overloaded": 3})
+        await until(lambda: not n1._parts.mesh.gate._pools[0].used)
+        assert [letter.message for letter in letters] == [5, 6, 7]
+        peer.say(p.ACTOR_MSG, "notes", 8)
+        assert (await peer.ask("notes", 9))["value"] == "0123489"
 
 
 async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.MonkeyPatch) -> None:
