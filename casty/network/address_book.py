@@ -60,6 +60,8 @@ class _Attempts:
     is_open: bool = False
     opened_at: float = 0.0
     hastened_at: float = -STABLE_AFTER
+    meant: tuple[NodeId, ...] = ()
+    """The nodes that had this address when the last attempt began."""
 
 
 @dataclass(slots=True)
@@ -237,6 +239,7 @@ class AddressBook:
             attempts = self._attempts_at(dial)
             if not attempts.under_way and attempts.due <= now and len(dials) < room:
                 attempts.under_way = True
+                attempts.meant = self._nodes_at(dial.address)
                 dials.append(dial)
         return dials
 
@@ -252,6 +255,23 @@ class AddressBook:
         return address in self._seeds or any(
             peer.address == address for peer in self._peers.values() if peer.node_id in self._keep
         )
+
+    def is_doubtful(self, dial: Dial) -> bool:
+        """Whether any client may have chosen this address. It can then lead to another node (spec PEER-4)."""
+        return dial.lane == "actor" and not self.lasts(dial.address)
+
+    def may_answer(self, node_id: NodeId, dial: Dial) -> bool:
+        """Whether this attempt may end at that node."""
+        is_meant = node_id in self._attempts_at(dial).meant or self.address_of(node_id) == dial.address
+        return is_meant or not self.is_doubtful(dial)
+
+    def forget_address(self, address: Address) -> None:
+        """Forgets the nodes at a doubtful address, because another node is there."""
+        for node_id in self._nodes_at(address):
+            del self._peers[node_id]
+
+    def _nodes_at(self, address: Address) -> tuple[NodeId, ...]:
+        return tuple(peer.node_id for peer in self._peers.values() if peer.address == address)
 
     def is_being_reached(self, node_id: NodeId) -> bool:
         """Whether the first attempt to dial that node is running."""

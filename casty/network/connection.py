@@ -251,6 +251,13 @@ class Connection(asyncio.BufferedProtocol, Subject):
         ends = here("sockname"), here("peername")
         return None not in ends and ends == (there("peername"), there("sockname"))
 
+    def leads_to_same(self, other: Connection) -> bool:
+        """Whether both peers have the same IP address, port and certificate."""
+        if self._transport is None or other._transport is None:
+            return False
+        mine, theirs = (each.get_extra_info("peername") for each in (self._transport, other._transport))
+        return mine is not None and mine == theirs and self.certificate == other.certificate
+
     @property
     def boot_id(self) -> bytes:
         """The id of the peer's process; empty before its hello."""

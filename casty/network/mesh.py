@@ -282,10 +282,28 @@ class Mesh:
         if self.node.is_ending or connection.is_over:
             connection.abort()
             return
+        if connection.dial is not None and self._is_alias(connection, connection.dial):
+            self._drop_address(connection, connection.dial)
+            return
         self.routes.pending.add(connection)
         self.node.loop.call_later(HELLO_SECONDS, self._give_up_on, connection)
         if connection.dial is not None:
             connection.send(self._handshakes.hello(connection.dial.lane))
+
+    def _is_alias(self, connection: Connection, dial: Dial) -> bool:
+        """Whether the address is another name for that of an open connection. A hello would make the peer close
+        that connection (spec PEER-7)."""
+        return self.address_book.is_doubtful(dial) and any(
+            other.is_open and other.place != dial.address and connection.leads_to_same(other)
+            for (_, lane), other in self.routes.dialled.items()
+            if lane == dial.lane
+        )
+
+    def _drop_address(self, connection: Connection, dial: Dial) -> None:
+        """Ends a dial that has led to another node than the one that was meant (spec PEER-4)."""
+        logger.debug("%s is the address of another node", dial.address, extra={"peer": connection.peer})
+        self.address_book.forget_address(dial.address)
+        connection.abort()
 
     def _give_up_on(self, connection: Connection) -> None:
         if connection in self.routes.pending and connection not in self.routes.in_id_conflict:
@@ -299,7 +317,14 @@ class Mesh:
 
     def _accept(self, connection: Connection, hello: Hello) -> None:
         """Opens the connection: the peer's hello is accepted."""
-        loop = self.node.loop
+        loop, dial = self.node.loop, connection.dial
+        if (
+            dial is not None
+            and address_of(connection, hello) != dial.address
+            and not self.address_book.may_answer(hello.node_id, dial)
+        ):
+            self._drop_address(connection, dial)
+            return
         self.routes.pending.discard(connection)
         self.gate.open(connection, is_member=hello.member and not hello.light)
         if hello.light:

@@ -1,0 +1,36 @@
+"""Addresses that a client gives as its own, and that lead to another node (PEER-4)."""
+
+from __future__ import annotations
+
+import pytest
+
+from casty.raft.types import NodeId
+from tests.cluster.harness import client, dialled, meshed, until
+from tests.network.test_dialling import resolve
+from tests.support.peers import Listener, peer_of
+
+pytestmark = pytest.mark.event_loops
+
+
+async def test_another_name_of_a_connected_node_gets_no_hello(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PEER-4: that node would close the older connection."""
+    resolve(monkeypatch, "alias.test", "127.0.0.1")
+    async with client(node_id="a") as a, client(a, node_id="b") as b:
+        await meshed(a, b)
+        route = dialled(b, "a")
+        async with peer_of(b, "evil", address=f"alias.test:{a.listen.port}"):
+            await until(lambda: b._parts.mesh.address_book.address_of(NodeId("evil")) is None)
+        assert route.is_open
+
+
+async def test_an_answer_of_another_node_replaces_no_route() -> None:
+    """PEER-4: the address may be that of a proxy."""
+    async with Listener() as seed, Listener() as proxy, client(seed.address, node_id="a") as a:
+        real = await seed.greeted("real")
+        route = dialled(a, "real")
+        async with peer_of(a, "evil", address=proxy.address):
+            second = await proxy.next()
+            second.send(real.hello(address=seed.address))
+            await until(lambda: a._parts.mesh.address_book.address_of(NodeId("evil")) is None)
+            await second.refused()
+        assert route.is_open
