@@ -235,7 +235,8 @@ class Handshakes:
         self._admit(connection, hello)
 
     def _check_claim(self, connection: Connection, hello: Hello) -> None:
-        """Raises ProtocolError if the hello has the ids of a node with a higher role (spec HELLO-14)."""
+        """Raises ProtocolError if the hello has the ids of a node with a higher role, or with another
+        certificate (spec HELLO-14)."""
         if connection.role is MEMBER or (hello.light and connection.dial is None):
             return
         me = self._node.identity
@@ -244,6 +245,14 @@ class Handshakes:
         higher = (other for other in self._routes.all() if other.is_open and other.role > connection.role)
         if is_taken or any(hello.node_id == each.node_id or hello.boot_id == each.boot_id for each in higher):
             text = f"the id of node {hello.node_id} belongs to a node with a higher role than {connection.role}"
+            raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
+        # A boot id is no secret. With another one, the connected node keeps its id by HELLO-7.
+        same = (other for other in self._routes.of(hello.node_id) if other.boot_id == hello.boot_id)
+        names = {
+            each.caller.name for each in (connection, *same) if each.caller and each.role is connection.role
+        }
+        if len(names) > 1:
+            text = f"the id of node {hello.node_id} belongs to a connected node with another certificate"
             raise ProtocolError("CERTIFICATE_MISMATCH", "HELLO-14", text)
 
     def _found_self(self, connection: Connection) -> None:

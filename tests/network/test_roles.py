@@ -355,6 +355,18 @@ async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatc
                 assert n1._parts.node.refused == {"role": len(hellos)}
 
 
+async def test_a_client_cannot_take_the_id_of_another_certificate(tmp_path: Path) -> None:
+    """HELLO-14, HELLO-7: neither with the boot id of that node, nor with another one."""
+    ca = authority(tmp_path)
+    own, evil = (ca.issue(name, role="client") for name in ("web", "evil"))
+    async with leader(ca) as n1, client(n1, node_id="web1", tls=own) as web:
+        await meshed(n1, web)
+        me = web._parts.node.identity
+        assert await refusal(n1, evil, "web1", store_id=me.store_id) == "NODE_ID_IN_USE"
+        assert await refusal(n1, evil, "web1", boot_id=me.boot_id) == "CERTIFICATE_MISMATCH"
+        assert {each.identify().name for each in n1._parts.mesh.routes.of(NodeId("web1"))} == {"web"}
+
+
 @pytest.mark.parametrize("role", ["client", "member"])
 async def test_only_a_member_can_call_the_data_stale(role: str, tmp_path: Path) -> None:
     """HELLO-11: a node dials its clients, and a refusal comes before any hello."""
