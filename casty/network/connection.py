@@ -113,6 +113,8 @@ class Connection(asyncio.BufferedProtocol, Subject):
         self.cause: Exception | None = None
         """The system's error when the connection was lost; None if there was none."""
         self._has_begun = False
+        self.has_begun_tls = False
+        """The peer of an accepted connection has sent the first bytes of its TLS handshake."""
         self.ends_batch = True
         """The frame that is being handled is the last of those that arrived together."""
         self.is_single = False

@@ -114,7 +114,9 @@ class Gate:
         self.handshakes.add(connection, party_of_host(host))
         if len(self.handshakes) <= p.PENDING_HELLOS_MAX:
             return None
-        oldest = self.handshakes.largest()[0]
+        candidates = self.handshakes.of_largest()
+        older = candidates[: len(candidates) // 2]  # the first bytes of the others may be on their way
+        oldest = min(older, key=lambda each: each.has_begun_tls)
         self.handshakes.discard(oldest)
         text = f"more than {p.PENDING_HELLOS_MAX} are unfinished; the last one is from {host}"
         self.refuse("handshakes", "the oldest handshake of the host with the most", text)

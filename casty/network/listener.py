@@ -60,7 +60,7 @@ class Listener:
         self._make = make
         self._gate = gate
         self._tls = tls
-        self._tls_seconds = tls_seconds if tls is not None else None
+        self._tls_seconds = tls_seconds
         self._loop = asyncio.get_running_loop()
         self._sockets: list[socket.socket] = []
         self._retries: set[asyncio.TimerHandle] = set()
@@ -150,18 +150,32 @@ class Listener:
 
     async def _join(self, connection: Connection, sock: socket.socket, host: str) -> None:
         try:
-            await self._loop.connect_accepted_socket(
-                lambda: connection,
-                sock,
-                ssl=self._tls() if self._tls is not None else None,
-                ssl_handshake_timeout=self._tls_seconds,
-            )
+            if self._tls is None:
+                await self._loop.connect_accepted_socket(lambda: connection, sock)
+                return
+            async with asyncio.timeout(self._tls_seconds):
+                await self._first_bytes(sock)
+                connection.has_begun_tls = True
+                await self._loop.connect_accepted_socket(lambda: connection, sock, ssl=self._tls())
         except OSError as error:  # of TLS, too
             self._gate.leave(connection)
             if isinstance(error, ssl.SSLError):
                 text = f"the TLS handshake of {host} fails: {error}"
                 self._gate.refuse("certificate", "a connection", text, party_of_host(host))
             logger.debug("a connection was not made: %r", error, extra={"peer": host})
+
+    async def _first_bytes(self, sock: socket.socket) -> None:
+        """Waits until the socket can be read. Closes it if the wait is cancelled."""
+        readable = asyncio.Event()
+        self._loop.add_reader(sock.fileno(), readable.set)
+        try:
+            try:
+                await readable.wait()
+            finally:
+                self._loop.remove_reader(sock.fileno())
+        except asyncio.CancelledError:
+            sock.close()
+            raise
 
     # ------------------------------------------------------------------------------------ no descriptor left
 

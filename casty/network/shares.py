@@ -54,6 +54,11 @@ class Places[T]:
             if not self._parties[party]:
                 del self._parties[party]
 
+    def of_largest(self) -> list[T]:
+        """The holders of all parties with the most places, the oldest first."""
+        most = max(map(len, self._parties.values()))
+        return [holder for holder, party in self._party_of.items() if len(self._parties[party]) == most]
+
     def largest(self, size: Callable[[T], int] | None = None) -> list[T]:
         """The holders of the party with the most places, or with the highest sum of `size`. Of equal parties,
         it is the oldest."""

@@ -117,6 +117,20 @@ async def test_idle_sockets_of_one_host_replace_only_each_other(tmp_path: Path) 
         await Peer(reader, writer).greet(**LIGHT)
 
 
+@pytest.mark.event_loops
+@pytest.mark.needs("loopback")
+async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(tmp_path: Path) -> None:
+    """CLIENT-5, [ACTOR-87]: each host has one, and the oldest of all stays."""
+    ca = authority(tmp_path)
+    tls = context(ca.issue("web", role="client"))
+    async with leader(ca) as n1, peer_of(n1, greet=False, tls=tls) as peer, AsyncExitStack() as stack:
+        for host in range(2, 102):
+            _, idle = await asyncio.open_connection(*n1.listen, local_addr=(f"127.0.0.{host}", 0))
+            stack.enter_context(closing(idle))
+        await until(lambda: refused(n1) == {"handshakes": 101 - p.PENDING_HELLOS_MAX})
+        await peer.greet(**LIGHT)
+
+
 async def test_the_party_with_the_most_connections_loses_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
