@@ -5,11 +5,12 @@ from __future__ import annotations
 import _thread
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 from casty.base.logs import logger_of
@@ -31,13 +32,17 @@ def start_logging(settings: Settings) -> None:
         logging.getLogger("casty").setLevel(settings.log_level.upper())
 
 
-def run(life: Coroutine[Any, Any, None], settings: Settings) -> None:
-    """Runs `life`, and cancels it when the process is told to end. That may also happen while it starts."""
-    event_loop.run(_serve(life, settings), settings.event_loop)
+def run(life: Coroutine[Any, Any, None], settings: Settings, ended: Callable[[], object]) -> None:
+    """Runs `life`, and cancels it when the process is told to end. That may also happen while it starts.
+
+    It calls `ended` afterwards, while a further signal still has no effect.
+    """
+    event_loop.run(_serve(life, settings, ended), settings.event_loop)
 
 
-async def _serve(life: Coroutine[Any, Any, None], settings: Settings) -> None:
+async def _serve(life: Coroutine[Any, Any, None], settings: Settings, ended: Callable[[], object]) -> None:
     told = asyncio.Event()
+    signal_numbers = itertools.count(1)
     loop = asyncio.get_running_loop()
     logger.info("the event loop is that of %s", event_loop.name_of(loop))
 
@@ -45,7 +50,8 @@ async def _serve(life: Coroutine[Any, Any, None], settings: Settings) -> None:
         if is_inside_setup():
             os._exit(0)  # the loop may never run again, and nothing has started
         loop.call_soon_threadsafe(told.set)
-        _thread.start_new_thread(end_unless_told, ())  # `threading` takes locks, which this thread may hold
+        if next(signal_numbers) == 1:
+            _thread.start_new_thread(end_unless_told, ())  # `threading` takes locks that this thread may hold
 
     def end_unless_told() -> None:
         for _ in range(10):  # so a pause of the process counts only as one step
@@ -63,6 +69,7 @@ async def _serve(life: Coroutine[Any, Any, None], settings: Settings) -> None:
         living.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await living
+        ended()
 
 
 def _watch_standard_input(loop: asyncio.AbstractEventLoop, told: asyncio.Event) -> None:

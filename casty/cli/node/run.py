@@ -59,7 +59,7 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
         complain(f"casty node: unsupported capabilities: {', '.join(unsupported)}")
         return EXIT_UNSUPPORTED
     try:
-        process.run(_live(system, settings, app, prepare), settings)
+        process.run(_live(system, settings, app, prepare), settings, partial(_log_end, system))
     except SetupError as error:
         return error.report("node")
     except UnusableStorageError as error:
@@ -71,8 +71,11 @@ def run_node(arguments: argparse.Namespace, prepare: Prepare | None = None) -> i
     except OSError as error:
         complain(f"casty node: {error}")
         return EXIT_USAGE
-    logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
     return 0
+
+
+def _log_end(system: DistributedActorSystem) -> None:
+    logger.info("node %s has shut down", system.node_id, extra={"node": system.node_id})
 
 
 def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorSystem:

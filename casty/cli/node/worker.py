@@ -35,7 +35,7 @@ def run_worker(arguments: argparse.Namespace) -> int:
         process.start_logging(settings)
         app = load(settings.app, "client")
         client = _client(arguments.node_id or settings.certified_id(), settings, app.options)
-        process.run(_live(client, app), settings)
+        process.run(_live(client, app), settings, partial(_log_end, client))
     except SetupError as error:
         return error.report("worker")
     except HandshakeError as error:
@@ -44,9 +44,12 @@ def run_worker(arguments: argparse.Namespace) -> int:
     except (ValueError, OSError) as error:
         complain(f"casty worker: {error}")
         return EXIT_USAGE
+    return 0
+
+
+def _log_end(client: Client) -> None:
     name = parts_of(client).known_as
     logger.info("worker %s has shut down", name, extra={"node": name})
-    return 0
 
 
 def _check_role(settings: Settings) -> None:
