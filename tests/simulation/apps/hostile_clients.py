@@ -43,6 +43,10 @@ class Intruder:
         self._encode = parts_of(leader.started).replicas.executor.environment.replies.encode
         self._peers: list[Peer] = []
 
+    def close(self) -> None:
+        for peer in self._peers:
+            peer.close()
+
     async def _dial(self, *frames: bytes, greets: bool = True) -> None:
         reader, writer = await asyncio.open_connection(self._address, PORT)
         name = f"intruder-{len(self._peers)}"
@@ -165,6 +169,7 @@ def _withstand(world: World, leader: Node, act: Callable[[Intruder], Awaitable[N
     sessions = _sessions(leader)
 
     async def main(process: Process) -> None:
+        process.at_end.callback(hostile.close)
         await act(hostile)
         await asyncio.Event().wait()
 
