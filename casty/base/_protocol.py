@@ -182,6 +182,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("shortfall", "u63", optional=True),
             Field("margin", "u63", optional=True),
             Field("max_store_size", "u63", optional=True),
+            Field("unready", "bool", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

@@ -53,6 +53,7 @@ class Report(NamedTuple):
     offset: float
     """Its wall clock minus this node's uptime, in seconds."""
     is_impaired: bool = False
+    is_ready: bool = True
 
 
 class Health(MeshObserver):
@@ -70,6 +71,8 @@ class Health(MeshObserver):
         """For about so long, committed entries have waited and none was applied."""
         self.ticks = 0
         """How many ticks Raft has run."""
+        self.is_ready = True
+        """False while this member does not know that its code can read the store."""
         self._applied_at_tick: Index | None = None
         self._node = node
         self._mesh = mesh
@@ -92,6 +95,9 @@ class Health(MeshObserver):
         A member without any state only keeps the log, as the user wants it.
         """
         return (self._applier.is_active and self._applier.missing) or ""
+
+    def note_ready(self, *, is_ready: bool) -> None:
+        self.is_ready = is_ready
 
     def _tick(self) -> None:
         if (raft := self._loop.raft) is None:
@@ -125,6 +131,7 @@ class Health(MeshObserver):
             shortfall=None if room is None or room >= 0 else -room,
             margin=margin,
             max_store_size=self._node.options.max_store_size,
+            unready=not self.is_ready or None,
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:
@@ -138,7 +145,9 @@ class Health(MeshObserver):
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         server = connection.server
         if message.clock is not None and server is not None and server in self._reports:
-            self._reports[server] = Report(self._offset(message.clock), bool(message.impaired))
+            self._reports[server] = Report(
+                self._offset(message.clock), bool(message.impaired), not message.unready
+            )
 
     def connection_ended(self, connection: Connection) -> None:
         server, others = connection.server, self._mesh.routes.of(connection.node_id)

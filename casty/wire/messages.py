@@ -129,6 +129,8 @@ class Peers(NamedTuple):
     """The bytes of its reserve that are not for the next snapshot."""
     max_store_size: int | None = None
     """The bytes of memory that the member's store may take (REQUEST-10)."""
+    unready: bool | None = None
+    """True if the member does not know that its code can read the store (PEER-21)."""
 
 
 class LookupRequest(NamedTuple):

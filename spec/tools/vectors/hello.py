@@ -79,6 +79,12 @@ HELLO = Group(
             boots=array(array(BOOT, uint(4711)), array(binary(b"\xb0" * 16), uint(12))),
         ),
         hello(
+            "HELLO-CRASHES",
+            "A process of the member has ended during a message",
+            "REPLICA-17",
+            crashes=binary(bytes.fromhex("0123456789abcdee") + (1_800_000_000).to_bytes(8)),
+        ),
+        hello(
             "HELLO-REVISION-LARGEST",
             "The largest revision, and an empty list of boots",
             "HELLO-10",
@@ -159,6 +165,14 @@ HELLO = Group(
             "PEER-21",
             "REQUEST-8",
             "REQUEST-9",
+        ),
+        valid(
+            "PEERS-UNREADY",
+            4,
+            "n1",
+            fields(peers=array(), clock=uint(1_800_000_000_000), unready=TRUE),
+            "A report of a member that still checks its store",
+            "PEER-21",
         ),
         valid("PEERS-NONE", 4, "n1", fields(peers=array()), "No other node is known", "PEER-1"),
         valid(
