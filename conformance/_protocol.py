@@ -85,6 +85,7 @@ EXT_COMPLEX: Final = 14
 EXT_DEQUE: Final = 15
 EXT_DEFAULTDICT: Final = 16
 EXT_COUNTER: Final = 17
+EXT_MEMBER: Final = 18
 EXT_RAW: Final = frozenset({12, 13})
 """Those whose bodies are no msgpack."""
 
@@ -107,6 +108,7 @@ EXT_NAMES: Final[Mapping[int, str]] = MappingProxyType(
         15: "deque",
         16: "defaultdict",
         17: "counter",
+        18: "member",
     }
 )
 """What the specification calls the codes of extension values."""

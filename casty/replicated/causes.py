@@ -48,7 +48,7 @@ def _digest_of_extension(code: int, body: bytes) -> bytes:
     if code in p.EXT_RAW:
         return derive(code, body)
     value: Any = unpack_checked(body, _digest_of_extension)
-    if code in (p.EXT_DATACLASS, p.EXT_ENUM):
+    if code in (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER):
         value[0] = value[0].rpartition(":")[2]
     if code == p.EXT_DATACLASS:
         value[1] = {name: field for name, field in value[1].items() if not name.endswith(OPTIONAL)}

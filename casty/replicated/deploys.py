@@ -170,6 +170,8 @@ def can_run(
     values = [value for value in (message, row, *known) if isinstance(value, bytes)]
     try:
         is_taken = actor.messages is None or message is None or type_name_of(message) in (None, *actor.messages)
-        return is_taken and (schema.types is None or not any(first_unreadable(each, types) for each in values))
+        return is_taken and (
+            schema.types is None or not any(first_unreadable(each, types, schema.members) for each in values)
+        )
     except Exception:  # a client may send any bytes
         return False

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
-from enum import Enum, EnumType
+from enum import Enum, EnumType, Flag
 from functools import cached_property
 from operator import attrgetter
 from types import FunctionType, MemberDescriptorType
@@ -24,6 +24,7 @@ from typing import Any, Final, TypeGuard
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
 from casty.values.keys import has_generated
+from casty.values.packing import is_array
 from casty.values.records import UNSET, is_record, record_fields
 
 OPTIONAL: Final = "?"
@@ -202,15 +203,17 @@ class DataclassCodec:
 
 
 class EnumCodec:
-    """The codec of one enum. A member is sent as its value, also a combination of flags."""
+    """The codec of one enum. A member is sent as its value, or for replicated actors as its name (VALUE-10)."""
 
-    __slots__ = ("_members", "cls", "name")
+    __slots__ = ("_by_name", "_is_flag", "_members", "cls", "name")
 
     def __init__(self, cls: EnumType, name: str) -> None:
         self.cls: Callable[[object], object] = cls
         self.name = name
         """The name of the class on the wire."""
         self._members: Mapping[object, object] = cls._value2member_map_ if type(cls) is EnumType else {}
+        self._by_name: Mapping[str, Any] = cls._member_map_
+        self._is_flag = issubclass(cls, Flag)
 
     def value_of(self, member: Any) -> object:
         value: object = member._value_  # not `value`, which a class may override
@@ -230,6 +233,52 @@ class EnumCodec:
         except BaseException as error:
             here: Iterable[object] = getattr(self.cls, "_value2member_map_", ())
             raise SerializationError(f"{unmade(self.name, error)}; it has {listed(here)}") from error
+
+    def name_of(self, member: Any) -> str | list[str | int] | None:
+        """The name of a member, or the names of flags. None for a member that `_missing_` has created."""
+        if self._is_flag and isinstance(member._value_, int):
+            names, rest = self._split(member._value_)
+            return [*names, rest] if rest else [*names]
+        name: str = getattr(member, "_name_", "")
+        return name if self._by_name.get(name) is member else None
+
+    def _split(self, value: int) -> tuple[list[str], int]:
+        """The names of these bits, and the bits without one. A combination counts only if it adds a bit."""
+        flags = {flag._name_: flag._value_ for flag in self._by_name.values() if isinstance(flag._value_, int)}
+        names, rest = list[str](), value
+        for name, bits in sorted(flags.items(), key=lambda flag: (flag[1] < 0, flag[1].bit_count(), flag[0])):
+            if bits & value == bits and bits & rest:
+                names.append(name)
+                rest &= ~bits
+        return sorted(names), rest
+
+    def member_named(self, name: object) -> object:
+        """The reverse of `name_of`. Raises `SerializationError`.
+
+        `_missing_` gets no unknown name. Its substitute would be saved, and the stored member would be lost.
+        """
+        if not is_array(name):
+            return self._named(name)
+        if not self._is_flag:
+            return self._named(name[0] if len(name) == 1 else name)
+        value = rest = name.pop() if name and type(name[-1]) is int else 0
+        for each in name:
+            value |= self._named(each)._value_
+        flags = self.member(value)
+        if self._split(value)[1] != rest or self.value_of(flags) != value:
+            raise SerializationError(
+                f"the bits {rest:#b} of {self.name} had no name, and mean something else in this version: "
+                "give the new flags other bits"
+            )
+        return flags
+
+    def _named(self, name: object) -> Any:
+        if type(name) is not str or name not in self._by_name:
+            raise SerializationError(
+                f"{self.name} has no member {shown(name)}; it has {listed(self._by_name)}. Add the member; "
+                "if it was renamed, keep the old name as an alias: `OLD = NEW`"
+            )
+        return self._by_name[name]
 
 
 def _deep_copy(value: object) -> object:

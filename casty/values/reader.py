@@ -50,6 +50,7 @@ class ValueReader:
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
             p.EXT_ENUM: self._decode_enum,
+            p.EXT_MEMBER: self._decode_member,
             p.EXT_REF: self._decode_ref,
         }
 
@@ -132,9 +133,18 @@ class ValueReader:
 
     def _decode_enum(self, body: object) -> object:
         name, value = array_of(body, str, object)
+        return self._enum(name).member(value)
+
+    def _decode_member(self, body: object) -> object:
+        name, member = array_of(body, str, object)
+        if self._exact:
+            raise BodyError("a command has the value of a member, and not its name")
+        return self._enum(name).member_named(member)
+
+    def _enum(self, name: str) -> EnumCodec:
         codec = self._find(name)
         if isinstance(codec, EnumCodec):
-            return codec.member(value)
+            return codec
         raise BodyError(f"{codec.name} is a dataclass")
 
     def _decode_ref(self, body: object) -> object:

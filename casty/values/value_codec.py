@@ -61,7 +61,8 @@ class ValueCodec:
 
     `stored` is for the states and messages of replicated actors, instead of the other three options. It marks
     defaults and refuses buffers. Decoding never changes a value and never drops one that had no mark; see
-    `build_stored`.
+    `build_stored`. `by_name` sends the members of enums by their names (VALUE-10). It is for the replies of
+    replicated actors, and `stored` includes it.
     """
 
     def __init__(
@@ -74,11 +75,13 @@ class ValueCodec:
         buffers: bool = True,
         marks_defaults: bool = False,
         stored: bool = False,
+        by_name: bool = False,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
         self._replicated = replicated
         self._stored = stored
+        self._by_name = by_name or stored
         self._marks_defaults = marks_defaults or stored
         self._encoders: dict[type, Encode] = dict(_BUILTIN_ENCODERS)
         if stored or not buffers:
@@ -153,7 +156,7 @@ class ValueCodec:
             codec = self._registry.codec_for(sent)
             defaults = codec.constants if self._marks_defaults and isinstance(codec, DataclassCodec) else {}
             encode = (
-                _member_encoder(codec)
+                _member_encoder(codec, by_name=self._by_name)
                 if isinstance(codec, EnumCodec)
                 else _record_encoder(codec, defaults, stored=self._stored)
             )
@@ -285,8 +288,10 @@ def _set_encoder(code: int) -> Encode:
     return encode
 
 
-def _member_encoder(codec: EnumCodec) -> Encode:
+def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
     def encode(member: object, level: _Level) -> Extension:
+        if by_name and (name := codec.name_of(member)) is not None:
+            return extension(p.EXT_MEMBER, level.pack([codec.name, name]))
         value = codec.value_of(member)
         body = level.pack([codec.name, value])
         if not codec.round_trips(member):

@@ -24,6 +24,9 @@ STORE: Final = "$store"
 OF_VERSION_0_2: Final = frozenset({"$leases", "$replicas"})
 """The members of that version tell these. Their commands have headers, which look like unreadable batches."""
 
+_TYPED: Final = (p.EXT_DATACLASS, p.EXT_ENUM, p.EXT_MEMBER)
+"""The extension values whose bodies begin with the name of a type."""
+
 
 class Fields(NamedTuple):
     """The fields of a dataclass."""
@@ -71,6 +74,17 @@ class Bits(NamedTuple):
         return f"no flag {value & ~self.bits}" if value & ~self.bits else ""
 
 
+class Names(NamedTuple):
+    """The names of the members of an enum (spec VALUE-10)."""
+
+    names: frozenset[str]
+
+    def problem(self, name: object) -> str:
+        """Why this member or these flags cannot be read; empty if they can."""
+        unknown = {each for each in (name if is_array(name) else [name]) if type(each) is str} - self.names
+        return f"no member {_listed(unknown)}" if unknown else ""
+
+
 class AnyFields(NamedTuple):
     """The fields of a dataclass that converts other ones in `migrate`."""
 
@@ -115,6 +129,8 @@ class Schema(NamedTuple):
     """The classes of replicated actors, by the name of their actors."""
     migrating: frozenset[str] = frozenset()
     """The dataclasses that have `migrate`; empty without classes."""
+    members: Mapping[str, frozenset[str]] = MappingProxyType({})
+    """The names of the members of each enum; empty without classes."""
 
     @property
     def has_state(self) -> bool:
@@ -131,18 +147,25 @@ class Schema(NamedTuple):
         """The schema of a node with these state machines, types and classes."""
         migrating = frozenset(name for name, kind in types.items() if classes and has_migrate(kind))
         shapes = {name: _shape_of(kind) for name, kind in types.items()}
-        return cls(frozenset(machines), shapes, classes or {}, migrating)
+        members = {
+            name: frozenset(kind.__members__)
+            for name, kind in types.items()
+            if classes and issubclass(kind, Enum)
+        }
+        return cls(frozenset(machines), shapes, classes or {}, migrating, members)
 
     def encode(self) -> bytes:
         """The schema as other members get it (spec PEER-16)."""
         machines = sorted(self.machines)
         classes = {name: actor.packable() for name, actor in sorted(self.classes.items())}
-        more = [classes, sorted(self.migrating)] if classes else []
+        members = {name: sorted(names) for name, names in sorted(self.members.items())}
+        more = [classes, sorted(self.migrating), members] if classes else []
         if self.types is not None:
             types = {name: _packable(shape) for name, shape in sorted(self.types.items())}
             data = pack([machines, types, *more])
             if len(data) <= BYTES_MAX:
                 return data
+        members.clear()
         return pack([machines, None, *more])
 
     @classmethod
@@ -154,10 +177,11 @@ class Schema(NamedTuple):
         try:
             content: Any = unpack(data)  # every other form raises one of these errors
             machines, types, *more = content
-            classes, migrating = more or (dict[str, object](), list[str]())
+            classes, migrating, members = more or (dict[str, Any](), list[str](), dict[str, Any]())
             shapes = None if types is None else {str(name): _shape(kind) for name, kind in types.items()}
             actors = {str(name): ClassSchema.of(actor) for name, actor in classes.items()}
-            return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)))
+            names = {str(name): frozenset(map(str, each)) for name, each in members.items()}
+            return cls(frozenset(map(str, machines)), shapes, actors, frozenset(map(str, migrating)), names)
         except (TypeError, ValueError, AttributeError) as error:
             msg = f"the data is no list of state machines and types: {error}"
             raise ValueError(msg) from None
@@ -196,15 +220,22 @@ def type_name_of(message: bytes) -> str | None:
     if not isinstance(value, tuple):
         return f"builtins:{type(value).__qualname__}"
     code, body = cast("tuple[int, bytes]", value)
-    return cast("list[str]", unpack(body))[0] if code in (p.EXT_DATACLASS, p.EXT_ENUM) else None
+    return cast("list[str]", unpack(body))[0] if code in _TYPED else None
 
 
 def _listed(names: Iterable[str]) -> str:
     return ", ".join(map(shown, sorted(names)))
 
 
-def first_unreadable(command: bytes, types: Mapping[str, Shape | AnyFields]) -> tuple[str, str] | None:
-    """The first type in a command that a member with these types cannot read, and why; None if it can."""
+def first_unreadable(
+    command: bytes,
+    types: Mapping[str, Shape | AnyFields],
+    members: Mapping[str, frozenset[str]] = MappingProxyType({}),
+) -> tuple[str, str] | None:
+    """The first type in a command that a member with these types cannot read, and why; None if it can.
+
+    `members` are those of `Schema`.
+    """
     values: list[Any] = [unpack(command)]
     while values:
         value = values.pop()
@@ -215,9 +246,11 @@ def first_unreadable(command: bytes, types: Mapping[str, Shape | AnyFields]) -> 
         elif isinstance(value, tuple):
             code, body = cast("tuple[int, bytes]", value)
             content: Any = None if code in p.EXT_RAW else unpack(body)
-            if code in (p.EXT_DATACLASS, p.EXT_ENUM):
+            if code in _TYPED:
                 name, content = content
-                shape = types.get(name)
+                shape: Shape | AnyFields | Names | None = types.get(name)
+                if code == p.EXT_MEMBER:
+                    shape = Names(members[name]) if name in members else None
                 if isinstance(shape, Fields) and is_map(content):
                     content = shape.unmarked(content)
                 if why := shape.problem(content) if shape is not None else "no such type":

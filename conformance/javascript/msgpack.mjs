@@ -40,7 +40,7 @@ export class TooDeep extends Fault {
 }
 
 /** Whether the body of an extension value of the table is msgpack itself: all but uuid and bigint. */
-export const holdsMsgpack = (code) => code >= 1 && code <= 17 && code !== 12 && code !== 13;
+export const holdsMsgpack = (code) => code >= 1 && code <= 18 && code !== 12 && code !== 13;
 
 class Decoder {
   constructor(bytes, valueField) {

@@ -22,9 +22,9 @@ export class Registry {
     this.#types.set(name, { kind: 'dataclass', fields: new Map(Object.entries(fields)), check });
   }
 
-  enumeration(name, values, { flags = false } = {}) {
+  enumeration(name, values, { flags = false, names = [] } = {}) {
     const all = flags ? values.reduce((sum, v) => sum | v, 0n) : null;
-    this.#types.set(name, { kind: 'enum', values: new Set(values.map(identity)), all });
+    this.#types.set(name, { kind: 'enum', values: new Set(values.map(identity)), all, names });
   }
 
   find(name, kind) {
@@ -201,6 +201,12 @@ const BODIES = {
   },
   16: (body) => (shape(isPair(body) && FACTORIES.includes(body[0]) && body[1] instanceof Dict, 'a defaultdict is [factory, map]'), body),
   17: (body) => (shape(body instanceof Dict, 'a counter is a map'), body),
+  18(body, registry) { // VALUE-10; this node has no flags that keep bits without a name
+    shape(isPair(body) && typeof body[0] === 'string', 'a member is [type, name]');
+    const { names } = registry.find(body[0], 'enum');
+    shape([body[1]].flat().every((name) => names.includes(name)), `${body[0]} has no such member`);
+    return body;
+  },
 };
 
 /**

@@ -32,8 +32,8 @@ export function shop() {
   registry.dataclass('shop.orders:Get', {});
   registry.dataclass('shop.orders:Item', { name: undefined, price: undefined });
   registry.dataclass('shop.orders:Order', { id: undefined, items: undefined, note: '' });
-  registry.enumeration('shop.orders:Color', [1n, 'blue', new Ext(3, [1n, 2n])]);
-  registry.enumeration('shop.orders:Access', [1n, 2n], { flags: true });
+  registry.enumeration('shop.orders:Color', [1n, 'blue', new Ext(3, [1n, 2n])], { names: ['RED', 'BLUE', 'PAIR'] });
+  registry.enumeration('shop.orders:Access', [1n, 2n], { flags: true, names: ['READ', 'WRITE'] });
   return registry;
 }
 

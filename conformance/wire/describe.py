@@ -11,7 +11,7 @@ from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.batch import Batch, is_batch
 from conformance.wire.date_time import DateTime, Time
 from conformance.wire.examine import configuration
-from conformance.wire.extension import Dataclass, EnumMember, Ref
+from conformance.wire.extension import Dataclass, EnumMember, NamedMember, Ref
 from conformance.wire.hexdump import hexdump
 from conformance.wire.message import Message
 from conformance.wire.msgpack_reader import PackedError
@@ -72,6 +72,8 @@ def said(value: object, depth: int = 0) -> str:
             text = f"{escaped(tag)}({_listed(named, len(fields))})"
         case EnumMember(tag, member):
             text = f"{escaped(tag)}({said(member, depth + 1)})"
+        case NamedMember(tag, names):
+            text = f"{escaped(tag)}[{said(names, depth + 1)}]"
         case Ref(node_id, name):
             text = f"ref {escaped(node_id)}/{escaped(name)}"
         case DateTime() | Time():

@@ -37,6 +37,14 @@ class EnumMember:
 
 
 @dataclass(frozen=True, slots=True)
+class NamedMember:
+    """A member of the enum that `tag` names, by its name. Flags have a tuple of names, and perhaps of bits."""
+
+    tag: str
+    name: str | tuple[str | int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Ref:
     """A reference to an actor: the node id, and the actor's name or ``@`` with its number."""
 
@@ -80,6 +88,8 @@ def lowered(value: object) -> Ext:
             return Ext(protocol.EXT_DATACLASS, [tag, dict(fields)])
         case EnumMember(tag, member):
             return Ext(protocol.EXT_ENUM, [tag, member])
+        case NamedMember(tag, names):
+            return Ext(protocol.EXT_MEMBER, [tag, names if isinstance(names, str) else list(names)])
         case Ref(node_id, name):
             return Ext(protocol.EXT_REF, [node_id, name])
         case Collection(code, body):
@@ -293,6 +303,16 @@ def _counter(body: object) -> Collection:
     return Collection(protocol.EXT_COUNTER, body)
 
 
+def _member(body: object) -> NamedMember:
+    expected = "array [type, name], name a str or an array of strs that may end with an integer"
+    tag, name = _items(body, expected, (str,), (str, list))
+    if isinstance(name, str):
+        return NamedMember(tag, name)
+    if not all(type(each) is str for each in name[:-1]) or (name and type(name[-1]) not in (str, int)):
+        raise InvalidBodyError(expected, shown(name))
+    return NamedMember(tag, tuple(name))
+
+
 _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_DATACLASS: _dataclass,
     protocol.EXT_REF: _ref,
@@ -311,4 +331,5 @@ _BUILDERS: Mapping[int, Callable[[object], object]] = {
     protocol.EXT_DEQUE: _deque,
     protocol.EXT_DEFAULTDICT: _defaultdict,
     protocol.EXT_COUNTER: _counter,
+    protocol.EXT_MEMBER: _member,
 }

@@ -7,7 +7,7 @@
 | deque, defaultdict, counter | `Collection`: the code and the body |
 | date, timedelta, decimal, uuid | `datetime.date`, `datetime.timedelta`, `decimal.Decimal`, `uuid.UUID` |
 | datetime, time | `DateTime`, `Time`: their text, so that no time zone data is needed |
-| dataclass, enum, ref | `Dataclass`, `EnumMember`, `Ref` |
+| dataclass, enum, ref | `Dataclass`, `EnumMember` or `NamedMember`, `Ref` |
 
 The decoder never looks up or constructs a type that a peer names (VALUE-2). As map keys and set elements, 1,
 1.0 and true are equal, so a value with two of them is rejected (VALUE-6).

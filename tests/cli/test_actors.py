@@ -181,7 +181,7 @@ def test_other_values_are_shown_without_their_classes() -> None:
         *(date(2027, 1, 2), datetime(2027, 1, 2, 3, tzinfo=UTC)),
     ]
     assert value_text(ValueCodec(TypeRegistry(), stored=True).encode(value)) == (
-        "[Hold(who='ann', seats=1), Seat(1), defaultdict(list, {'a': [1]}), timedelta(days=1), "
+        "[Hold(who='ann', seats=1), Seat.FRONT, defaultdict(list, {'a': [1]}), timedelta(days=1), "
         "2027-01-02, 2027-01-02T03:00:00+00:00]"
     )
     assert value_text(pack(extension(1, pack([f"m:{EVIL}", {EVIL: 1}])))).isprintable()

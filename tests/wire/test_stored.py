@@ -5,16 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
 from datetime import datetime
+from enum import Enum, Flag, IntFlag
+from functools import reduce
+from operator import or_
 from typing import Any
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from casty.errors import SerializationError
 from casty.values.stored import has_migrate
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
+from casty.wire.member_schema import first_unreadable
+from conformance.wire.extension import NamedMember
+from conformance.wire.value import pack
 
 
 @dataclass(frozen=True)
@@ -118,3 +126,56 @@ def test_a_new_constructor_changes_no_nested_value() -> None:
 
     nested: Any = [[1]]
     assert read_as(New, Old(nested)).items == [[1]]
+
+
+def enum_of(base: Any, members: object) -> Any:
+    return base("Kind", members)
+
+
+def carried(value: object, old: type, new: type) -> Any:
+    return codec_of(kind=new).decode(codec_of(kind=old).encode(value))
+
+
+@given(st.permutations("ABCDE"), st.permutations("ABCD"), st.sets(st.sampled_from("ABCD")))
+def test_members_and_flags_keep_their_names(later: list[str], first: list[str], names: set[str]) -> None:
+    """[VALUE-10]: also as keys and elements, and if a combination has a name that later means more."""
+    old, new = enum_of(Enum, first), enum_of(Enum, later)
+    assert carried({old[name]: {old[name]} for name in names}, old, new) == {new[n]: {new[n]} for n in names}
+    old, new = (
+        enum_of(Flag, {name: 1 << at for at, name in enumerate(each)} | {"ALL": (1 << len(each)) - 1})
+        for each in (first, later)
+    )
+    before, after = (reduce(or_, [kind[name] for name in names], kind(0)) for kind in (old, new))
+    assert carried(before, old, new) is after
+    assert codec_of(kind=old).encode(before) == pack(NamedMember("kind", tuple(sorted(names))))
+
+
+def test_an_alias_reads_an_old_name_and_missing_does_not() -> None:
+    """[VALUE-10]"""
+
+    class Open(Enum):
+        OTHER = 0
+
+        @classmethod
+        def _missing_(cls, value: object) -> Any:
+            member = object.__new__(cls)
+            member._value_ = value
+            return member
+
+    old, new = enum_of(Enum, "PAID"), enum_of(Enum, {"SETTLED": 7, "PAID": 7})
+    assert carried(old.PAID, old, new) is new.SETTLED
+    with pytest.raises(SerializationError, match=r"no member 'PAID'; it has 'OTHER'.*alias"):
+        carried(old.PAID, old, Open)
+    assert carried(Open(5), Open, Open).value == 5
+    data = codec_of(kind=old).encode([old.PAID])
+    assert first_unreadable(data, {}, {"kind": frozenset(new.__members__)}) is None
+    assert first_unreadable(data, {}, {"kind": frozenset({"OTHER"})}) == ("kind", "no member 'PAID'")
+
+
+def test_bits_without_a_name_never_become_a_flag() -> None:
+    """[VALUE-10]"""
+    old = enum_of(IntFlag, {"A": 1, "PAIR": 6})
+    assert carried(old(1 | 6 | 64), old, enum_of(IntFlag, {"A": 2, "PAIR": 24})) == 2 | 24 | 64
+    assert carried(old(2), old, old) == 2
+    with pytest.raises(SerializationError, match="0b1000 of kind had no name"):
+        carried(old(9), old, enum_of(IntFlag, {"A": 1, "ADMIN": 8}))

@@ -108,6 +108,7 @@ local EXTENSIONS = {
   [15] = { "deque", false },
   [16] = { "defaultdict", false },
   [17] = { "counter", false },
+  [18] = { "member", false },
 }
 local FIELDS = {
   ["actor_class"] = { "string", "module:qualname of its class, if found" },

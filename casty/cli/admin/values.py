@@ -46,6 +46,10 @@ def _extension(code: int, body: Any) -> str:
             return _record(*body)
         case p.EXT_ENUM:
             return f"{_class_name(body[0])}({_text(body[1])})"
+        case p.EXT_MEMBER:
+            kind, names = _class_name(body[0]), body[1] if is_array(body[1]) else body[1:]
+            texts = (f"{kind}.{name}" if type(name) is str else f"{kind}({name})" for name in names or [0])
+            return " | ".join(texts)
         case p.EXT_REF:
             return f"<ref {body[1]}>"
         case p.EXT_TUPLE:

@@ -21,7 +21,7 @@ from spec.tools.vectors.msgpack_encoder import (
     uint,
 )
 
-DATACLASS, TUPLE, SET, ENUM, UUID_CODE = 1, 3, 4, 6, 12
+DATACLASS, TUPLE, SET, ENUM, UUID_CODE, MEMBER = 1, 3, 4, 6, 12, 18
 
 
 def record(name: str, /, **values: Value) -> Value:
@@ -98,6 +98,11 @@ FINGERPRINTS = (
         of_extension(ENUM, of_array(hashed(text("Color")), ONE)),
         extension(ENUM, array(text("shop:Color"), uint(1))),
         extension(ENUM, array(text("paint:Color"), uint(1))),
+    ),
+    *same(
+        of_extension(MEMBER, of_array(hashed(text("Color")), hashed(text("RED")))),
+        extension(MEMBER, array(text("shop:Color"), text("RED"))),
+        extension(MEMBER, array(text("paint:Color"), text("RED"))),
     ),
     *same(
         PAY,

@@ -33,7 +33,7 @@ from spec.tools.vectors.raft import (
     server,
     vote_req,
 )
-from spec.tools.vectors.values import enum, moment
+from spec.tools.vectors.values import enum, member, moment
 from spec.tools.vectors.vector import Group, invalid
 
 
@@ -306,6 +306,8 @@ VALUES = Group(
         undecodable("ENUM-AS-DATACLASS", dataclass("Color", value=uint(1)), "An enum is no dataclass"),
         undecodable("DATACLASS-AS-ENUM", enum("Add", uint(1)), "A dataclass is no enum"),
         undecodable("ENUM-VALUE", enum("Color", uint(99)), "A value without a member"),
+        undecodable("MEMBER-NAME", member("Color", text("PINK")), "A name without a member", "VALUE-10"),
+        undecodable("MEMBER-VALUE", member("Color", uint(1)), "A value is no name", "VALUE-10"),
         undecodable("MISSING-FIELD", dataclass("Item", name=text("tea")), "price has no default", "VALUE-3"),
         undecodable("POST-INIT", dataclass("Add", amount=uint(1000)), "The constructor refuses it", "VALUE-3"),
         undecodable(
@@ -316,7 +318,7 @@ VALUES = Group(
         undecodable("DATACLASS-SHORT", extension(1, array(text("shop.orders:Get"))), "No fields"),
         undecodable("DATACLASS-MAP", extension(1, fields(type=text("shop.orders:Get"))), "A map for a body"),
         undecodable("CODE-0", extension(0, b"?"), "A code that is not in the table"),
-        undecodable("CODE-18", extension(18, array()), "The first after the table's last"),
+        undecodable("CODE-19", extension(19, array()), "The first after the table's last"),
         undecodable("CODE-127", extension(127, b"?"), "The last code for applications"),
         undecodable("TIMESTAMP-32", extension(-1, bytes(4)), "msgpack's timestamps are not used"),
         undecodable("TIMESTAMP-64", extension(-1, bytes(8)), "A timestamp in 64 bits"),

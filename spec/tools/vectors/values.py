@@ -35,6 +35,10 @@ def enum(name: str, member: Value) -> Value:
     return extension(6, array(text(f"shop.orders:{name}"), member))
 
 
+def member(name: str, names: Value) -> Value:
+    return extension(18, array(text(f"shop.orders:{name}"), names))
+
+
 def big(value: int, length: int) -> Value:
     return extension(13, value.to_bytes(length, signed=True))
 
@@ -180,6 +184,15 @@ EXTENSIONS = Group(
         value("ENUM-STR", enum("Color", text("blue")), "The value may be of any kind"),
         value("ENUM-TUPLE", enum("Color", extension(3, array(uint(1), uint(2)))), "An extension value"),
         value("FLAGS", enum("Access", uint(3)), "Flags combined"),
+        value("MEMBER", member("Color", text("RED")), "A member by its name", "VALUE-10", canonical=False),
+        value(
+            "MEMBER-FLAGS",
+            member("Access", array(text("READ"), text("WRITE"))),
+            "Two flags",
+            "VALUE-10",
+            canonical=False,
+        ),
+        value("MEMBER-NO-FLAGS", member("Access", array()), "No flag is set", "VALUE-10", canonical=False),
         value("DATETIME", moment(7, "2024-02-29T23:59:59.999999"), "A local time without a zone"),
         value("DATETIME-UTC", moment(7, "2024-02-29T12:00:00.000000+00:00"), "UTC"),
         value("DATETIME-OFFSET", moment(7, "0001-01-01T00:00:00.000000-05:30"), "A fixed offset"),

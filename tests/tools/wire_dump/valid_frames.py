@@ -9,6 +9,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from conformance._protocol import PROTOCOL_VERSION
+from conformance.wire.extension import NamedMember
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, encode_configuration, message
 from conformance.wire.structs import Entry, Peer, Server
@@ -32,6 +33,7 @@ _VALUES: Final[tuple[Any, ...]] = (
     {1, 2},
     Dataclass("shop:Add", {"amount": 2}),
     EnumMember("shop:Color", "blue"),
+    NamedMember("shop:Access", ("READ", 8)),
     Ref("n1", "counter"),
     1 << 70,
     complex(1, 2),

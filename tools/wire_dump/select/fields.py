@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from conformance._protocol import SHAPES, STRUCTS, TYPE_NAMES
 from conformance.wire.describe import said
+from conformance.wire.extension import NamedMember
 from conformance.wire.msgpack_writer import is_dict, is_list, is_set, is_tuple
 from conformance.wire.problem import PayloadError
 from conformance.wire.value import Dataclass, EnumMember, Ref
@@ -140,7 +141,7 @@ def _within(holder: Any, step: str) -> Iterable[Any]:
     """The values of the field `step` in `holder`."""
     if is_dict(holder):
         return [holder[step]] if step in holder else []
-    if isinstance(holder, Dataclass | EnumMember | Ref):
+    if isinstance(holder, Dataclass | EnumMember | NamedMember | Ref):
         inner = getattr(holder, "fields", None)
         if is_dict(inner) and step in inner:
             return [inner[step]]
