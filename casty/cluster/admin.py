@@ -194,7 +194,7 @@ class LeaderCalls:
 
     async def perform(self, request: dict[str, Any]) -> dict[str, Any]:
         """Carries out a request if this node leads. Raises ValueError for an invalid one."""
-        make = _event_of(request)
+        make = _event_of(request, self._host.policy.best())
         raft = self._host.raft
         if raft is None:
             return _answer(Result.BUSY, f"node {self._node.known_as} takes no part in Raft")
@@ -211,7 +211,9 @@ def _answer(result: Result, reason: str, leader: str | None = None) -> dict[str,
     return {"result": str(result), "reason": reason, "leader": leader}
 
 
-def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | TransferRequested]:
+def _event_of(
+    request: dict[str, Any], best: NodeId | None
+) -> Callable[[object], ChangeRequested | TransferRequested]:
     match request:
         case {"op": "change", "add": [*add], "learn": [*learn], "remove": [*remove], "seconds": float(seconds)}:
             lists = [frozenset(NodeId(str(node_id)) for node_id in each) for each in (add, learn, remove)]
@@ -220,7 +222,7 @@ def _event_of(request: dict[str, Any]) -> Callable[[object], ChangeRequested | T
             timeout = Millis(int(seconds * 900))  # less than the caller has, so that it gets an answer
             return lambda key: ChangeRequested(key, lists[0], lists[1], lists[2], timeout)
         case {"op": "transfer", "to": None | str() as to}:
-            return lambda key: TransferRequested(key, NodeId(to) if to is not None else None)
+            return lambda key: TransferRequested(key, NodeId(to) if to is not None else best)
         case _:
             ops = "change (add, learn, remove, seconds), transfer (to), or status"
             msg = f"{ACTOR} takes an op: {ops}; not {shown(request)}"

@@ -230,7 +230,7 @@ class ElectionMixin(ClusterSystem):
     async def transfer_leadership(self, to: str | None = None, *, timeout: float = 10.0) -> None:
         """Lets another voter lead, without the pause of an election. You may call this on any node.
 
-        `to` is a node id; None means the voter with the newest log. Commands wait or are refused meanwhile, for
+        `to` is a node id; None means the best one (ACTOR-62). Commands wait or are refused meanwhile, for
         some round trips. A leader that is shut down does this by itself. Raises:
 
         - ChangeRefusedError if that node does not take over in time; the old leader leads on;

@@ -25,6 +25,8 @@ class Compatibility:
         """The schemas of the other servers in the configuration; None for one that tells none."""
         self.batch_refusal = ""
         """Why no batch may be appended; empty if one may."""
+        self.may_differ = False
+        """False only if `other_codes` is empty. It is cheap enough for each message."""
         self._describe = describe
         self._here: Schema | None = None
         self._encoded: bytes | None = None
@@ -57,6 +59,7 @@ class Compatibility:
     def renew(self) -> None:
         """Notes that the schema of this node has changed."""
         self._here = self._encoded = self._other_types = None
+        self.may_differ = True
 
     def learn(self, server: ServerId, schema: Schema | None, checksum: int) -> None:
         """Notes the schema of another server; None if it sends none."""
@@ -83,6 +86,7 @@ class Compatibility:
         known = sorted(self._servers & self._schemas.keys())
         self.members = {server.node_id: self._schemas[server] for server in known}
         self._other_types = None
+        self.may_differ = True
         unable = [name for name, told in self.members.items() if told is None or STORE not in told.machines]
         self.batch_refusal = f"there is no store on {', '.join(unable)}" if unable else ""
 
@@ -90,6 +94,14 @@ class Compatibility:
     def knows_all(self) -> bool:
         """Whether `members` has all other servers of the configuration."""
         return len(self.members) == len(self._servers) - 1
+
+    def other_codes(self) -> dict[int, Schema]:
+        """The schemas of the members that differ from this node, by their checksums."""
+        servers = sorted(self._servers & self._schemas.keys())
+        schemas = {self._checksums[server]: self._schemas[server] for server in servers}
+        codes = {code: told for code, told in schemas.items() if told is not None and told != self.here}
+        self.may_differ = bool(codes)
+        return codes
 
     def schema_of(self, server: ServerId) -> Schema | None:
         """What that server has last told; None if nothing."""

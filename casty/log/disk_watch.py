@@ -26,6 +26,7 @@ from casty.base.text import in_units
 from casty.base.threads import run_in_thread
 from casty.errors import DiskFullError, NotExecutedError
 from casty.log.health import Health
+from casty.log.leader_policy import LeaderPolicy
 from casty.log.log_storage import LogStorage
 from casty.log.snapshotter import Snapshotter
 from casty.network.connection import Connection
@@ -62,7 +63,13 @@ class DiskWatch(MeshObserver):
     """The room on the disks of all members, and the speed of this one."""
 
     def __init__(
-        self, node: Node, mesh: Mesh, log_storage: LogStorage, snapshotter: Snapshotter, health: Health
+        self,
+        node: Node,
+        mesh: Mesh,
+        log_storage: LogStorage,
+        snapshotter: Snapshotter,
+        health: Health,
+        policy: LeaderPolicy,
     ) -> None:
         self.space: Space | None = None
         """The latest measurement; None without a directory, or if it has failed."""
@@ -71,6 +78,7 @@ class DiskWatch(MeshObserver):
         self._log_storage = log_storage
         self._snapshotter = snapshotter
         self._health = health
+        self._policy = policy
         self._log = LimitedLogger(logger, node.log_limiter)
         self._spent = 0
         """The room that all entries since the start have taken."""
@@ -243,9 +251,9 @@ class DiskWatch(MeshObserver):
         measured = space.room + int(margin_share * space.margin)
         if cost <= measured or self._node.loop.time() < self._compacted_at + COMPACTION_SECONDS:
             cost = max(cost, measured + COST * space.log)  # an equal disk would soon hand back
-        successor = self._health.successor(lambda server: self._room(server, margin_share) >= cost)
+        successor = self._policy.successor(lambda server: self._room(server, margin_share) >= cost)
         if successor is not None:
-            self._health.transfer(successor)
+            self._policy.transfer(successor, "its own disk is full")
         return NotExecutedError(f"the disk of the leader, {self._node.known_as}, is full")
 
     def admit(self, size: int) -> None:

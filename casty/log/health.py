@@ -1,35 +1,28 @@
 """`Health`: what members tell each other once a second, and what follows from it (spec PEER-21).
 
 They tell their clocks, the room on their disks, the limit of their stores, and whether they are impaired. A
-member is impaired if it lacks the callback for its next entry or snapshot. It then takes no users' values, and
-hands over (spec REQUEST-8).
+member is impaired if it lacks the callback for its next entry or snapshot. It then takes no users' values
+(spec REQUEST-8).
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from casty.base import platform
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
 from casty.log.applier import Applier
-from casty.log.compatibility import Compatibility
 from casty.log.loop import RaftLoop
 from casty.network.connection import Connection
 from casty.network.endpoint import TICK_SECONDS
 from casty.network.mesh import Mesh, MeshObserver
 from casty.network.node import Node
-from casty.raft.events import Outcome, TransferRequested
-from casty.raft.types import Index, Millis, NodeId, ServerId
+from casty.raft.types import Index, Millis, ServerId
 from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
-
-SILENT_MILLIS: Final = 1000
-LAG_MAX: Final = 1000
-"""A voter is current if it has answered within this time, and lacks at most so many committed entries."""
 
 SKEW_SECONDS: Final = 2.0
 WARN_TICKS: Final = 3
@@ -47,26 +40,26 @@ def majority_time(clocks: Sequence[float], voters: int, silent: int) -> float | 
     return sorted(clocks)[-min(majority, len(clocks))]
 
 
+class Condition(NamedTuple):
+    """What speaks against a member as the leader, the gravest first. So a lower condition is a better one."""
+
+    is_full: bool = False
+    is_impaired: bool = False
+    is_unready: bool = False
+
+
 class Report(NamedTuple):
     """What a member has last told."""
 
     offset: float
     """Its wall clock minus this node's uptime, in seconds."""
-    is_impaired: bool = False
-    is_ready: bool = True
+    condition: Condition = Condition()
 
 
 class Health(MeshObserver):
     """The clocks of the connected members, and the condition of this one."""
 
-    def __init__(
-        self,
-        node: Node,
-        mesh: Mesh,
-        loop: RaftLoop,
-        applier: Applier,
-        compatibility: Compatibility,
-    ) -> None:
+    def __init__(self, node: Node, mesh: Mesh, loop: RaftLoop, applier: Applier) -> None:
         self.stuck_seconds = 0.0
         """For about so long, committed entries have waited and none was applied."""
         self.ticks = 0
@@ -78,13 +71,12 @@ class Health(MeshObserver):
         self._mesh = mesh
         self._loop = loop
         self._applier = applier
-        self._compatibility = compatibility
+        self._is_full = False
         self._log = LimitedLogger(logger, node.log_limiter)
         self._platform = platform.current()
         self._reports: dict[ServerId, Report | None] = {}
         """Of each connected member; None if it tells nothing."""
         self._skewed_ticks = self._impaired_ticks = 0
-        self._transfer: asyncio.Future[Outcome] | None = None
         mesh.subscribe(self)
         node.on_tick(self._tick)
 
@@ -105,8 +97,6 @@ class Health(MeshObserver):
         self.ticks += 1
         self._watch_applier(raft.commit_index)
         self._warn()
-        if self.impairment and (successor := self.successor(self._compatibility.has_callback)) is not None:
-            self.transfer(successor)
 
     def _watch_applier(self, commit_index: Index) -> None:
         """Counts `stuck_seconds`. A large snapshot takes long to restore, so that does not count."""
@@ -122,6 +112,7 @@ class Health(MeshObserver):
         """Sends a report to the other members. `room` and `margin` are those of `Space`, if there is a disk."""
         if self._loop.raft is None:
             return
+        self._is_full = room is not None and room <= 0
         message = Peers(
             self._node.identity.node_id,
             (),
@@ -145,9 +136,8 @@ class Health(MeshObserver):
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         server = connection.server
         if message.clock is not None and server is not None and server in self._reports:
-            self._reports[server] = Report(
-                self._offset(message.clock), bool(message.impaired), not message.unready
-            )
+            condition = Condition(message.room == 0, bool(message.impaired), bool(message.unready))
+            self._reports[server] = Report(self._offset(message.clock), condition)
 
     def connection_ended(self, connection: Connection) -> None:
         server, others = connection.server, self._mesh.routes.of(connection.node_id)
@@ -196,41 +186,22 @@ class Health(MeshObserver):
         if self._impaired_ticks >= WARN_TICKS:
             self._log.error(f"{me} applies nothing more: {self.impairment}", key=("impaired",), on_change=True)
 
-    # ---------------------------------------------------------------------------------------- the hand-over
+    # --------------------------------------------------------------------------------------- the conditions
 
     @property
-    def serving(self) -> list[ServerId]:
-        """The other members that are connected and not impaired."""
-        return [server for server, report in self._reports.items() if report is None or not report.is_impaired]
+    def condition(self) -> Condition:
+        """That of this member."""
+        return Condition(self._is_full, bool(self.impairment), not self.is_ready)
 
     @property
-    def is_handing_over(self) -> bool:
-        """Whether a transfer of `transfer` is under way."""
-        return self._transfer is not None and not self._transfer.done()
+    def connected(self) -> Collection[ServerId]:
+        """The other members that are connected."""
+        return self._reports.keys()
 
-    def successor(self, is_able: Callable[[ServerId], bool], *, only_current: bool = False) -> NodeId | None:
-        """The best voter that is able and not impaired; None if there is none, or if this node does not
-        lead."""
-        raft, serving = self._loop.raft, self.serving
-        if raft is None:
-            return None
-        ranked = sorted(
-            (
-                follower.silent > SILENT_MILLIS or follower.match < raft.commit_index - LAG_MAX,
-                -follower.match,
-                follower.server,
-            )
-            for follower in raft.followers()
-            if follower.server in self.voters and follower.server in serving
-        )
-        able = (server for is_late, _, server in ranked if not (is_late and only_current) and is_able(server))
-        return next((server.node_id for server in able), None)
-
-    def transfer(self, successor: NodeId) -> None:
-        """Lets that voter lead, unless a transfer is under way."""
-        if not self.is_handing_over:
-            self._transfer = self._node.loop.create_future()
-            self._loop.post(TransferRequested(self._transfer, successor))
+    def condition_of(self, server: ServerId) -> Condition:
+        """What that member has last told; the best one if it tells nothing."""
+        report = self._reports.get(server)
+        return Condition() if report is None else report.condition
 
 
 def wall_clock() -> Millis:

@@ -39,6 +39,7 @@ from casty.log.compatibility import Compatibility
 from casty.log.crashes import Crashes
 from casty.log.disk_watch import DiskWatch
 from casty.log.health import Health
+from casty.log.leader_policy import LeaderPolicy
 from casty.log.log_lines import log_line
 from casty.log.log_storage import (
     LogStorage,
@@ -111,8 +112,9 @@ class RaftHost:
         self.compatibility = Compatibility(describe)
         self.crashes = Crashes(node, mesh)
         self.peers = RaftPeers(node, mesh, loop, self.log_storage, self.compatibility, self.crashes)
-        self.health = Health(node, mesh, loop, applier, self.compatibility)
-        self.disks = DiskWatch(node, mesh, self.log_storage, applier.snapshotter, self.health)
+        self.health = Health(node, mesh, loop, applier)
+        self.policy = LeaderPolicy(node, loop, self.health, self.compatibility)
+        self.disks = DiskWatch(node, mesh, self.log_storage, applier.snapshotter, self.health, self.policy)
         self.proposals = Proposals(node, loop, applier, self.compatibility, self.health, self.disks, commands)
         self.readiness = Readiness(node, mesh, loop, applier)
         self.notices = Counter[type]()
@@ -304,7 +306,7 @@ class RaftHost:
         if self.raft is None or self.raft.role is not Role.LEADER or self.node.failure.error is not None:
             return
         with contextlib.suppress(TimeoutError, CastyError):  # this node ends in any case
-            outcome = await self.request(TransferRequested)
+            outcome = await self.request(partial(TransferRequested, to=self.policy.best()))
             if outcome.result is Result.DONE:
                 async with asyncio.timeout(self.node.options.election_timeout):
                     await self.readiness.wait(None)

@@ -3,9 +3,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
-from typing import Final
 
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
@@ -20,27 +20,21 @@ from casty.replicated.executor import Executor
 from casty.replicated.layout import (
     ACTORS,
     CHANGES,
-    HAND_OVERS,
     IDEMPOTENCY,
     JOBS,
     KEPT,
     REPEATING,
     ROWS,
     TIMERS,
-    Attributes,
 )
 from casty.replicated.leader import Leader
 from casty.replicated.own_types import OWN_TYPES
 from casty.replicated.pending import PendingState
-from casty.replicated.store import TIME_BYTES
 from casty.replicated.transaction import UnreadableError
 from casty.values.application_errors import ERROR_TYPE
 from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
 
 logger = logger_of(__name__)
-
-RETURN_MILLIS: Final = 60_000
-"""For so long, code that has handed over does not get the leadership back in this way."""
 
 START_TICKS = 2
 """So long after its start, a program may be about to give its node the first class."""
@@ -52,69 +46,74 @@ class Deploys:
     def __init__(self, node: Node, host: RaftHost, leader: Leader, executor: Executor) -> None:
         self.retired: set[str] = set()
         """The names whose actors this version deletes."""
+        self.compatibility = host.compatibility
         self._node = node
         self._host = host
         self._leader = leader
         self._executor = executor
-        self._compatibility = host.compatibility
+        self._runs = Counter[tuple[str, str | None]]()
+        """The messages since the last tick, by the name of their actor and their type."""
         self._log = LimitedLogger(logger, node.log_limiter)
         node.on_tick(self._delete_retired)
+        node.on_tick(self._runs.clear)
 
     def _others_have(self, name: str) -> bool:
-        return any(told is not None and name in told.classes for told in self._compatibility.members.values())
+        return any(told is not None and name in told.classes for told in self.compatibility.members.values())
 
     def able(
         self, data: SortedMap, address: str, message: bytes, error: UnreadableError
     ) -> Callable[[ServerId], bool]:
         """A test whether another member can run what this one cannot."""
-        mine = self._compatibility.here
+        codes = self._codes_for(data, address, message, error)
+        return lambda server: self.compatibility.checksum_of(server) in codes
+
+    def _codes_for(self, data: SortedMap, address: str, message: bytes, error: UnreadableError) -> set[int]:
+        """The checksums of the other members' code that can run it."""
         needs: dict[str, tuple[bytes | None, bytes | None]] = {error.address: (None, error.row)}
         needs[address] = message, error.row if error.address == address else None
-        records = {each: data.get(layout.actor_key(each)) for each in needs}
-        states = {
-            each: None if record is None else layout.attributes_of(record) for each, record in records.items()
+        return {
+            code
+            for code, schema in self.compatibility.other_codes().items()
+            if all(can_run(schema, data, each, sent, row) for each, (sent, row) in needs.items())
         }
 
-        def is_able(server: ServerId) -> bool:
-            schema = self._compatibility.schema_of(server)
-            return (
-                schema is not None
-                and schema != mine
-                and all(
-                    can_run(schema, each.partition("/")[0], sent, states[each], row)
-                    for each, (sent, row) in needs.items()
-                )
-            )
+    def count_run(self, address: str, message: bytes) -> None:
+        """Counts a message that has just run here against the code that could not run it.
 
-        return is_able
+        That takes as long as the message. So only the 1st, 2nd, 4th, ... of a kind and a tick is compared, and
+        stands for those since the last one.
+        """
+        kind = address.partition("/")[0], type_name_of(message)
+        runs = self._runs[kind] = self._runs[kind] + 1
+        if runs.bit_count() == 1 and not self._executor.is_built_in(address):
+            for code, schema in self.compatibility.other_codes().items():
+                if not can_run(schema, self._leader.pending.data, address, message, None):
+                    self._host.policy.count(code, runs // 2 - runs)
 
-    def hand_over_for(self, address: str, message: bytes, error: UnreadableError) -> bool:
-        """Lets a voter lead that can run the message, if there is one. There is no pending state afterwards.
+    def hand_over_for(
+        self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool = False
+    ) -> bool:
+        """Lets a voter lead that can run the message, if the policy finds one. There is no pending state
+        afterwards. A message counts for the policy only once, so a later attempt `is_repeated`.
 
         Raises NotExecutedError while this program may be about to declare its first class.
         """
-        pending, health = self._leader.pending, self._host.health
-        is_able = self.able(pending.data, address, message, error)
+        policy = self._host.policy
+        codes = self._codes_for(self._leader.pending.data, address, message, error)
+        successor = policy.successor_for_message(codes)
+        if not is_repeated:
+            for code in codes:
+                policy.count(code, 1)
+        if successor is not None:
+            self._leader.hand_over(successor, f"its version can run this: {error}")
+        elif self._host.health.ticks < START_TICKS and not self._host.applier.is_active:
+            raise NotExecutedError(f"the leader, {self._node.known_as}, has just started: {error}")
+        return successor is not None
 
-        def is_welcome(server: ServerId) -> bool:
-            last = pending.data.get(_key_of(self._compatibility.checksum_of(server)))
-            return (last is None or pending.now - layout.time_of(last) >= RETURN_MILLIS) and is_able(server)
-
-        if (successor := health.successor(is_welcome, only_current=True)) is None:
-            if health.ticks < START_TICKS and not self._host.applier.is_active:
-                raise NotExecutedError(f"the leader, {self._node.known_as}, has just started: {error}")
-            return False
-        text = f"{self._node.known_as} lets {successor} lead, whose version can run this: {error}"
-        self._log.info(text, key=("hand over", successor), actor=address)
-        self._leader.make_room(0)
-        pending.set(_key_of(self._compatibility.checksum()), pending.now.to_bytes(TIME_BYTES))
-        self._leader.hand_over(successor)
-        return True
-
-    def report(self, address: str, message: bytes, error: UnreadableError) -> None:
+    def report(self, address: str, message: bytes, error: UnreadableError, *, is_repeated: bool) -> None:
         """Hands over for a stored message that cannot run here, or else logs it."""
         try:
-            if self.hand_over_for(address, message, error):
+            if self.hand_over_for(address, message, error, is_repeated=is_repeated):
                 return
         except NotExecutedError:
             return
@@ -126,7 +125,7 @@ class Deploys:
         self.retired.add(name)
 
     def _delete_retired(self) -> None:
-        if self._leader.is_ready and self._compatibility.knows_all:
+        if self._leader.is_ready and self.compatibility.knows_all:
             data = self._leader.pending.data
             for name in sorted(self.retired):
                 key = layout.actor_key(name)
@@ -146,18 +145,14 @@ def _delete_actors(name: str, pending: PendingState) -> None:
             pending.delete_range(prefix, end_of(prefix))
 
 
-def _key_of(checksum: int) -> bytes:
-    return HAND_OVERS + checksum.to_bytes(4)
-
-
-def can_run(
-    schema: Schema, name: str, message: bytes | None, attributes: Attributes | None, row: bytes | None
-) -> bool:
-    """Whether a member can run this message for an actor with these attributes, and read this row.
+def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None, row: bytes | None) -> bool:
+    """Whether a member can run this message for the actor as it is stored, and read this row.
 
     It says yes where the schema leaves that open: a missing field may have a default.
     """
-    actor = schema.classes.get(name)
+    record = data.get(layout.actor_key(address))
+    attributes = None if record is None else layout.attributes_of(record)
+    actor = schema.classes.get(address.partition("/")[0])
     if actor is None or (
         attributes and not actor.migrates and layout.looks_renamed(attributes, actor.attributes)
     ):

@@ -16,7 +16,6 @@ e time key                                 nothing: the keys that expire, in the
 s session                                  its owner, its last serial, and when it was used
 p session serial                           the replies of one batch, up to that serial
 k                                          the last token of any lease
-h code                                     when a leader with this code last handed over
 u name                                     why the actors of this name are paused; all, without a name
 v queue                                    the place in its line before which all jobs are held
 w                                          when the last erasure began, and the index of its state
@@ -51,7 +50,6 @@ EXPIRY: Final = b"e"
 SESSIONS: Final = b"s"
 REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
-HAND_OVERS: Final = b"h"
 PAUSES: Final = b"u"
 LINE_STARTS: Final = b"v"
 ERASURE: Final = b"w"

@@ -174,7 +174,7 @@ class Leader(SliceObserver):
             self._stamps = stamps(first_index)
         if self.is_ready or self._open:  # the last open batch calls this again
             return
-        if self._host.health.is_handing_over:
+        if self._host.policy.is_handing_over:
             self._begin_later()
         elif self._host.applier.in_store.value < first_index:
             self._begin_after(first_index)
@@ -235,10 +235,10 @@ class Leader(SliceObserver):
         self._refuse_waiting(error)
         self._pause.cancel()
 
-    def hand_over(self, successor: NodeId) -> None:
+    def hand_over(self, successor: NodeId, why: str) -> None:
         """Appends the present batch, and lets that voter lead. Meanwhile no transaction runs."""
         self._append_batch()
-        self._host.health.transfer(successor)
+        self._host.policy.transfer(successor, why)
         self._drop()
         self._begin_later()
 

@@ -200,6 +200,8 @@ class Messages:
             return failed
         leader.make_room(size + len(data))
         leader.write(writes, size, sent)
+        if self._deploys.compatibility.may_differ:
+            self._deploys.count_run(address, message)
         return Response(status, data)
 
     def _admission(

@@ -204,7 +204,7 @@ class Reads:
     def _forward(self, frame: OpenFrame, query: Query, error: UnreadableError, done: Done) -> bool:
         """See `feed.Forward`."""
         is_able = self._deploys.able(self._store.data, query[0], query[1], error)
-        others = self._host.health.serving if frame.requests.kind != FORWARD else ()
+        others = self._host.health.connected if frame.requests.kind != FORWARD else ()
         if (other := next(filter(is_able, others), None)) is not None:
             self._ask_member(other.node_id, frame, query, done)
         return other is not None

@@ -159,7 +159,10 @@ class Repairs(LeaderObserver):
         if self._leader.too_large(pending.complete(writes)) is not None:
             return {"refusal": "size"}
         self._write(writes)
-        return {"old": old, "readable": can_run(self._host.compatibility.here, head, None, attributes, None)}
+        return {
+            "old": old,
+            "readable": can_run(self._host.compatibility.here, pending.data, address, None, None),
+        }
 
     # -------------------------------------------------------------------------------------- stored messages
 

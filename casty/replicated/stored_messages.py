@@ -104,7 +104,7 @@ class StoredMessages(LeaderObserver, ABC):
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as unreadable:
-            self._deploys.report(address, stored.message, unreadable)
+            self._deploys.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
             return str(unreadable)
         error = "" if status == OK else error_text(Response(status, data))
         if status == FAILED and error.startswith(f"{TIME_LIMIT}:"):
@@ -124,7 +124,10 @@ class StoredMessages(LeaderObserver, ABC):
         size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
             return self._set_aside(stored, consume, dead_key, error_text(too_large))
-        return self._write(writes, size, leader.admission(address, writes, size), sent)
+        problem = self._write(writes, size, leader.admission(address, writes, size), sent)
+        if problem is None and self._deploys.compatibility.may_differ:
+            self._deploys.count_run(address, stored.message)
+        return problem
 
     def _set_aside(
         self, stored: Timer | OutboxMessage, consume: Writes, dead_key: bytes, error: str

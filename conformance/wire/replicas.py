@@ -101,8 +101,6 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
             yield _key(key)
             for serial, status, data in value_in(value):
                 yield f"  serial {said(serial)}: {response_text(status, data)}"
-        case b"h":
-            yield f"{_key(key)} at {_time(int.from_bytes(value))}"
         case b"u":
             yield f"{_key(key)} by {_text(value)}"
         case b"k":

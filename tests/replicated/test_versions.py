@@ -1,11 +1,10 @@
-"""New versions of a class of replicated actors: changed shapes, and the hand-over during a deploy."""
+"""New versions of a class of replicated actors: changed shapes, and members that differ."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -22,7 +21,7 @@ from casty import (
 )
 from casty.replicated import messages
 from tests.replicated.inside import stored
-from tests.replicated.scripts import NOTES, Context, Do, Read, Scripted, World, do, in_world, note, read
+from tests.replicated.scripts import NOTES, Context, Scripted, World, do, in_world, note, read
 
 NODES = ("n1", "n2", "n3")
 STATE = read(lambda self, ctx: {name: dict(v) if isinstance(v, Table) else v for name, v in vars(self).items()})
@@ -147,51 +146,6 @@ async def test_a_migration_that_would_repeat_fails(world: World) -> None:
 async def follower(world: World) -> str:
     leader = await world.cluster.leader()
     return next(node for node in NODES if node != leader)
-
-
-@dataclass(frozen=True)
-class Cancel:
-    pass
-
-
-class Old(ReplicatedActor[Do | Read | str]):
-    async def receive(self, msg: object, ctx: Context) -> None:
-        ctx.reply("old")
-
-
-class New(ReplicatedActor[Do | Read | Cancel]):
-    async def receive(self, msg: object, ctx: Context) -> None:
-        ctx.reply("new")
-
-
-@in_world
-async def test_the_leader_hands_over_to_code_that_can_run_a_message(world: World) -> None:
-    """[ACTOR-62], REPLICA-10: but not back within a minute, and never to a voter that is away."""
-
-    def setup(system: DistributedActorSystem) -> None:
-        system.replicate("it", kinds[str(system.node_id)])
-
-    kinds: dict[str, Version] = dict.fromkeys(NODES, Old)
-    await world.start(setup)
-    refusal = "UnhandledMessage: Old takes Do or Read or str, not Cancel"
-    with pytest.raises(ActorFailedError, match=refusal):
-        await world.ask("it", Cancel())
-    kinds[new := await follower(world)] = New
-    await world.cluster.restart(new)
-    await world.cluster.kill(new)
-    await asyncio.sleep(2)
-    with pytest.raises(ActorFailedError, match=refusal):
-        await world.ask("it", Cancel())
-    await world.cluster.restart(new)
-    assert await asyncio.gather(*(world.ask("it", each) for each in ("", Cancel(), TOUCH))) == [
-        "old",
-        "new",
-        "new",
-    ]
-    with pytest.raises(ActorFailedError, match="New takes"):
-        await world.ask("it", "")
-    await asyncio.sleep(60)
-    assert await world.ask("it", "") == "old"
 
 
 @in_world

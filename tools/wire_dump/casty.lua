@@ -439,7 +439,7 @@ end
 
 local KEYS = {
   a = "actor", r = "row", t = "timer", i = "time of timer", d = "due timer", o = "message", x = "dead letter",
-  h = "hand-over", s = "session", p = "replies of session", k = "last token", j = "job of", y = "idempotency key of",
+  s = "session", p = "replies of session", k = "last token", j = "job of", y = "idempotency key of",
   f = "index of", c = "change of", l = "last change of", e = "expiry of",
 }
 

@@ -135,7 +135,6 @@ EACH_KIND: dict[bytes, bytes] = {
     b"e" + EXPIRES.to_bytes(8) + b"yevent/x\0order-7": b"",
     b"e" + (604_801_000).to_bytes(8) + b"cevent\0" + stamp(8): b"",
     b"fevent": array(binary(stamp(7)), NIL, binary(b"")).wire,
-    b"h\x12\x34\x56\x78": SENT,
     b"ievent/x\0e" + stamp(3): DUE,
     b"k": (7).to_bytes(8),
     b"levent": stamp(8),

@@ -147,10 +147,9 @@ def batch_of(id: str) -> bytes:
 
 def test_the_tool_counts_the_writes_and_lists_them_on_request(capsys: pytest.CaptureFixture[str]) -> None:
     frame = append(batch_of("STORE-KINDS"))
-    assert "+1 entry 7 batches 7 (2.9 after none, 21 writes) commit=6" in shown(frame, capsys, "-d1")
+    assert "+1 entry 7 batches 7 (2.9 after none, 20 writes) commit=6" in shown(frame, capsys, "-d1")
     lines = [line.strip() for line in shown(frame, capsys, "-d2").splitlines()]
     assert "message 2.4 from event/x to payments at 1970-01-01T00:00:01.000Z: ['add', 5]" in lines
-    assert "hand-over of the code 12345678 at 1970-01-01T00:00:01.000Z" in lines
     assert "last token = 7" in lines
     assert "outcome of job 2.1: casty:Failed(job=shop:Charge(cents=250), error=shop:SoldOut('tea', left=0)" in (
         shown(append(batch_of("STORE-JOBS")), capsys, "-d2")

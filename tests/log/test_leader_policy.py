@@ -1,0 +1,127 @@
+"""Which member leads while the members differ in their code and their disks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import pytest
+
+from casty import ActorFailedError, DistributedActorSystem, ReplicatedActor, ReplicatedContext
+from casty.cluster.system import parts_of
+from casty.testing import Cluster
+
+
+@dataclass(frozen=True)
+class Removed:
+    pass
+
+
+@dataclass(frozen=True)
+class Added:
+    pass
+
+
+class Old(ReplicatedActor[bytes | Removed]):
+    def __init__(self) -> None:
+        self.data = b""
+
+    async def receive(self, msg: object, ctx: ReplicatedContext[Any]) -> None:
+        self.data += msg if isinstance(msg, bytes) else b""
+        ctx.reply("old")
+
+
+class New(ReplicatedActor[bytes | Added]):
+    __init__ = Old.__init__
+
+    async def receive(self, msg: object, ctx: ReplicatedContext[Any]) -> None:
+        ctx.reply("new")
+
+
+async def mixed(cluster: Cluster, new: set[str], leader: str) -> DistributedActorSystem:
+    """Starts three nodes, of which these have the new version."""
+    system = await cluster.start(3, lambda node: node.replicate("it", New if node.node_id in new else Old))
+    await system.transfer_leadership(leader)
+    return system
+
+
+async def answer(system: DistributedActorSystem, message: object) -> str:
+    """The version that has run the message, or "failed"."""
+    try:
+        reply: str = await system.ref("it", ReplicatedActor[Any]).ask(message)
+    except ActorFailedError:
+        return "failed"
+    return reply
+
+
+def term(cluster: Cluster) -> int:
+    return max(raft.term for node in cluster.systems.values() if (raft := parts_of(node).raft_host.raft))
+
+
+async def test_a_message_moves_the_leadership_to_code_that_can_run_it(cluster: Cluster) -> None:
+    """[ACTOR-62], REPLICA-10: the messages keep their order, and a voter that is away is not chosen."""
+    system = await mixed(cluster, {"n3"}, "n1")
+    await cluster.kill("n3")
+    await asyncio.sleep(2)
+    with pytest.raises(ActorFailedError, match="UnhandledMessage: Old takes bytes or Removed, not Added"):
+        await system.ref("it", New).ask(Added())
+    await cluster.restart("n3")
+    assert await asyncio.gather(*(answer(system, each) for each in (b"", Added(), b""))) == [
+        "old",
+        "new",
+        "new",
+    ]
+
+
+async def test_an_obsolete_message_fails_while_newer_ones_are_sent(cluster: Cluster) -> None:
+    """[ACTOR-62], REQUEST-11: a minute after the last of them, it runs."""
+    system = await mixed(cluster, {"n1", "n2"}, "n1")
+    assert [await answer(system, each) for each in (Added(), Removed(), Added())] == ["new", "failed", "new"]
+    await asyncio.sleep(61)
+    assert await answer(system, Removed()) == "old"
+
+
+@pytest.mark.parametrize(("share_of_added", "winner"), [(0.1, "old"), (0.9, "new"), (0.5, None)])
+async def test_the_code_leads_that_can_run_most(cluster: Cluster, share_of_added: float, winner: str) -> None:
+    """[ACTOR-62], REQUEST-11: and if both can run as much, the leadership moves rarely."""
+    system = await mixed(cluster, {"n1", "n2"}, "n3" if winner == "new" else "n1")
+    first_term, random, answers = term(cluster), Random(1), Counter[str]()
+    for _ in range(300):
+        answers[await answer(system, Added() if random.random() < share_of_added else Removed())] += 1
+        await asyncio.sleep(0.1)
+    assert term(cluster) - first_term <= (3 if winner else 12)
+    assert not winner or answers[winner] > 240, answers
+
+
+async def test_no_member_hands_over_again_at_once(cluster: Cluster) -> None:
+    """REQUEST-11: its pause doubles."""
+    system = await mixed(cluster, {"n3"}, "n1")
+    for pause in (2, 4, 8):
+        assert await answer(system, Added()) == "new"
+        await system.transfer_leadership("n1")
+        await asyncio.sleep(pause - 1)
+        assert await answer(system, Added()) == "failed"
+        await asyncio.sleep(1)
+
+
+async def test_a_full_disk_counts_more_than_a_message(cluster: Cluster) -> None:
+    """[ACTOR-62], REQUEST-11: that member would hand back at once. It is the last choice of a transfer, too."""
+    system = await mixed(cluster, {"n3"}, "n1")
+    await answer(system, bytes(470_000))
+    cluster.resize_disk("n3", 1_000_000)
+    await asyncio.sleep(5)
+    first_term = term(cluster)
+    assert (await answer(system, Added()), term(cluster)) == ("failed", first_term)
+    await system.transfer_leadership()
+    assert await cluster.leader() == "n2"
+
+
+async def test_a_leader_that_ends_chooses_the_code_that_can_run_most(cluster: Cluster) -> None:
+    """REQUEST-11, TRANSFER-3."""
+    system = await mixed(cluster, {"n1", "n3"}, "n1")
+    await answer(system, Added())
+    await cluster.run_on("n1", lambda node: node.shutdown())
+    assert await cluster.leader() == "n3"
