@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+import sys
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -27,6 +28,9 @@ from casty.base.memory import memory_bytes
 _UPTIME = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """On Linux, CLOCK_MONOTONIC stands still while the computer is suspended. On macOS it does not."""
 
+CHECKS = "casty_checks"
+"""The option `-X` of Python that sets `Platform.checks_states`."""
+
 
 class Platform:
     """The real operating system."""
@@ -37,6 +41,8 @@ class Platform:
     """None: the defaults of `casty.storage`."""
     has_watchdog = True
     """Whether a thread looks for code that blocks the event loop."""
+    checks_states = CHECKS in sys._xoptions  # pyright: ignore[reportPrivateUsage] (it is documented)
+    """Whether each message of a replicated actor pays for a search for shared objects (ACTOR-95)."""
     random: Random = SystemRandom()
     """For ids, which must be unique, and for random choices that no seed may repeat."""
     seed: int | None = None

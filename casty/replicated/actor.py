@@ -48,7 +48,7 @@ class ReplicatedActor[M](Receiver[M], ABC):
 
     If a new version of the class renames attributes, it defines the static method `migrate(stored: dict[str,
     Any]) -> dict[str, Any]`. It gets the stored attributes whenever their names differ from those of the class
-    (ACTOR-61).
+    (ACTOR-61), or the type of one has changed (ACTOR-95).
     """
 
     __slots__ = ("__weakref__", "context")

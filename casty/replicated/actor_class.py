@@ -4,34 +4,51 @@ attributes of other versions to the class (ACTOR-61)."""
 from __future__ import annotations
 
 import inspect
-from collections import deque
-from collections.abc import Callable, Collection, Mapping, Sized
-from functools import partial
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Mapping
+from enum import Enum
+from functools import cache, partial
 from types import MemberDescriptorType
-from typing import Any, cast, get_origin
+from typing import Any, Final, NamedTuple, cast, get_origin
 
 from casty.base.arguments import checked_seconds
 from casty.base.exceptions import text_of
 from casty.errors import ActorStartError, SerializationError
 from casty.replicated.actor import ReplicatedActor
+from casty.replicated.attribute_types import AttributeType, shared_object
 from casty.replicated.jobs.job import Done, Failed
 from casty.replicated.jobs.messages import DONE_TYPE, FAILED_TYPE
-from casty.replicated.layout import KEPT, looks_renamed
+from casty.replicated.layout import KEPT, NO_NOTE, Note, looks_renamed
 from casty.replicated.store import Writes
 from casty.replicated.table import Table
+from casty.replicated.table_keys import Sample, sort_key
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import Types, class_name, message_types, type_arguments
 from casty.values.dataclass_codec import listed
-from casty.values.packing import is_map
+from casty.values.stored import StoredValues
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import ClassSchema
 
 type Values = dict[str, Any]
 """The attributes of an object."""
 
+_MIGRATE: Final = "the static method `migrate(stored: dict) -> dict`"
+
 
 class ShapeError(Exception):
     """The stored attributes do not fit the class. The text names both shapes and the remedy."""
+
+
+class Fitted(NamedTuple):
+    """The stored attributes of another version, as this one uses them."""
+
+    values: Values
+    """Those of the class."""
+    others: Values
+    """Other ones that `migrate` has returned."""
+    unread: list[str]
+    """The stored names of those that stay as they are."""
+    is_converted: bool
 
 
 class ActorClass:
@@ -58,11 +75,18 @@ class ActorClass:
             if type(value) is MemberDescriptorType and cls is not ReplicatedActor
         )
         _check_class(self.kind)
-        first = self.initial()
+        self._decode_sample = cache(self._decode_sample_anew)
+        self._encode_sample = cache(self._encode_sample_anew)
+        first = self._constructed()
         self.attributes = frozenset(first)
-        self._mappings: dict[str, Any] = {
-            name: type(value) for name, value in first.items() if type(value) in (Table, dict)
+        self.types = {name: AttributeType(value) for name, value in first.items()}
+        self.classes = {name: kind.cls for name, kind in self.types.items()}
+        self.usual_notes: dict[str, Any] = {
+            name: [kind.keys, []] for name, kind in self.types.items() if kind.keys
         }
+        """With values of `classes` and these notes, a state fits. Most messages need no other check."""
+        self._first = self._plain(first)
+        self.check_sharing(first)
 
     def describe(self, types: Mapping[str, type]) -> ClassSchema:
         """The class as other members learn it. `types` are this node's types by their names on the wire."""
@@ -92,6 +116,16 @@ class ActorClass:
 
     def initial(self) -> Values:
         """What the constructor sets, as if it had been saved. Raises like the constructor of this class."""
+        values = self._constructed()
+        for name, value in values.items():
+            if isinstance(value, Table):
+                rows = cast("Table[object, object]", value).items()
+                values[name] = Table((key, self._copy(name, row)) for key, row in rows)
+            else:
+                values[name] = self._copy(name, value)
+        return values
+
+    def _constructed(self) -> Values:
         try:
             actor = self.kind(**self._arguments)
         except Exception as error:
@@ -102,14 +136,7 @@ class ActorClass:
             raise TypeError(
                 f"{self.kind.__qualname__} sets `context`, which belongs to Casty: choose another name"
             )
-        values = self.values_of(actor)
-        for name, value in values.items():
-            if isinstance(value, Table):
-                rows = cast("Table[object, object]", value).items()
-                values[name] = Table((key, self._copy(name, row)) for key, row in rows)
-            else:
-                values[name] = self._copy(name, value)
-        return values
+        return self.values_of(actor)
 
     def _copy(self, name: str, value: object) -> object:
         return self._codec.decode(self.encode(name, value))
@@ -124,24 +151,47 @@ class ActorClass:
             raise SerializationError(text) from None
 
     def create(self, values: Values) -> ReplicatedActor[Any]:
-        """An object with these attributes. The constructor does not run. Raises ShapeError."""
-        for name, kind in self._mappings.items():
-            if (kind is Table) != (type(values[name]) is Table) and isinstance(values[name], Mapping):
-                values[name] = self._converted(name, values[name], kind)
+        """An object with these attributes. The constructor does not run."""
         actor = object.__new__(self.kind)
         for name, value in values.items():
             object.__setattr__(actor, name, value)
         return actor
 
-    def _converted(self, name: str, stored: Mapping[Any, Any], kind: Callable[[Any], Sized]) -> object:
-        """A dict as a Table, or the reverse, because another version of the class had the other one."""
+    def samples_in(self, note: Note) -> tuple[Counter[Sample], str]:
+        """The samples of a stored table, and its `Rows.fault`. Raises SerializationError."""
+        samples, fault = Counter[Sample](), ""
+        for data, place, count in note[1]:
+            sample, present_place = self._decode_sample(data)
+            samples[sample] += count
+            if present_place != place:
+                kind, value = sample
+                what = f"the value of {value!r} has" if isinstance(value, Enum) else "its fields have"
+                fault = f"its keys contain {kind.__qualname__}, and {what} changed"
+        return samples, fault
+
+    def _decode_sample_anew(self, data: bytes) -> tuple[Sample, bytes | None]:
+        value = self._codec.decode(data)
         try:
-            converted = kind(stored)
-        except TypeError as error:
-            raise ShapeError(f"attribute {name!r} cannot become a Table: {error}") from None
-        if len(converted) != len(stored):
-            raise ShapeError(f"attribute {name!r} cannot become a Table: two enums in its keys have one value")
-        return converted
+            return (type(value), value), sort_key(value)
+        except TypeError:  # it is no key in this version
+            return (type(value), None), None
+
+    def _encode_sample_anew(self, sample: Sample) -> tuple[bytes, bytes]:
+        return self._codec.encode(sample[1]), sort_key(sample[1])
+
+    def notes_for(self, values: Values, stored: Mapping[str, Note]) -> dict[str, Note]:
+        """The notes of the record. `values` may have other attributes, which keep what `stored` declares."""
+        notes: dict[str, Note] = {}
+        for key, value in values.items():
+            if (kind := self.types.get(key)) is None:
+                declared = stored.get(key.removesuffix(KEPT), NO_NOTE)[0]
+            else:
+                declared = kind.keys if value.__class__ is kind.cls else kind.note_for(value)
+            samples = Table.samples_of(value) if value.__class__ is Table else None
+            if declared or samples:
+                counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
+                notes[key.removesuffix(KEPT)] = declared, counted
+        return notes
 
     def values_of(self, actor: ReplicatedActor[Any]) -> Values:
         """The attributes that are set on the object itself."""
@@ -160,49 +210,123 @@ class ActorClass:
             remedy = "the constructor must set all attributes; use None for one that has no value"
             raise TypeError(f"{self.kind.__qualname__} has {what}: {remedy}")
 
-    def fit(self, stored: Collection[str], read: Callable[[str], object]) -> tuple[Values, Values, list[str]]:
-        """Fits attributes with other names than those of the class. `read` decodes one, or raises
+    def check_sharing(self, values: Values) -> None:
+        """Raises TypeError if one mutable object is in two places. It looks at all parts of the values."""
+        if shared := shared_object(values):
+            remedy = "it would be saved as two objects, so store a copy, or a key that leads to it"
+            raise TypeError(f"in {self.kind.__qualname__}, {shared}: {remedy}")
+
+    def misfits(self, values: Values, notes: Mapping[str, Note]) -> dict[str, str]:
+        """Why stored values are not those of the class's attributes, by name."""
+        reasons = {
+            name: kind.misfit(values[name], notes.get(name, NO_NOTE)[0])
+            for name, kind in self.types.items()
+            if name in values
+        }
+        return {name: why for name, why in reasons.items() if why}
+
+    def fit(self, stored: Collection[str], notes: Mapping[str, Note], read: Callable[[str], object]) -> Fitted:
+        """Fits attributes with other names or types than those of the class. `read` decodes one, or raises
         SerializationError.
 
-        Returns the attributes of the class, other ones that `migrate` has returned, and the stored names of
-        those that were not read. Raises ShapeError, and SerializationError for an attribute of the class.
+        Raises ShapeError, and SerializationError for an attribute of the class.
         """
-        values, unread = dict[str, Any](), list[str]()
-        for key in stored:
-            name = key.removesuffix(KEPT)
+        keys, values = {key.removesuffix(KEPT): key for key in stored}, dict[str, Any]()
+        for name, key in keys.items():
             try:
                 if name in self.attributes or self._migrate is not None:
                     values[name] = read(key)
-                    continue
             except SerializationError:
                 if name in self.attributes:
                     raise
-            unread.append(key)
-        if self._migrate is not None and self.attributes ^ {key.removesuffix(KEPT) for key in stored}:
-            values = self._migrated(self._migrate, values, stored)
-        names = [name + KEPT if name + KEPT in stored else name for name in values]
-        if looks_renamed([*names, *unread], self.attributes):
+        unread, names = keys.keys() - values.keys(), set(values)
+        is_converted = bool(misfits := self.misfits(values, notes))
+        if self._migrate is not None and self.attributes != keys.keys():
+            values = self._migrated(values, notes, unread, stored, may_repeat=not misfits)
+        elif (misfits := self._convert(values, misfits)) and self._migrate is not None:
+            values = self._migrated(values, notes, unread, stored, may_repeat=False)
+        elif misfits:
+            raise self._misfit_error(misfits)
+        kept = [key for name, key in keys.items() if name in unread and name not in values]
+        if looks_renamed([*(keys.get(name, name) for name in values), *kept], self.attributes):
             remedy = "define" if self._migrate is None else "rename or remove the old attributes in"
-            why = f"that looks like a rename, so {remedy} the static method `migrate(stored: dict) -> dict`"
-            raise self._error(stored, why)
-        if self.attributes - values.keys():
-            values = self.initial() | values
+            raise self._error(stored, f"that looks like a rename, so {remedy} {_MIGRATE}")
+        is_converted |= not names.issuperset(values)
+        if new := self.attributes - values.keys():
+            values = self._with_initial(values, new, stored)
         others = {name: values.pop(name) for name in list(values) if name not in self.attributes}
-        return values, others, unread
+        return Fitted(values, others, kept, is_converted)
 
-    def _migrated(self, migrate: Callable[[Values], object], values: Values, stored: Collection[str]) -> Values:
-        before = self._plain(values)
-        try:
-            result = migrate(dict(values))
-        except Exception as error:
-            raise self._error(stored, f"`migrate` raised {text_of(error, repr)}") from error
-        if not is_map(result) or not all(isinstance(name, str) for name in result):
-            raise self._error(stored, f"`migrate` returned {type(result).__name__}; expected a dict by name")
-        migrated: Values = result
-        if migrated.keys() == values.keys() and self._plain(migrated) != before:
+    def _convert(self, values: Values, misfits: dict[str, str]) -> dict[str, str]:
+        """Converts collections in place. Returns the misfits that remain."""
+        for name in list(misfits):
+            if (converted := self.types[name].convert(values[name])) is not None:
+                values[name] = converted
+                del misfits[name]
+        return misfits
+
+    def _with_initial(self, values: Values, new: Collection[str], stored: Collection[str]) -> Values:
+        """A query saves nothing, so each one would show another initial value if these differ."""
+        initial = self._constructed()
+        again = self._plain({name: initial[name] for name in new})
+        if differing := sorted(name for name in new if again[name] != self._first[name]):
+            why = f"the initial value of {listed(differing)} differs each time, so set it in {_MIGRATE}"
+            raise self._error(stored, why)
+        return self.initial() | values
+
+    def _migrated(
+        self,
+        stored_values: Values,
+        notes: Mapping[str, Note],
+        unread: set[str],
+        stored: Collection[str],
+        *,
+        may_repeat: bool,
+    ) -> Values:
+        """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
+        faults = {name: Table.fault_of(value) for name, value in stored_values.items() if type(value) is Table}
+        values = stored_values | {name: Table.as_dict(stored_values[name]) for name in faults if faults[name]}
+        before = self._plain(values) if may_repeat else {}
+        migrated = self._call_migrate(given := StoredValues(values), stored)
+        unused = given.unread(migrated)
+        migrated |= {name: values[name] for name in unused}
+        if may_repeat and migrated.keys() == values.keys() and self._plain(migrated) != before:
             why = "`migrate` changes values but no name, so each message would repeat that: remove the old name"
             raise self._error(stored, why)
+        sources = {id(value): name for name, value in values.items()}
+        old_names = {name: sources[id(value)] for name, value in migrated.items() if id(value) in sources}
+        old_names |= {name: name for name in values if name in migrated and migrated[name] is values[name]}
+        for name, old in old_names.items():
+            if name == old and name not in self.attributes and (name in unused or faults.get(name)):
+                unread.add(name)
+                del migrated[name]
+            elif name in self.attributes and faults.get(old):
+                migrated[name] = stored_values[old]  # so it still has its fault
+        own_notes = {name: (kind.kind, ()) for name, kind in self.types.items() if kind.cls is not Table}
+        old_notes = {name: notes.get(old, NO_NOTE) for name, old in old_names.items()}
+        self._convert(migrated, self.misfits(migrated, old_notes))
+        if misfits := self.misfits(migrated, own_notes | old_notes):  # `migrate` may choose any type itself
+            raise self._misfit_error(misfits)
         return migrated
+
+    def _call_migrate(self, given: StoredValues, stored: Collection[str]) -> Values:
+        assert self._migrate is not None, "the caller has checked it"
+        try:
+            result = self._migrate(given)
+        except Exception as error:
+            raise self._error(stored, f"`migrate` raised {text_of(error, repr)}") from error
+        values = dict(cast("Values", result)) if isinstance(result, dict) else None
+        if values is None or not all(type(name) is str for name in values):
+            kind = type(cast("object", result)).__name__
+            raise self._error(stored, f"`migrate` returned {kind}; expected a dict by name")
+        return values
+
+    def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
+        name, why = next(iter(misfits.items()))
+        remedy = f"convert it in {_MIGRATE}"
+        if self.types[name].cls is Table:
+            remedy += ", which must make a new Table from the old `items()`"
+        return ShapeError(f"attribute {name!r} does not fit {self.kind.__qualname__}: {why}; {remedy}")
 
     def _plain(self, values: Values) -> dict[str, object]:
         """The values in a form that shows each change."""
@@ -211,7 +335,7 @@ class ActorClass:
             encode = partial(self.encode, name)
             if value.__class__ is Table:
                 Table.save(value, b"", encode, writes := Writes())
-                plain[name] = id(value), writes.ranges, writes.keys
+                plain[name] = Table.prefix_of(value), writes.ranges, writes.keys
             else:
                 plain[name] = encode(value)
         return plain

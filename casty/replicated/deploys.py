@@ -120,6 +120,11 @@ class Deploys:
         text = f"messages or timers for {address} wait, see `casty actors outbox`: {error}"
         self._log.error(text, key=("unreadable", address.partition("/")[0], error.kind), actor=address)
 
+    def common_code(self) -> int | None:
+        """A checksum of this member's classes and types; None while another member tells other ones."""
+        compatibility = self.compatibility
+        return None if compatibility.may_differ and compatibility.other_codes() else compatibility.checksum()
+
     def retire(self, name: str) -> None:
         """Deletes the actors with this name, when no member may have their class."""
         self.retired.add(name)

@@ -71,6 +71,8 @@ class Result(NamedTuple):
     sent: Sequence[Channel] = ()
     read: Iterable[str] = ()
     """The actors that it has read."""
+    converts: bool = False
+    """See `Transaction.converts`."""
 
 
 def _plain_value(data: bytes) -> object:
@@ -187,8 +189,8 @@ class Executor:
         try:
             status, data = variables.run(self._guarded, self._invoke, invocation, message, cause)
         except _AbortedError as error:
-            return Result(*error.response, Writes(), read=transaction.read or (address,))
-        return Result(status, data, *transaction.result(), transaction.read)
+            return Result(*error.response, Writes(), (), transaction.read or (address,), transaction.converts)
+        return Result(status, data, *transaction.result(), transaction.read, transaction.converts)
 
     def _guarded[T](
         self,
@@ -387,6 +389,9 @@ class Executor:
         if actor_class.name not in self._large:
             self._large.add(actor_class.name)
             attributes = layout.attributes_of(record).items()
-            size, name = max((len(value), name) for name, value in attributes if isinstance(value, bytes))
+            size, name = max(
+                (len(value) if isinstance(value, bytes) else 0, name) for name, value in attributes
+            )
             text = "attribute %r of %s has %d bytes, which each message reads: use a Table for what grows"
-            logger.warning(text, name, actor_class.kind.__qualname__, size)
+            if size:  # otherwise the notes on the keys of its tables are large
+                logger.warning(text, name, actor_class.kind.__qualname__, size)

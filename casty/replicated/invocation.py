@@ -12,13 +12,14 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
 from typing import Any, Final, NoReturn, cast, get_origin
 
 from casty.actor import ActorRef, Operation, Timer
+from casty.base import platform
 from casty.base.arguments import checked_seconds, shown_value
 from casty.errors import ActorNotFoundError, MessageTooLargeError, SerializationError
 from casty.raft.types import Millis
@@ -36,11 +37,13 @@ from casty.replicated.layout import (
     JOBS,
     KEPT,
     LAST_TOKEN,
+    NOTES,
     ONCE,
     REPEATING,
     TIMERS,
     Attributes,
     Channel,
+    Note,
     OutboxMessage,
     TimerKind,
 )
@@ -85,6 +88,7 @@ class Environment:
     invoke: Callable[[Invocation, bytes], Response]
     """Runs a message. Raises UnreadableError."""
     cluster_id: Callable[[], bytes | None]
+    checks_sharing: bool = field(default_factory=lambda: platform.current().checks_states)
 
 
 class TransactionRef[M](ReplicatedRef[M]):
@@ -185,6 +189,8 @@ class Invocation(ReplicatedContext[Any]):
         self._stored: Attributes = {}
         self._kept: Attributes = {}
         self._others: Mapping[str, object] = {}
+        self._notes: Mapping[str, Note] = {}
+        self._is_converted = False
 
     def end(self) -> None:
         """Lets each later use of the context fail."""
@@ -204,12 +210,20 @@ class Invocation(ReplicatedContext[Any]):
         """A new object with the stored state. Raises UnreadableError, and the errors of the constructor."""
         if self.record is None:
             return actor_class.create(actor_class.initial())
-        stored = self._stored = layout.attributes_of(self.record)
+        self._stored, self._notes = stored, notes = layout.split_record(self.record)
         try:
             if stored.keys() == actor_class.attributes:
-                return actor_class.create({name: self._attribute(name) for name in stored})
-            values, self._others, unread = actor_class.fit(stored, self._attribute)
+                values = {name: self._attribute(actor_class, name) for name in stored}
+                classes = {name: values[name].__class__ for name in values}
+                is_usual = classes == actor_class.classes and notes == actor_class.usual_notes
+                if is_usual or self.name[0] == "$" or not actor_class.misfits(values, notes):
+                    return actor_class.create(values)
+            was_converting, self.transaction.converts = self.transaction.converts, True
+            fitted = actor_class.fit(stored, notes, partial(self._attribute, actor_class))
+            values, self._others, unread, self._is_converted = fitted
+            self.transaction.converts = was_converting or self._is_converted
             self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
+            self._tables = {at: table for at, table in self._tables.items() if at not in self._kept.values()}
             return actor_class.create(values)
         except (SerializationError, ShapeError) as error:
             text = f"the state of {self.address} cannot be read: {error}"
@@ -231,13 +245,15 @@ class Invocation(ReplicatedContext[Any]):
             raise self.transaction.unreadable
         self._encode(actor_class, actor)
 
-    def _attribute(self, name: str) -> object:
+    def _attribute(self, actor_class: ActorClass, name: str) -> object:
         stored = self._stored[name]
-        if isinstance(stored, int):
-            rows = Rows(self.data, layout.table_prefix(self.address, stored), self._decode_row)
-            return self._tables.setdefault(stored, Table.stored_at(rows))
         try:
-            return self.environment.states.decode(stored)
+            if not isinstance(stored, int):
+                return self.environment.states.decode(stored)
+            note = self._notes.get(name.removesuffix(KEPT)) if self._notes else None
+            samples, fault = actor_class.samples_in(note) if note and note[1] else (None, "")
+            rows = Rows(self.data, layout.table_prefix(self.address, stored), self._decode_row, fault)
+            return self._tables.setdefault(stored, Table.stored_at(rows, samples))
         except SerializationError as error:
             raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
 
@@ -412,7 +428,7 @@ class Invocation(ReplicatedContext[Any]):
 
     def send_after(self, delay: float | timedelta, msg: Any) -> Timer:
         seconds = max(0.0, delay.total_seconds()) if isinstance(delay, timedelta) else delay
-        return self._start_timer(ONCE, _millis("delay", seconds, 0.0), msg)
+        return self._start_timer(ONCE, *self._due("delay", seconds, 0.0), msg)
 
     def send_at(self, time: datetime, msg: Any) -> Timer:
         if not isinstance(cast("object", time), datetime):
@@ -422,23 +438,30 @@ class Invocation(ReplicatedContext[Any]):
                 f"time must have a time zone, because the next leader may be in another one: {time}"
             )
         due = -((_EPOCH - time) // timedelta(milliseconds=1))  # rounded up
-        return self._start_timer(ONCE, max(0, due - self._view.now), msg, str(due))
+        return self._start_timer(ONCE, max(due, self._view.now), 0, msg, str(due))
 
     def send_every(self, interval: float | timedelta, msg: Any) -> Timer:
-        return self._start_timer(EVERY, _millis("interval", interval, 0.001), msg)
+        return self._start_timer(EVERY, *self._due("interval", interval, 0.001), msg)
 
     def send_when_idle(self, seconds: float | timedelta, msg: Any) -> Timer:
-        return self._start_timer(IDLE, _millis("seconds", seconds, 0.001), msg)
+        return self._start_timer(IDLE, *self._due("seconds", seconds, 0.001), msg)
 
-    def _start_timer(self, kind: TimerKind, delay: int, message: object, *details: str) -> Timer:
+    def _due(self, name: str, duration: float | timedelta, least: float) -> tuple[int, int]:
+        """When a timer is due, and its duration in milliseconds."""
+        seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        millis = math.ceil(1000 * checked_seconds(name, seconds, least=least))
+        due = self._view.now + millis
+        return due + (due / 1000 < self.time + seconds), millis  # the caller's sum of floats may be rounded up
+
+    def _start_timer(self, kind: TimerKind, due: int, interval: int, message: object, *details: str) -> Timer:
         timer = layout.Timer(
             self.address,
-            Millis(self._view.now + delay),
+            Millis(due),
             self.new_stamp("start a timer"),
             self._encoded(self.address, message),
             self._context(),
             kind,
-            0 if kind == ONCE else delay,
+            0 if kind == ONCE else interval,
             self._new_id("timer", message, *details),
         )
         timer.write_to(self.writes)
@@ -485,7 +508,8 @@ class Invocation(ReplicatedContext[Any]):
         if self.data.first(idle := self._repeating + _IDLE) is not None:
             for handle, _ in self.data.with_prefix(idle):
                 if (timer := self.timer(handle)) is not None:
-                    timer.move_in(self.writes, self._view.now + timer.interval)
+                    due = self._view.now + timer.interval
+                    timer.move_in(self.writes, due + (due / 1000 < self.time + timer.interval / 1000))
 
     def _encode(self, actor_class: ActorClass, actor: ReplicatedActor[Any]) -> bytes:
         """The attributes as the record holds them. It also adds the writes of the tables."""
@@ -503,7 +527,20 @@ class Invocation(ReplicatedContext[Any]):
                 attributes[name] = actor_class.encode(name, value)
         if tables or self._tables:
             self._save_tables(actor_class, tables, attributes)
-        return pack(attributes | self._kept if self._kept else attributes)
+        if self.environment.checks_sharing and self.name in self.environment.classes:
+            actor_class.check_sharing(values)
+        is_usual = not tables and {name: values[name].__class__ for name in values} == actor_class.classes
+        notes = {} if is_usual or self.name[0] == "$" else actor_class.notes_for(values, self._notes)
+        if self._kept:
+            attributes = attributes | self._kept
+            notes |= {name: note for name, note in self._notes.items() if name + KEPT in self._kept}
+        data = pack(attributes | {NOTES: notes} if notes else attributes)
+        if self._is_converted and (size := len(data) + self.writes.size()) > self.environment.bytes_max:
+            why = f"its conversion writes {size:,} bytes, and the limit is {self.environment.bytes_max:,}"
+            remedy = "let `migrate` give the old value another name, and move its content in several messages"
+            text = f"the state of {self.address} cannot be read: {why}; {remedy}"
+            raise UnreadableError("UnreadableState", text, self.address)
+        return data
 
     def _save_tables(
         self, actor_class: ActorClass, tables: Mapping[str, Table[Any, Any]], attributes: Attributes
@@ -522,11 +559,6 @@ class Invocation(ReplicatedContext[Any]):
             number = attributes[name] = numbers[id(table)] if is_loaded else next(free)
             prefix, encode = layout.table_prefix(self.address, number), partial(actor_class.encode, name)
             Table.save(table if is_loaded else Table(table), prefix, encode, self.writes)
-
-
-def _millis(name: str, duration: float | timedelta, least: float) -> int:
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    return math.ceil(1000 * checked_seconds(name, seconds, least=least))
 
 
 def _checked_address(ref: ReplicatedRef[Any]) -> str:

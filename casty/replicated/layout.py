@@ -23,7 +23,7 @@ w                                          when the last erasure began, and the 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 from typing import Any, Final, Literal, NamedTuple, cast
 
@@ -74,6 +74,14 @@ times."""
 type Attributes = dict[str, bytes | int]
 """The encoded value of each attribute, or the number of its table."""
 
+type Note = tuple[str, Sequence[tuple[bytes, bytes, int]]]
+"""What an attribute was declared as, and the samples of a table's keys: each encoded, with its `sort_key` and
+its count (spec REPLICA-6)."""
+
+NOTES: Final = ""
+"""The record has the notes under this name, which no attribute has."""
+NO_NOTE: Final[Note] = ("", ())
+
 
 # ------------------------------------------------------------------------------------------------------ actors
 
@@ -100,8 +108,13 @@ def version_of(record: bytes | None) -> bytes:
 
 
 def attributes_of(record: bytes) -> Attributes:
-    attributes: Attributes = unpack_small(record[STAMP_BYTES:])
-    return attributes
+    return split_record(record)[0]
+
+
+def split_record(record: bytes) -> tuple[Attributes, dict[str, Note]]:
+    """The attributes, and the notes by their names without `KEPT`."""
+    fields: dict[str, Any] = unpack_small(record[STAMP_BYTES:])
+    return fields, fields.pop(NOTES) if NOTES in fields else {}
 
 
 def looks_renamed(stored: Collection[str], attributes: Collection[str]) -> bool:

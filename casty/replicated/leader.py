@@ -128,7 +128,7 @@ class Leader(SliceObserver):
         self.limit = StoreLimit(node, host, store)
         self._node = node
         self._host = host
-        self._store = store
+        self.store = store
         self._clock = clock
         self._scheduler = scheduler
         self._observers: list[LeaderObserver] = []
@@ -195,7 +195,7 @@ class Leader(SliceObserver):
         self._catching_up.add_done_callback(begin)
 
     def _copy_store(self) -> None:
-        self.pending = PendingState(self._store, self._stamps)
+        self.pending = PendingState(self.store, self._stamps)
         self.sessions = Sessions(self.pending, platform.current().random.randbytes)
         self.is_ready = True
         self._scheduler.resume(WRITING)
@@ -245,7 +245,7 @@ class Leader(SliceObserver):
     # ------------------------------------------------------------------------------------------ transactions
 
     def is_committed(self, key: bytes) -> bool:
-        return self._store.data.get(key) is not None
+        return self.store.data.get(key) is not None
 
     def fits(self, size: int) -> bool:
         """Whether a batch with `size` bytes of writes fits an entry."""

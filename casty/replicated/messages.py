@@ -91,7 +91,7 @@ class Messages:
         if not address.startswith(PREFIX) or not layout.is_address(address):
             frame.refuse_name(number, SerializationError(f"{shown(address)} is not the address of a lease"))
             return True
-        status, data, writes, _, _ = self._executor.run(
+        status, data, writes, *_ = self._executor.run(
             leader.pending, address, renewal(token), None, caller.owner
         )
         self._executor.failures.check(address, Response(status, data), None)
@@ -183,7 +183,7 @@ class Messages:
             if self._deploys.hand_over_for(address, message, error):
                 raise NotExecutedError(f"the leader hands over to another version: {error}") from None
             return self._fail(failure(error.kind, str(error)))
-        status, data, writes, sent, _ = result
+        status, data, writes, sent, _, _ = result
         if status == FAILED:
             return self._fail(Response(status, data))
         size = leader.pending.complete(writes)

@@ -19,7 +19,7 @@ from casty.replicated.layout import DEAD, OUTBOX, Channel, OutboxMessage
 from casty.replicated.leader import Leader
 from casty.replicated.scheduler import Kind, Scheduler
 from casty.replicated.store import STAMP_BYTES, Writes
-from casty.replicated.stored_messages import StoredMessages
+from casty.replicated.stored_messages import Problem, StoredMessages
 
 
 class Outbox(StoredMessages):
@@ -37,7 +37,7 @@ class Outbox(StoredMessages):
         """The outcomes with lower keys wait. They are in `problems` with their own keys."""
 
     def pending_state_begins(self) -> None:
-        self.problems.clear()
+        super().pending_state_begins()
         self._ready.clear()
         self._starts.clear()
         self._unseen = OUTBOX
@@ -78,7 +78,7 @@ class Outbox(StoredMessages):
         elif (value := self._leader.pending.data.get(waiting)) and (
             problem := self._deliver(channel, waiting, OutboxMessage.decode(value))
         ):
-            self.problems[waiting] = problem
+            self._wait(waiting, problem)
 
     def _run_first(self, channel: Channel) -> None:
         data, prefix = self._leader.pending.data, channel.prefix()
@@ -86,15 +86,15 @@ class Outbox(StoredMessages):
             return
         if (problem := self._deliver(channel, key, OutboxMessage.decode(data.get(key) or b""))) is not None:
             if not channel.sender.startswith(QUEUES):
-                self.problems[prefix] = problem
+                self._wait(prefix, problem)
                 return
-            self.problems[key] = problem
+            self._wait(key, problem)
             self._starts[channel] = key + b"\0"
         if data.first(prefix, key + b"\0") is not None:
             self._ready[channel] = None
             self._scheduler.add(Kind.OUTBOX, self._run_next)
 
-    def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> str | None:
+    def _deliver(self, channel: Channel, key: bytes, sent: OutboxMessage) -> Problem | None:
         """Returns why the message must wait, or None."""
         consume, dead_key = Writes(), DEAD + key[len(OUTBOX) :]
         consume.keys[key] = None

@@ -142,8 +142,8 @@ class Repairs(LeaderObserver):
         """`kind` is the type that the old value must have; None for any."""
         if (record := pending.data.get(key := layout.actor_key(address))) is None:
             return {"refusal": "actor"}
-        head, attributes = address.partition("/")[0], layout.attributes_of(record)
-        known = self._executor.classes[head].attributes if head in self._executor.classes else ()
+        head, (attributes, notes) = address.partition("/")[0], layout.split_record(record)
+        known = self._executor.classes[head].types if head in self._executor.classes else {}
         stored_name = name + KEPT if name + KEPT in attributes else name
         old = attributes.get(stored_name)
         if old is None and name not in known:
@@ -154,8 +154,12 @@ class Repairs(LeaderObserver):
         if kind is not None and old is not None and _kind_of(old) != kind:
             return {"refusal": "type", "old": old}
         attributes[stored_name] = value
+        if name in known:
+            notes[name] = known[name].kind, ()  # the operator has chosen the type
         writes = Writes()
-        writes.keys[key] = pending.new_stamp() + pack(attributes)
+        writes.keys[key] = pending.new_stamp() + pack(
+            attributes | {layout.NOTES: notes} if notes else attributes
+        )
         if self._leader.too_large(pending.complete(writes)) is not None:
             return {"refusal": "size"}
         self._write(writes)

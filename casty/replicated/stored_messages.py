@@ -1,6 +1,7 @@
 """`StoredMessages`: what timers and the outbox have in common. Their messages have no asker (spec REPLICA-14).
 
 Such a message never disappears. It takes effect, or it becomes a dead letter, or it waits and is tried again.
+One that this version cannot read is tried again only if its actor or the code of a member has changed.
 
 What must never happen: a thousand timers that loop hold up all others for a thousand time limits. So after one
 has met the limit, those of its class and type run only among the further attempts, until one has ended in time.
@@ -11,7 +12,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import Counter, OrderedDict
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from casty.base.text import shown
 from casty.errors import CastyError
@@ -19,7 +20,7 @@ from casty.log.crashes import id_of
 from casty.network.node import Node
 from casty.replicated.deploys import Deploys
 from casty.replicated.executor import Executor
-from casty.replicated.layout import Channel, DeadLetter, OutboxMessage, Timer
+from casty.replicated.layout import ACTORS, Channel, DeadLetter, OutboxMessage, Timer, actor_key
 from casty.replicated.leader import NO_GROWTH_SHARE, Leader, LeaderObserver
 from casty.replicated.replies import error_text
 from casty.replicated.requests import FAILED, OK, SET_ASIDE, TIME_LIMIT, Response
@@ -34,6 +35,19 @@ RETRIES: Final = 256
 SLOW_ATTEMPTS: Final = 3
 """A message may meet the time limit so often, because the machine may have paused."""
 
+_CONVERTING: Final = "it must convert the state of another version"
+
+
+class Lasting(NamedTuple):
+    """A problem that lasts until the code changes, or one of `keys` in the store."""
+
+    text: str
+    keys: tuple[bytes, ...]
+
+
+type Problem = str | Lasting
+"""Why a message must wait."""
+
 
 class StoredMessages(LeaderObserver, ABC):
     """The messages of one kind, on the leader."""
@@ -41,8 +55,14 @@ class StoredMessages(LeaderObserver, ABC):
     def __init__(
         self, node: Node, leader: Leader, scheduler: Scheduler, executor: Executor, deploys: Deploys
     ) -> None:
-        self.problems: OrderedDict[bytes, str] = OrderedDict()
-        """Why a timer or a channel waits, by its key or prefix. The one that was tried longest ago is first."""
+        self.problems: dict[bytes, str] = {}
+        """Why a timer or a channel waits, by its key or prefix."""
+        self._to_retry: OrderedDict[bytes, None] = OrderedDict()
+        """The keys of `problems` that may be gone. The one that was tried longest ago is first."""
+        self._watched: dict[bytes, dict[bytes, None]] = {}
+        """The others, by the keys of their `Lasting`."""
+        self._code: object = None
+        """`Deploys.common_code` when these were tried."""
         self._node = node
         self._leader = leader
         self._scheduler = scheduler
@@ -54,24 +74,65 @@ class StoredMessages(LeaderObserver, ABC):
         self._slow_attempts: Counter[bytes] = Counter()
         """By the ids of the messages. They outlast a change of the leader, which such a message may cause."""
         leader.subscribe(self)
+        leader.store.subscribe(self._store_changed)
         node.on_tick(self._tick)
 
     @abstractmethod
     def _retry(self, waiting: bytes) -> None:
         """Tries again what had this key in `problems`."""
 
+    def pending_state_begins(self) -> None:
+        self.problems.clear()
+        self._to_retry.clear()
+        self._watched.clear()
+
+    def _wait(self, waiting: bytes, problem: Problem) -> None:
+        """Adds an item to `problems`."""
+        if isinstance(problem, Lasting):
+            self.problems[waiting] = problem.text
+            for key in problem.keys:
+                self._watched.setdefault(key, {})[waiting] = None
+        else:
+            self.problems[waiting] = problem
+            self._to_retry[waiting] = None
+
+    def _lasting(self, problem: str, consume: Writes, *addresses: str) -> Lasting:
+        self._follow_code()
+        return Lasting(problem, (next(iter(consume.keys)), *map(actor_key, addresses)))
+
+    def _follow_code(self) -> None:
+        if (code := self._deploys.common_code()) != self._code:
+            self._code = code
+            self._release(list(self._watched))
+
+    def _store_changed(self, writes: Writes | None) -> None:
+        if self._watched and writes is not None:
+            has_retired = any(start.startswith(ACTORS) for start, _ in writes.ranges)
+            self._release(
+                [key for key in (self._watched if has_retired else writes.keys) if key in self._watched]
+            )
+
+    def _release(self, keys: list[bytes]) -> None:
+        for key in keys:
+            self._to_retry.update(self._watched.pop(key))
+
     def _tick(self) -> None:
         if not self.problems:
             self._slow.clear()
-        if self._leader.is_ready and self.problems:
-            self._retries_left = min(RETRIES, len(self.problems))
+            self._watched.clear()
+        if self._watched:
+            self._follow_code()
+        if self._leader.is_ready and self._to_retry:
+            self._retries_left = min(RETRIES, len(self._to_retry))
             self._scheduler.add(Kind.BACKGROUND, self._retry_next)
 
     def _retry_next(self) -> bool:
         """An attempt that succeeds does not count. So all go on at full speed when the cause is gone."""
-        if not self.problems or self._retries_left <= 0:
+        if not self._to_retry or self._retries_left <= 0:
             return False
-        waiting, _ = self.problems.popitem(last=False)
+        waiting, _ = self._to_retry.popitem(last=False)
+        if self.problems.pop(waiting, None) is None:
+            return True
         self._is_retrying = True
         try:
             self._retry(waiting)
@@ -87,7 +148,7 @@ class StoredMessages(LeaderObserver, ABC):
         consume: Writes,
         dead_key: bytes,
         before: Writes | None,
-    ) -> str | None:
+    ) -> Problem | None:
         """Runs a message. Returns why it must wait, or None. After a hand-over there is no pending state.
 
         `consume` has the writes that remove the message, its own key first. `receive` may look at `before`.
@@ -100,18 +161,22 @@ class StoredMessages(LeaderObserver, ABC):
             if delay := crashes.delay(number, is_committed=leader.is_committed(next(iter(consume.keys)))):
                 return delay
         try:
-            status, data, writes, sent, _ = self._executor.run(
+            status, data, writes, sent, _, converts = self._executor.run(
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as unreadable:
             self._deploys.report(address, stored.message, unreadable, is_repeated=self._is_retrying)
-            return str(unreadable)
+            if self._deploys.common_code() is None:  # a hand-over may become possible at any time
+                return str(unreadable)
+            return self._lasting(str(unreadable), consume, address, unreadable.address)
         error = "" if status == OK else error_text(Response(status, data))
         if status == FAILED and error.startswith(f"{TIME_LIMIT}:"):
             self._slow.add(_kind_of(address, stored))
             self._slow_attempts[stored.cause] += 1
             if self._slow_attempts[stored.cause] < SLOW_ATTEMPTS:
                 return error
+            if converts:
+                return self._lasting(f"{_CONVERTING}: {error}", consume, address)
         elif self._slow:
             self._slow.discard(_kind_of(address, stored))
         if self._slow_attempts:
@@ -123,6 +188,8 @@ class StoredMessages(LeaderObserver, ABC):
         writes.keys = consume.keys | writes.keys
         size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
+            if converts:
+                return self._lasting(f"{_CONVERTING}: {error_text(too_large)}", consume, address)
             return self._set_aside(stored, consume, dead_key, error_text(too_large))
         problem = self._write(writes, size, leader.admission(address, writes, size), sent)
         if problem is None and self._deploys.compatibility.may_differ:

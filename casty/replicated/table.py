@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
-from datetime import date, datetime, timedelta
 from enum import Enum
-from heapq import merge
 from typing import Any, Final, NamedTuple, NoReturn, cast
-from uuid import UUID
 
 from casty.base.sorted_map import SortedMap, end_of
 from casty.base.text import shown
+from casty.errors import SerializationError
 from casty.replicated.store import Writes
+from casty.replicated.table_keys import Sample, samples_in, sort_key
 from casty.values.packing import pack, unpack
 
 
@@ -21,20 +21,37 @@ class Rows(NamedTuple):
     data: SortedMap
     prefix: bytes
     decode: Callable[[bytes], Any]
+    fault: str = ""
+    """Why the rows are no longer where their keys belong; empty if they are."""
 
 
 class Table[K, V](MutableMapping[K, V]):
     """A mapping for an attribute of a replicated actor. A message pays only for the rows that it touches.
 
-    A row that was read and changed in place is saved. Iteration is in the order of the keys, and rows may be
-    changed or deleted meanwhile. `clear()`, and moving the table to another attribute, cost one operation.
+    A row that was read and changed in place is saved. Iteration is in the order of the keys. Rows may be
+    changed or deleted meanwhile, and it may leave out those that are added. `clear()`, and moving the table to
+    another attribute, cost one operation.
 
     Keys are str, bytes, int, UUID, date, datetime, None, enums with such values, and tuples of all these. Other
-    keys raise TypeError. Values are what a message may contain. A table must be an attribute itself: it cannot
-    be a part of a value or a reply (ACTOR-59).
+    keys raise TypeError. So does a new key that differs from an existing one only in the class of an enum.
+    Declare their type as in `Table[str, int]()`, so that a deploy finds a change of it (ACTOR-95).
+
+    Values are what a message may contain. A table must be an attribute itself: it cannot be a part of a value
+    or a reply (ACTOR-59).
     """
 
-    __slots__ = ("__orig_class__", "_deleted", "_ends", "_is_cleared", "_rows", "_size", "_touched")
+    __slots__ = (
+        "__orig_class__",
+        "_added",
+        "_deleted",
+        "_growth",
+        "_is_cleared",
+        "_order",
+        "_rows",
+        "_samples",
+        "_stored_size",
+        "_touched",
+    )
 
     def __init__(self, items: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
         self._rows: Rows | None = None
@@ -43,46 +60,54 @@ class Table[K, V](MutableMapping[K, V]):
         """The rows that were read or set, by `sort_key`."""
         self._deleted: set[bytes] = set()
         """Stored rows that are gone."""
-        self._ends = [b"", _LAST]
-        """The stored rows outside this range are deleted or touched. So emptying a table skips each once."""
-        self._size: int | None = None
-        """None until `len` asks for it, because it costs a lookup for each row that is set."""
+        self._added: dict[bytes, int] = {}
+        """Numbers the places that were empty when they were first set. An iteration skips later ones."""
+        self._order: SortedMap | None = None
+        """The keys of the rows as they are now. It is made when an iteration meets a change."""
+        self._stored_size: int | None = None
+        """None until `len` asks for it."""
+        self._growth = 0
+        self._samples: Counter[Sample] | None = None
+        """How often the keys have each sample."""
         if items:
             self.update(items)
 
     def __getitem__(self, key: K) -> V:
         row = self._row(sort_key(key))
-        if row is None:
+        if row is None or (row[0] != key and _differ(row[0], key)):
             raise KeyError(key)
         return row[1]
 
     def __contains__(self, key: object) -> bool:
-        place = sort_key(key)
-        return place in self._touched or self._stored(place) is not None
+        found = self._key(sort_key(key), key)
+        return found is not _ABSENT and (found == key or not _differ(found, key))
 
     def __setitem__(self, key: K, value: V) -> None:
-        place = sort_key(key)
-        if self._size is not None and place not in self._touched and self._stored(place) is None:
-            self._size += 1
-        self._touched[place] = key, value
-        self._deleted.discard(place)
+        found = self._key(place := sort_key(key), key)
+        if found is _ABSENT:
+            found = key
+            if place in self._deleted:
+                self._deleted.remove(place)
+            else:
+                self._added.setdefault(place, len(self._added))
+            self._count(place, key, 1)
+        elif found != key and _differ(found, key):
+            raise TypeError(f"a Table cannot have both keys {found!r} and {key!r}: they have the same values")
+        self._touched[place] = found, value
 
     def __delitem__(self, key: K) -> None:
-        place = sort_key(key)
-        is_stored = self._stored(place) is not None
-        if self._touched.pop(place, None) is None and not is_stored:
+        found = self._key(place := sort_key(key), key)
+        if found is _ABSENT or (found != key and _differ(found, key)):
             raise KeyError(key)
-        if is_stored:
+        if self._touched.pop(place, None) is None or self._stored(place) is not None:
             self._deleted.add(place)
-        if self._size is not None:
-            self._size -= 1
+        self._count(place, found, -1)
 
     def __len__(self) -> int:
-        if self._size is None:
-            stored = 0 if self._rows is None or self._is_cleared else self._rows.data.count(self._rows.prefix)
-            added = sum(self._stored(place) is None for place in self._touched)
-            self._size = stored - len(self._deleted) + added
-        return self._size
+        if self._stored_size is None:
+            rows = self._rows
+            self._stored_size = 0 if rows is None or self._is_cleared else rows.data.count(rows.prefix)
+        return self._stored_size + self._growth
 
     def __bool__(self) -> bool:
         return bool(self._touched) or next(self._places(b"", _LAST), None) is not None
@@ -106,7 +131,8 @@ class Table[K, V](MutableMapping[K, V]):
     def clear(self) -> None:
         """Deletes all rows."""
         self._is_cleared = True
-        self._size = None
+        self._order = self._samples = self._stored_size = None
+        self._growth = 0
         self._touched.clear()
         self._deleted.clear()
 
@@ -127,44 +153,103 @@ class Table[K, V](MutableMapping[K, V]):
             self._touched[place] = self._rows.decode(key), self._rows.decode(value)
         return self._touched.get(place)
 
-    def _key(self, place: bytes) -> K:
+    def _key(self, place: bytes, sought: object = None) -> Any:
+        """The key of the row at this place, or `_ABSENT`. `sought` is a key that belongs there."""
         if place in self._touched:
             return self._touched[place][0]
-        row = self._stored(place)
-        assert self._rows is not None, "the row is stored"
-        assert row is not None, "`_places` has found it"
-        key: K = self._rows.decode(split_row(row)[0])
-        return key
+        if self._rows is None or (row := self._stored(place)) is None:
+            return _ABSENT
+        if sought.__class__ in (str, bytes) and not self._samples:  # no other key has this place
+            return sought
+        return self._rows.decode(split_row(row)[0])
+
+    def _count(self, place: bytes, key: object, change: int) -> None:
+        """Notes a row more or less."""
+        self._growth += change
+        if self._order is not None:
+            self._update_order(self._order, place, is_there=change > 0)
+        if key.__class__ not in (str, bytes, int):
+            for sample in samples_in(key):
+                self._samples = self._samples or Counter()
+                self._samples[sample] += change
+
+    def _update_order(self, order: SortedMap, place: bytes, *, is_there: bool) -> None:
+        key = place if self._rows is None else self._rows.prefix + place
+        if is_there:
+            order.set(key, b"")
+        else:
+            order.delete(key)
+
+    def _present_order(self) -> SortedMap:
+        if self._order is not None:
+            return self._order
+        if self._rows is None or self._is_cleared:
+            order = SortedMap()
+        elif self._added or self._deleted:
+            order = self._rows.data.draft([(self._rows.prefix, self._rows.prefix + _LAST)])
+        else:
+            return self._rows.data
+        for place in (*self._deleted, *self._touched):
+            self._update_order(order, place, is_there=place in self._touched)
+        self._order = order
+        return order
 
     def _places(self, start: bytes, stop: bytes, *, reverse: bool = False) -> Iterator[bytes]:
-        touched = sorted((place for place in self._touched if start <= place < stop), reverse=reverse)
-        last = None
-        for place in merge(touched, self._stored_places(start, stop, reverse), reverse=reverse):
-            if place != last and (place in self._touched or self._stored(place) is not None):
-                yield (last := place)
-
-    def _stored_places(self, start: bytes, stop: bytes, reverse: bool) -> Iterator[bytes]:
-        if self._rows is None or self._is_cleared:
-            return
-        data, prefix, _ = self._rows
-        low, high = self._ends
-        is_at_end = stop >= high if reverse else start <= low
-        for key, _ in data.items(prefix + max(start, low), prefix + min(stop, high), reverse=reverse):
-            place = key[len(prefix) :]
-            is_at_end = is_at_end and place in self._deleted
-            if is_at_end:
-                self._ends[reverse] = place
-            else:
-                yield place
+        """It looks up each leaf anew, because the caller may change the table between two places."""
+        prefix, added = b"" if self._rows is None else self._rows.prefix, len(self._added)
+        start, stop = prefix + start, prefix + stop
+        while start < stop:
+            leaves = self._present_order().parts(start, stop, reverse=reverse)
+            keys = next(leaves, _NO_LEAF)[0] or next(leaves, _NO_LEAF)[0]  # only the first one may have none
+            if not keys:
+                return
+            start, stop = (start, keys[0]) if reverse else (keys[-1] + b"\0", stop)
+            for key in keys[::-1] if reverse else keys:
+                place = key[len(prefix) :]
+                if place not in self._touched:
+                    if self._stored(place) is not None:
+                        yield place
+                elif self._added.get(place, -1) < added:
+                    yield place
 
     # A transaction calls these. They have no underscore only because Python has no "internal".
 
     @staticmethod
-    def stored_at(rows: Rows) -> Table[Any, Any]:
+    def stored_at(rows: Rows, samples: Counter[Sample] | None = None) -> Table[Any, Any]:
         """The table with these stored rows. Not for users."""
         table = Table[Any, Any]()
-        table._rows = rows
+        table._rows, table._samples = rows, samples
         return table
+
+    @staticmethod
+    def prefix_of(table: Table[Any, Any]) -> bytes | None:
+        """Where the stored rows are; None if there are none. Not for users."""
+        return None if table._rows is None or table._is_cleared else table._rows.prefix
+
+    @staticmethod
+    def fault_of(table: Table[Any, Any]) -> str:
+        """See `Rows.fault`. Such a table serves only for `as_dict`. Not for users."""
+        return "" if table._rows is None else table._rows.fault
+
+    @staticmethod
+    def as_dict(table: Table[Any, Any]) -> dict[Any, Any]:
+        """All rows, wherever they are. Raises SerializationError if two keys are now equal. Not for users."""
+        rows: dict[Any, Any] = {}
+        for key, value in filter(None, map(table._row, table._places(b"", _LAST))):
+            if key in rows:
+                raise SerializationError(f"two rows of a table now have the key {shown(key)}")
+            rows[key] = value
+        return rows
+
+    @staticmethod
+    def touched(table: Table[Any, Any]) -> Iterable[tuple[object, object]]:
+        """The rows that were read or set. Not for users."""
+        return table._touched.values()
+
+    @staticmethod
+    def samples_of(table: Table[Any, Any]) -> Counter[Sample] | None:
+        """How often the keys have each sample. Not for users."""
+        return table._samples and +table._samples
 
     @staticmethod
     def save(table: Table[Any, Any], prefix: bytes, encode: Callable[[object], bytes], writes: Writes) -> None:
@@ -183,51 +268,14 @@ def split_row(row: bytes) -> list[bytes]:
     return cast("list[bytes]", unpack(row))
 
 
-def sort_key(key: object) -> bytes:
-    """Bytes that are ordered as the keys are, and equal if the keys are (spec REPLICA-7). Raises TypeError."""
-    match key:
-        case Enum():
-            return sort_key(key.value)
-        case str():
-            return b"s" + _terminated(key.encode(errors="surrogatepass"))
-        case int():
-            return b"i" + _integer(key)
-        case UUID():
-            return b"u" + key.bytes
-        case tuple():
-            return b"t" + b"".join(map(sort_key, cast("tuple[object, ...]", key))) + b"\0"
-        case bytes():
-            return b"b" + _terminated(key)
-        case datetime():
-            offset = key.utcoffset()
-            since = key.replace(tzinfo=None) - datetime.min - (offset or timedelta())
-            return (b"l" if offset is None else b"m") + _integer(since // timedelta(microseconds=1))
-        case date():
-            return b"d" + _integer(key.toordinal())
-        case None:
-            return b"a"
-        case _:
-            kinds = "str, bytes, int, UUID, date, datetime, None, an enum, or a tuple of these"
-            raise TypeError(
-                f"the key of a Table is {shown(key)}, of type {type(key).__name__}; expected {kinds}"
-            )
+def _differ(found: object, key: object) -> bool:
+    """Whether two unequal keys with one place are two keys. Python finds some times of one moment unequal."""
+    if isinstance(found, tuple) and isinstance(key, tuple):
+        return any(map(_differ, cast("tuple[object, ...]", found), cast("tuple[object, ...]", key)))
+    return found != key and (isinstance(found, Enum) or isinstance(key, Enum))
 
 
-def _terminated(data: bytes) -> bytes:
-    return data.replace(b"\0", b"\0\xff") + b"\0\0"
-
-
-def _integer(number: int) -> bytes:
-    size = (abs(number).bit_length() + 7) // 8
-    if size > _INTEGER_BYTES_MAX:
-        raise TypeError(
-            f"an integer in the key of a Table has {size:,} bytes; the limit is {_INTEGER_BYTES_MAX}"
-        )
-    if number < 0:
-        return bytes((0x80 - size,)) + (number + (1 << 8 * size) - 1).to_bytes(size)
-    return bytes((0x80 + size,)) + number.to_bytes(size)
-
-
-_INTEGER_BYTES_MAX: Final = 127
+_ABSENT: Final = object()
+_NO_LEAF: Final[tuple[list[bytes], list[bytes]]] = ([], [])
 _LAST: Final = end_of(b"z")
 """Higher than every `sort_key`."""

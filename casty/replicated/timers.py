@@ -50,7 +50,7 @@ class Timers(StoredMessages, SliceObserver):
         scheduler.subscribe(self)
 
     def pending_state_begins(self) -> None:
-        self.problems.clear()
+        super().pending_state_begins()
         self._skipped.clear()
         self._starts.clear()
         self._start = DUE
@@ -142,5 +142,5 @@ class Timers(StoredMessages, SliceObserver):
         layout.note_change(consume, address, pending.data.get(layout.actor_key(address)), pending.new_stamp())
         dead_key = Channel(address, address).prefix(DEAD) + timer.stamp  # one that repeats keeps its latest
         if (problem := self._run(address, timer, consume, dead_key, consume)) is not None:
-            self.problems[key] = problem
+            self._wait(key, problem)
             self._starts[address] = max(self._starts.get(address, b""), key + b"\0")

@@ -69,7 +69,7 @@ class _Step:
 class Transaction:
     """Reads the view, which must not change meanwhile. Without a `cause`, it gets a random one."""
 
-    __slots__ = ("_cause", "_latest", "_running", "_steps", "may_ask", "read", "unreadable", "view")
+    __slots__ = ("_cause", "_latest", "_running", "_steps", "converts", "may_ask", "read", "unreadable", "view")
 
     def __init__(self, view: View, cause: bytes | None = None, *, may_ask: bool = True) -> None:
         self.view = view
@@ -78,6 +78,8 @@ class Transaction:
         """The actors that it has read, also those that do not exist."""
         self.unreadable: UnreadableError | None = None
         """It ends the whole transaction, even if `receive` has caught it."""
+        self.converts = False
+        """Whether it converts a state of another version. Then a limit is not the fault of its message."""
         self._cause = cause
         self._running: list[str] = []
         self._steps: list[_Step] = []

@@ -7,19 +7,65 @@ but no stored value may be changed or lost without an error.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Collection
-from typing import Any
+from collections.abc import Collection, Iterator
+from typing import Any, cast
 
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
 from casty.values.dataclass_codec import DataclassCodec, listed
-from casty.values.packing import is_map
 from casty.values.records import UNSET
 
 
 def has_migrate(cls: object) -> bool:
     """Whether the class has a static method or class method `migrate`, which converts stored fields."""
     return isinstance(inspect.getattr_static(cls, "migrate", None), (staticmethod, classmethod))
+
+
+class StoredValues(dict[str, Any]):
+    """The argument of a `migrate`. It notes what `migrate` reads, because that cannot know later versions."""
+
+    def __init__(self, values: dict[str, Any]) -> None:
+        super().__init__(values)
+        self._values = values
+        self._named: set[object] = set()
+        self._has_given_all = False
+
+    def unread(self, result: dict[str, Any]) -> list[str]:
+        """The names that `migrate` has neither used nor returned."""
+        if self._has_given_all and result.keys() - self._values.keys():  # it has renamed them in a loop
+            return []
+        return [name for name in self._values if name not in self._named and name not in result]
+
+    def __contains__(self, name: object) -> bool:
+        self._named.add(name)
+        return super().__contains__(name)
+
+    def __getitem__(self, name: str) -> Any:
+        self._named.add(name)
+        return super().__getitem__(name)
+
+    def __delitem__(self, name: str) -> None:
+        self._named.add(name)
+        super().__delitem__(name)
+
+    def __iter__(self) -> Iterator[str]:  # with it, each copy of the dict uses `__getitem__`
+        return super().__iter__()
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        self._named.add(name)
+        return super().get(name, default)
+
+    def pop(self, name: str, /, *default: Any) -> Any:
+        self._named.add(name)
+        return super().pop(name, *default)
+
+    def items(self) -> Any:
+        self._has_given_all = True
+        return super().items()
+
+    def values(self) -> Any:
+        self._has_given_all = True
+        return super().values()
 
 
 def build_stored(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str] = ()) -> object:
@@ -51,16 +97,18 @@ def _fitted(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[st
 
 def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[str]) -> dict[str, Any]:
     cls: Any = codec.cls
+    given = StoredValues(fields)
     try:
-        result: object = cls.migrate(fields)
+        result: object = cls.migrate(given)
     except KeyboardInterrupt:
         raise
     except BaseException as error:  # no exception of a user class may end the node, not even SystemExit
         why = f"migrate raised {type(error).__name__}: {clipped(text_of(error))}"
         raise _unreadable(codec, stored, why) from error
-    if not is_map(result):
+    if not isinstance(result, dict):
         raise _unreadable(codec, stored, f"migrate returned a {type(result).__name__} instead of a dict")
-    return result
+    migrated = dict(cast("dict[str, Any]", result))
+    return migrated | {name: fields[name] for name in given.unread(migrated)}
 
 
 def _unreadable(codec: DataclassCodec, stored: Collection[str], why: str) -> SerializationError:

@@ -101,7 +101,8 @@ async def test_any_python_gives_one_state_on_all_members(world: World) -> None:
     await world.start()
 
     def draw(self: Scripted, ctx: Context) -> object:
-        self.value = self.notes = [uuid4(), {"a", "b"}, ctx.is_new]
+        self.notes = [uuid4(), frozenset("ab"), ctx.is_new]
+        self.value = self.notes.copy()
         return self.notes
 
     drawn = await world.ask("it", do(draw))

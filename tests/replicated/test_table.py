@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
 from datetime import UTC, date, datetime, timedelta, timezone
+from enum import Enum, IntEnum
+from itertools import count
 from random import Random
-from typing import Any
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import pytest
 
-from casty import Table
+from casty import ApplicationError, Table
 from casty.base import sorted_map
 from casty.base.sorted_map import SortedMap
+from casty.replicated.layout import NO_NOTE, split_record
 from casty.replicated.store import Writes
-from casty.replicated.table import Rows, sort_key
+from casty.replicated.table import Rows
 from casty.values.packing import pack, unpack
-from tests.replicated.inside import calls_of
+from tests.replicated.inside import stored
+from tests.replicated.scripts import Context, Scripted, World, do, in_world
 from tests.support import seeds
 
 
@@ -56,57 +64,145 @@ def test_a_sorted_map_and_its_copies_are_independent_dicts(seed: int) -> None:
         assert list(data.with_prefix(b"k")) == sorted(model.items())
 
 
-def writes_of(table: Table[Any, Any]) -> Writes:
-    writes = Writes()
-    Table.save(table, b"r", pack, writes)
-    return writes
+class Color(Enum):
+    RED = 1
 
 
-@seeds(20)
-def test_a_table_is_a_sorted_dict_from_message_to_message(seed: int) -> None:
-    """[ACTOR-59]."""
-    random, data, model = Random(seed), SortedMap(), dict[int, list[int]]()
-    for _ in range(40):
-        table = Table.stored_at(Rows(data, b"r", unpack))
+class Size(Enum):
+    SMALL = 1
+
+
+class Level(IntEnum):
+    ONE = 1
+
+
+class Seat(NamedTuple):
+    row: int
+    number: int
+
+
+class Undo(ApplicationError):
+    pass
+
+
+type Model = dict[Any, list[int]]
+
+
+def operate(table: Table[Any, list[int]], model: Model, random: Random, depth: int = 0) -> None:
+    """Does one random operation on both, and compares them."""
+    row, number, step = random.randint(-4, 4), random.choice((0, 1, True, Level.ONE, 2, 3)), random.random()
+    key = random.choice((Seat(row, number), (row, number)))
+    if step < 0.45:
+        table[key], model[key] = [row], [row]
+    elif step < 0.65:
+        assert table.pop(key, None) == model.pop(key, None)
+    elif step < 0.75 and model:
+        end = next(reversed(table) if row % 2 else iter(table))
+        assert end == (max if row % 2 else min)(model)
+        assert table.pop(end) == model.pop(end)
+    elif step < 0.85:
+        for mapping in (table, model):
+            mapping.setdefault(key, []).append(1)
+    elif step < 0.86:
+        table.clear()
+        model.clear()
+    elif not depth:
+        start, stop, reverse = key, (row + random.randint(-1, 6), 0), random.random() < 0.5
+        stayed, seen = {each for each in model if start <= each < stop}, list[Any]()
+        for each, value in table.range(start, stop, reverse=reverse):
+            assert start <= each < stop
+            assert value == model[each]
+            seen.append(each)
+            operate(table, model, random, 1)
+            stayed &= model.keys()
+        assert seen == sorted(set(seen), reverse=reverse)
+        assert stayed <= set(seen)
+    assert (bool(table), key in table) == (bool(model), key in model)
+    if random.random() < 0.3:
+        assert len(table) == len(model)
+    if random.random() < 0.1:
+        assert repr(list(table)) == repr(list(reversed(table))[::-1]) == repr(sorted(model))
+
+
+@seeds(10)
+@in_world
+async def test_a_table_is_a_sorted_dict_across_messages_and_savepoints(world: World, seed: int) -> None:
+    """[ACTOR-59], [ACTOR-76], [ACTOR-95], REPLICA-6: also the counts of the samples follow the rows."""
+    random, models = Random(seed), list[Model]([{}, {}, {}])
+
+    async def script(self: Scripted, ctx: Context) -> None:
+        at, before = int(ctx.key), deepcopy(models)
         for _ in range(random.randint(0, 12)):
-            key, step = random.randint(-20, 20), random.random()
-            if step < 0.5:
-                table[key], model[key] = [key], [key]
-            elif step < 0.7:
-                assert table.pop(key, None) == model.pop(key, None)
-            elif step < 0.8 and model:
-                end = next(reversed(table) if key % 2 else iter(table))
-                assert end == (max if key % 2 else min)(model)
-                assert table.pop(end) == model.pop(end)
-            elif step < 0.9:
-                for mapping in (table, model):
-                    mapping.setdefault(key, []).append(1)
-            elif step < 0.98:
-                rows = [item for item in sorted(model.items()) if key <= item[0] < key + 9]
-                assert list(table.range(key, key + 9, reverse=True)) == rows[::-1]
-            else:
-                table.clear()
-                model.clear()
-            assert (len(table), bool(table), key in table) == (len(model), bool(model), key in model)
-        assert list(table) == list(reversed(table))[::-1] == sorted(model)
-        writes_of(table).apply_to(data)
-    table = Table.stored_at(Rows(data, b"r", unpack))
-    assert table == model
-    assert not writes_of(table), "rows that were only read are not written"
+            operate(self.rows, models[at], random)
+            if at < 2 and random.random() < 0.2:
+                with suppress(Undo):
+                    await ctx.ref(f"it/{random.randint(at + 1, 2)}").ask(message)
+        if random.random() < 0.2:
+            models[:] = before
+            raise Undo
+
+    message = do(script)
+    await world.start()
+    for _ in range(30):
+        with suppress(Undo):
+            await world.ask(f"it/{random.randrange(3)}", message)
+    leader = world.cluster.systems[await world.cluster.leader()]
+    for at, model in enumerate(models):
+        rows = stored(leader, b"rit/%d" % at)
+        assert await world.ask(f"it/{at}", do(lambda self, ctx: self.rows == models[int(ctx.key)]))
+        assert (stored(leader, b"rit/%d" % at), len(rows)) == (rows, len(model))
+        (record,) = stored(leader, b"ait/%d" % at).values()
+        counts = [count for *_, count in split_record(record)[1].get("rows", NO_NOTE)[1]]
+        expected = sum(type(key) is Seat for key in model), sum(key[1] is Level.ONE for key in model)
+        assert sorted(counts) == sorted(filter(None, expected))
 
 
-def test_filling_and_emptying_a_table_look_at_each_row_a_few_times(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_that_were_only_read_are_not_written() -> None:
     """[ACTOR-59]."""
-    data, looks = SortedMap(), calls_of(monkeypatch, Table, "_stored")
-    table = Table.stored_at(Rows(data, b"r", unpack))
-    for _ in range(300):
-        table[len(table)] = 0
-    writes_of(table).apply_to(data)
-    table = Table.stored_at(Rows(data, b"r", unpack))
-    while table:
-        table.popitem()
-        del table[next(reversed(table))]
-    assert len(looks) < 300 * 10
+    table = stored_table(5)
+    assert sum(table.values()) == 10
+    Table.save(table, b"r", pack, writes := Writes())
+    assert not writes
+
+
+def stored_table(size: int) -> Table[int, int]:
+    Table.save(Table((key, key) for key in range(size)), b"r", pack, writes := Writes())
+    writes.apply_to(data := SortedMap())
+    return Table.stored_at(Rows(data, b"r", unpack))
+
+
+OPERATIONS: dict[str, Callable[[Table[int, int], int], object]] = {
+    "trim": lambda table, at: table.pop(next(iter(table))),
+    "trim the end": lambda table, at: table.pop(next(reversed(table))),
+    "trim the middle": lambda table, at: table.pop(next(table.range(5))[0]),
+    "append": lambda table, at: table.setdefault(len(table), next(reversed(table))),
+    "replace": lambda table, at: (table.pop(at), table.update({-at - 1: 0}), next(table.range(0)), bool(table)),
+}
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_no_operation_gets_slower_with_the_changes_before_it(name: str, is_read: bool) -> None:
+    """[ACTOR-59]: it counts the lines of Python that run."""
+
+    def lines_for(size: int) -> int:
+        table, events = stored_table(size + 10), count()
+        assert not is_read or sum(table.values())
+
+        def trace(*_: object) -> Any:
+            next(events)
+            return trace
+
+        other = sys.gettrace()
+        sys.settrace(trace)
+        try:
+            for at in range(size):
+                OPERATIONS[name](table, at)
+        finally:
+            sys.settrace(other)
+        return next(events)
+
+    assert lines_for(400) < 9 * lines_for(50)
 
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -129,7 +225,12 @@ def test_keys_are_ordered_as_in_python(keys: list[Any]) -> None:
 
 
 def test_equal_keys_are_one_row_and_other_keys_are_refused() -> None:
-    """[ACTOR-59]."""
-    assert sort_key(NOON) == sort_key(NOON.astimezone(timezone(timedelta(hours=5))))
+    """[ACTOR-59], [ACTOR-95]."""
+    table = Table[Any, int]({NOON: 0, (Color.RED,): 1})
+    assert table[NOON.astimezone(timezone(timedelta(hours=5)))] == 0
+    for other in (Size.SMALL,), (1,):
+        assert (other in table, table.pop(other, None)) == (False, None)
+        with pytest.raises(TypeError, match=r"cannot have both keys \(<Color\.RED: 1>,\) and"):
+            table[other] = 2
     with pytest.raises(TypeError, match=r"the key of a Table is 1\.5, of type float; expected str"):
         Table({1.5: 0})

@@ -266,3 +266,18 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
     [waiting] = (await world.operate("outbox"))["channels"]
     assert waiting["problem"] == "it has failed, and its dead letter does not fit an entry: 'ValueError: no'"
     assert await world.operate("drop", id=waiting["id"]) == {"found": True}
+
+
+@in_world
+async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
+    """[ACTOR-58]."""
+
+    def start(self: Scripted, ctx: Context) -> None:
+        for delay in (tenths / 10 for tenths in range(1, 40)):
+            ctx.send_after(delay, do(lambda self, ctx, due=ctx.time + delay: self.notes.append(ctx.time - due)))
+
+    await world.start()
+    for key in range(5):
+        await world.ask(f"it/{key}", do(start))
+        await asyncio.sleep(5.013)
+        assert min(await world.ask(f"it/{key}", NOTES)) >= 0

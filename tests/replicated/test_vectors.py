@@ -20,7 +20,7 @@ from casty.raft.types import Entry, EntryKind, Index, Millis, Term
 from casty.replicated import causes, layout
 from casty.replicated.requests import RequestFrame, decode_answers
 from casty.replicated.store import Batch, Store, Writes
-from casty.replicated.table import sort_key
+from casty.replicated.table_keys import sort_key
 from casty.testing import Cluster
 from casty.values.packing import pack
 from tests.replicated.inside import stored

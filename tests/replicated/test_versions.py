@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter, defaultdict, deque, namedtuple
 from collections.abc import Callable
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from enum import Enum, Flag
+from itertools import count
 from typing import Any
 
 import pytest
@@ -20,8 +25,9 @@ from casty import (
     UpToDate,
 )
 from casty.replicated import messages
-from tests.replicated.inside import stored
-from tests.replicated.scripts import NOTES, Context, Scripted, World, do, in_world, note, read
+from casty.replicated.executor import Executor
+from tests.replicated.inside import calls_of, stored
+from tests.replicated.scripts import NOTES, Context, Do, Scripted, World, do, in_world, note, read
 
 NODES = ("n1", "n2", "n3")
 STATE = read(lambda self, ctx: {name: dict(v) if isinstance(v, Table) else v for name, v in vars(self).items()})
@@ -143,6 +149,169 @@ async def test_a_migration_that_would_repeat_fails(world: World) -> None:
         await world.ask("it/rows", TOUCH)
 
 
+async def after_deploy(world: World, old: Version, new: Version, change: Do = TOUCH) -> Any:
+    """The state after a message for each version, or the error."""
+    await world.start((deploy := Deploy(world, old)).setup)
+    await world.ask("it", change)
+    await deploy.roll(new)
+    try:
+        await world.ask("it", TOUCH)
+    except ActorFailedError as error:
+        return str(error)
+    return await world.ask("it", STATE)
+
+
+@dataclass
+class Money:
+    cents: int
+
+
+def assign(value: object) -> Do:
+    return do(lambda self, ctx: setattr(self, "a", value))
+
+
+@pytest.mark.parametrize(
+    ("old", "change", "new", "expected"),
+    [
+        (Table({1: 2}), TOUCH, Counter[int](), Counter({1: 2})),
+        (Counter({1: 2}), TOUCH, defaultdict[int, int](int), defaultdict(int, {1: 2})),
+        ([1, 2], TOUCH, deque[int](maxlen=2), deque([1, 2], 2)),
+        ([1, 2], TOUCH, deque[int](maxlen=1), "it has the type list; expected deque"),
+        ({1.5: 0}, TOUCH, Table[Any, int](), "it has the type dict; expected Table"),
+        ({1: 0}, TOUCH, Table[str, int](), "it has the type dict; expected Table"),
+        (1, TOUCH, Money(0), "it has the type int; expected Money; convert it in the static method"),
+        (1.5, TOUCH, Decimal(0), "it has the type float; expected Decimal"),
+        (None, TOUCH, [0], "it has the type NoneType; expected list"),
+        (1, TOUCH, 0.0, 1),
+        (None, assign([1]), None, [1]),
+        (0, assign(Money(1)), 1, Money(1)),
+        ((), assign([1]), (), [1]),
+        (0, assign(Money(1)), "", "it has the type Money; expected str"),
+        (Table[int, int]({1: 2}), TOUCH, Table[int | None, int](), {1: 2}),
+        (Table[int, int]({1: 2}), TOUCH, Table[str, int](), "it has the key 1; expected <class 'str'>"),
+        (Table({(1, 2): 0}), TOUCH, Table[tuple[int, int, int], int](), "expected tuple[int, int, int]"),
+    ],
+)
+@in_world
+async def test_a_new_type_is_converted_or_refused(
+    world: World, old: object, change: Do, new: object, expected: object
+) -> None:
+    """[ACTOR-95]: but not a type that `receive` has chosen."""
+    state = await after_deploy(world, version(a=old), version(a=new), change)
+    assert expected in state if isinstance(expected, str) else repr(state) == repr({"a": expected})
+
+
+@in_world
+async def test_migrate_converts_a_type_once(world: World) -> None:
+    """[ACTOR-95]."""
+    new = version(lambda stored: {"a": Money(stored["a"])}, a=Money(0))
+    assert await after_deploy(world, version(a=7), new) == {"a": Money(7)}
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (Enum("Key", "A B"), Enum("Key", "B A")),
+        (Flag("Key", "A B"), Flag("Key", "C A B")),
+        (namedtuple("Key", "A B"), namedtuple("Key", "B A")),
+        (namedtuple("Key", "A B"), namedtuple("Key", "A B C", defaults=[0])),
+    ],
+)
+@in_world
+async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: Any, new: Any) -> None:
+    """[ACTOR-95], REPLICA-6: also after a version without the table; and not if those rows are gone."""
+    kind = old
+
+    def key() -> object:
+        return "x", kind.A if issubclass(kind, Enum) else kind(A=1, B=2)
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(kind, "app:Key")
+        deploy.setup(system)
+
+    deploy = Deploy(world, version(rows=Table()))
+    await world.start(setup)
+    for name in "it", "it/empty":
+        await world.ask(name, do(lambda self, ctx: self.rows.update({key(): 1})))
+    await world.ask("it/empty", do(lambda self, ctx: self.rows.pop(key())))
+    kind, find = new, do(lambda self, ctx: self.rows.get(key()))
+    await deploy.roll(version(dict))
+    await world.ask("it", TOUCH)
+    for migrate in None, dict:
+        await deploy.roll(version(migrate, rows=Table()))
+        assert await world.ask("it/empty", find) is None
+        with pytest.raises(ActorFailedError, match=r"its keys contain Key, and .* changed; .* a new Table"):
+            await world.ask("it", find)
+    await deploy.roll(version(lambda stored: {"rows": Table(stored["rows"].items())}, rows=Table()))
+    assert [await world.ask("it", find) for _ in range(2)] == [1, 1]
+    assert len(stored(world.cluster.systems[await world.cluster.leader()], b"r")) == 1
+
+
+@pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
+@in_world
+async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any) -> None:
+    """[ACTOR-61]."""
+    numbers = count()
+    new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", next(numbers))})
+    state = await after_deploy(world, version(), new)
+    assert state == {"id": 1} if migrate else "the initial value of 'id' differs each time" in state
+
+
+@pytest.mark.parametrize(
+    ("migrate", "is_kept"),
+    [
+        (lambda stored: {"b": stored["a"] if "a" in stored else stored["b"]}, True),
+        (lambda stored: {name: value for name, value in stored.items() if name == "b"}, True),
+        (lambda stored: (stored.pop("rows"), stored)[1], False),
+        (lambda stored: ((copy := stored.copy()).pop("rows"), copy)[1], False),
+    ],
+)
+@in_world
+async def test_migrate_keeps_what_it_has_not_read(world: World, migrate: Any, is_kept: bool) -> None:
+    """[ACTOR-61]."""
+    await world.start((deploy := Deploy(world, new := version(b=1, rows=Table()))).setup)
+    await world.ask("it", do(lambda self, ctx: self.rows.update(x=1)))
+    await deploy.roll(version(migrate, b=0))
+    for _ in range(2):
+        await world.ask("it", TOUCH)
+    await deploy.roll(new)
+    assert await world.ask("it", STATE) == {"b": 1, "rows": {"x": 1} if is_kept else {}}
+
+
+@in_world
+async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-61], [ACTOR-95]: it runs after a deploy, or after a change of its actor."""
+    deploy = Deploy(world, old := version(rows=Table(), notes=[]))
+    await world.start(deploy.setup, max_frame_size=1 << 20)
+    for name in "it", "it/deleted":
+        for at in range(3):
+            await world.ask(name, do(lambda self, ctx, at=at: self.rows.update({at: bytes(400_000)})))
+        await world.ask(name, do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
+    await deploy.roll(version(rows={}, notes=[]))
+    with pytest.raises(ActorFailedError, match=r"cannot be read: its conversion writes 1,2.* another name"):
+        await world.ask("it", TOUCH)
+    await asyncio.sleep(100)
+    runs = calls_of(monkeypatch, Executor, "run")
+    await asyncio.sleep(100)
+    assert (len(runs), len((await world.operate("outbox"))["channels"])) == (0, 2)
+    await world.operate("delete", actor="it/deleted", start=b"")
+    await asyncio.sleep(3)
+    assert len((await world.operate("outbox"))["channels"]) == 1
+    await deploy.roll(old)
+    assert await world.ask("it", NOTES) == ["rung"]
+
+
+@in_world
+async def test_one_mutable_object_in_two_places_fails(world: World) -> None:
+    """[ACTOR-95]: an immutable one may be shared."""
+    await world.start()
+    await world.ask("it", do(lambda self, ctx: self.notes.extend([(1, TOUCH)] * 2)))
+    with pytest.raises(ActorFailedError, match=r"self\.notes and self\.rows\['a'\]\[0\] are the same list"):
+        await world.ask("it", do(lambda self, ctx: self.rows.update(a=(self.notes,))))
+
+
 async def follower(world: World) -> str:
     leader = await world.cluster.leader()
     return next(node for node in NODES if node != leader)
@@ -195,6 +364,7 @@ async def test_retired_actors_are_deleted_when_no_member_has_their_class(world: 
         ({"on_start": id}, "defines on_start"),
         ({"items": []}, "It.items belongs to the class"),
         ({"__init__": lambda self: setattr(self, "context", 1)}, "sets `context`"),
+        ({"__init__": version(a=[[0]] * 2).__init__}, r"self.a\[0\] and self.a\[1\] are the same list"),
         ({"migrate": rename}, "must be a static method"),
         ({"receive": rename}, "needs `async def receive"),
         ({"__init__": version(a=bytearray()).__init__}, "attribute 'a' of It cannot be saved"),

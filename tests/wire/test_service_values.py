@@ -186,6 +186,7 @@ def test_a_stored_model_is_migrated_and_an_extra_value_becomes_a_field() -> None
 
         @staticmethod
         def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+            del stored["key"]
             return {"secret": stored["password"], "$extra": stored["$extra"]}
 
     data = codec_with(User, "stored").encode(User.model_validate({"password": "a", "city": "Rio"}))

@@ -68,6 +68,18 @@ def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
     assert codec_of(cart=New).decode(codec_of(cart=New).encode(new)) == new
 
 
+def test_migrate_drops_no_field_that_it_has_not_read() -> None:
+    """[ACTOR-61]: unless the field has its default."""
+
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        return {"things": stored["items"]}
+
+    new = version("things", migrate=migrate)
+    assert vars(read_as(new, Old([1]))) == {"things": [1]}
+    with pytest.raises(SerializationError, match="after migrate, the class has no field 'limit'"):
+        read_as(new, Old([1], limit=6))
+
+
 def test_migrate_gets_the_marked_fields_that_can_be_decoded() -> None:
     seen: list[dict[str, Any]] = []
 

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from casty.base.platform import CHECKS
 from casty.base.threads import run_in_thread
 from casty.cli.child import Child
 
@@ -141,7 +142,7 @@ class LocalCluster:
 
     async def launch(self, node: LocalNode) -> None:
         """Starts the process, and waits until it listens. Raises CommandError."""
-        command = [sys.executable, "-m", "casty", "node", self._app, *self._flags]
+        command = [sys.executable, "-X", CHECKS, "-m", "casty", "node", self._app, *self._flags]
         command += [f"--node-id={node.name}", f"--persistence-dir={self._folder / node.name}"]
         command += ["--host=127.0.0.1", f"--port={node.port}", f"--http={node.http}"]
         command += [f"--seeds={self.seeds}", f"--expected-cluster-size={SIZE}"]

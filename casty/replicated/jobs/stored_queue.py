@@ -13,7 +13,8 @@ from casty.replicated.jobs.queue import Progress, line_start_key
 from casty.replicated.layout import ACTORS, DEAD
 from casty.replicated.pauses import Pauses
 from casty.replicated.store import TIME_BYTES
-from casty.replicated.table import sort_key, split_row
+from casty.replicated.table import split_row
+from casty.replicated.table_keys import sort_key
 from casty.values.packing import unpack
 
 OLDEST_MAX: Final = 100
