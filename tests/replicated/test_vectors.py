@@ -7,10 +7,20 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from typing import Any, NamedTuple
 
 import pytest
 
-from casty import DistributedActorSystem, Done, Failed, Job, JobContext, ReplicatedActor, ReplicatedContext
+from casty import (
+    DistributedActorSystem,
+    Done,
+    Failed,
+    Job,
+    JobContext,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+)
 from casty.cli.node.kv import KeyValue, checked
 from casty.cluster.system import parts_of
 from casty.errors import ProtocolError, SerializationError
@@ -19,7 +29,7 @@ from casty.log.snapshot_data import SnapshotData, read_chunks, read_contents
 from casty.raft.types import Entry, EntryKind, Index, Millis, Term
 from casty.replicated import causes, layout
 from casty.replicated.requests import RequestFrame, decode_answers
-from casty.replicated.store import Batch, Store, Writes
+from casty.replicated.store import STAMP_BYTES, Batch, Store, Writes
 from casty.replicated.table_keys import sort_key
 from casty.testing import Cluster
 from casty.values.packing import pack
@@ -200,6 +210,32 @@ async def test_a_leader_continues_from_the_keys_of_jobs(cluster: Cluster) -> Non
     assert (
         layout.attributes_of(record).keys() == layout.attributes_of(data[b"a$jobs/shop:Charge"] or b"").keys()
     )
+
+
+class Seat(NamedTuple):
+    row: int
+
+
+class Hall(ReplicatedActor[int]):
+    def __init__(self) -> None:
+        self.sold = Table[Any, None]()
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.sold[Seat(msg)] = None
+
+
+async def test_a_leader_notes_the_samples_of_keys(cluster: Cluster) -> None:
+    """REPLICA-6."""
+
+    def setup(system: DistributedActorSystem) -> None:
+        system.register_type(Seat, "shop:Seat")
+        system.replicate("hall", Hall)
+
+    await (await cluster.start(1, setup)).ref("hall", Hall).ask(3)
+    expected = Member(bytes.fromhex(BY_ID["STORE-NOTES"]["snapshot"])).store.data
+    assert stored(cluster.systems["n1"], b"r") == dict(expected.with_prefix(b"r"))
+    record = stored(cluster.systems["n1"], b"a")[b"ahall"]
+    assert record[STAMP_BYTES:] == dict(expected.with_prefix(b"a"))[b"ahall"][STAMP_BYTES:]
 
 
 @pytest.mark.parametrize("vector", having("keys", "valid"), ids=id_of)

@@ -185,6 +185,12 @@ JOBS: dict[bytes, bytes] = {
     **queue_row(2, SENT + stamp(2), NIL),
 }
 
+SAMPLE = array(binary(record("shop:Seat", row=text("row")).wire), binary(b"tsrow\0\0\0"), uint(1))
+NOTES: dict[bytes, bytes] = {
+    b"ahall": stamp(1) + fields(**{"sold": uint(0), "": fields(sold=array(text(""), array(SAMPLE)))}).wire,
+    b"rhall\0\0\0ti\x81\3\0": bins(record("shop:Seat", row=uint(3)).wire, NIL.wire).wire,
+}
+
 REPLICAS = Group(
     "replicas.json",
     "Logs with the snapshot after them, table keys, ids, and what is invalid",
@@ -259,6 +265,13 @@ REPLICAS = Group(
             batch(b"", stamp(9), {**JOBS}),
             after=snapshot(state_with(stamp(9), JOBS)),
             rules=("JOB-3", "JOB-5"),
+        ),
+        log(
+            "NOTES",
+            "The key of a row is a named tuple, so the actor has a note with its sample",
+            batch(b"", stamp(2), dict(NOTES)),
+            after=snapshot(state_with(stamp(2), NOTES)),
+            rules=("REPLICA-6",),
         ),
         keys(
             "INTEGERS",
