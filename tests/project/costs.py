@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median_low
 from types import FrameType
 from typing import Any, Final
+from unittest.mock import patch
 
 import casty
 from casty import Actor, ActorSystem, Context, DistributedActorSystem, ReplicatedActor, ReplicatedContext
@@ -232,7 +233,8 @@ def _address() -> str:
 
 def measure() -> Costs:
     """The counts of each operation now."""
-    return run(_actors) | run(_cluster) | run(_client)
+    with patch.object(Process, "checks_states", new=False):  # a real node does not pay for that
+        return run(_actors) | run(_cluster) | run(_client)
 
 
 def allowed() -> Costs:
