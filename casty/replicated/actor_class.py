@@ -284,7 +284,7 @@ class ActorClass:
         may_repeat: bool,
     ) -> Values:
         """What `migrate` returns, with the types of the class. Adds to `unread` what stays as it is."""
-        faults = {name: Table.fault_of(value) for name, value in stored_values.items() if type(value) is Table}
+        faults = {name: Table.fault_of(each) for name, each in stored_values.items() if each.__class__ is Table}
         values = stored_values | {name: Table.as_dict(stored_values[name]) for name in faults if faults[name]}
         before = self._plain(values) if may_repeat else {}
         migrated = self._call_migrate(given := StoredValues(values), stored)
@@ -307,6 +307,10 @@ class ActorClass:
         self._convert(migrated, self.misfits(migrated, old_notes))
         if misfits := self.misfits(migrated, own_notes | old_notes):  # `migrate` may choose any type itself
             raise self._misfit_error(misfits)
+        if not (may_repeat and migrated.keys() <= values.keys()):  # or else saving would blame the message
+            if shared := shared_object(migrated):
+                raise self._error(stored, f"after `migrate`, {shared}")
+            self._plain(migrated)
         return migrated
 
     def _call_migrate(self, given: StoredValues, stored: Collection[str]) -> Values:
@@ -315,11 +319,10 @@ class ActorClass:
             result = self._migrate(given)
         except Exception as error:
             raise self._error(stored, f"`migrate` raised {text_of(error, repr)}") from error
-        values = dict(cast("Values", result)) if isinstance(result, dict) else None
-        if values is None or not all(type(name) is str for name in values):
-            kind = type(cast("object", result)).__name__
-            raise self._error(stored, f"`migrate` returned {kind}; expected a dict by name")
-        return values
+        kind = type(result)
+        if not issubclass(kind, dict) or not all(type(name) is str for name in cast("Values", result)):
+            raise self._error(stored, f"`migrate` returned {kind.__name__}; expected a dict by name")
+        return dict(cast("Values", result))
 
     def _misfit_error(self, misfits: Mapping[str, str]) -> ShapeError:
         name, why = next(iter(misfits.items()))

@@ -37,11 +37,11 @@ class AttributeType:
         self.kind = _kind_of(self.cls)
         """The note for a value that does not fit."""
         declared = get_args(getattr(first, "__orig_class__", None)) if self.cls is Table else ()
-        pattern = pattern_of(declared[0]) if declared else ANY_KEYS
+        self._key_type: object = declared[0] if declared else Any
+        pattern = pattern_of(self._key_type)
         self.keys = "" if pattern == ANY_KEYS else pattern
         """The note for a table: the pattern of its keys, if the constructor declares them."""
         self._first = first
-        self._declared_keys = declared[:1]
 
     def note_for(self, value: object) -> str:
         """What the record must note, so that this version reads a value of another class as it is."""
@@ -63,7 +63,7 @@ class AttributeType:
             if self.keys and note != self.keys:
                 for key in (*islice(value, 1), *islice(reversed(value), 1)):
                     if not matches(self.keys, key):
-                        return f"it has the key {shown(key)}; expected {self._declared_keys[0]}"
+                        return f"it has the key {shown(key)}; expected {self._key_type}"
             return ""
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):

@@ -21,7 +21,7 @@ from typing import Any, Final, NoReturn, cast, get_origin
 from casty.actor import ActorRef, Operation, Timer
 from casty.base import platform
 from casty.base.arguments import checked_seconds, shown_value
-from casty.errors import ActorNotFoundError, MessageTooLargeError, SerializationError
+from casty.errors import ActorNotFoundError, ActorStartError, MessageTooLargeError, SerializationError
 from casty.raft.types import Millis
 from casty.replicated import causes, layout
 from casty.replicated.actor import ReplicatedActor, ReplicatedContext, ReplicatedRef, is_query
@@ -225,7 +225,7 @@ class Invocation(ReplicatedContext[Any]):
             self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
             self._tables = {at: table for at, table in self._tables.items() if at not in self._kept.values()}
             return actor_class.create(values)
-        except (SerializationError, ShapeError) as error:
+        except (SerializationError, ShapeError, ActorStartError) as error:
             text = f"the state of {self.address} cannot be read: {error}"
             raise UnreadableError("UnreadableState", text, self.address) from error
 

@@ -17,7 +17,7 @@ from typing import Any, Final, NewType, TypeAliasType, Union, cast, get_args, ge
 from uuid import UUID
 
 from casty.base.text import shown
-from casty.values.records import is_named_tuple
+from casty.values.records import is_named_tuple, record_fields
 
 type Sample = tuple[type, object]
 """A member of an enum, or a named tuple whose values are the names of its fields. The class comes first,
@@ -78,7 +78,9 @@ def samples_in(key: Any) -> Iterator[Sample]:
     """The parts of a key whose `sort_key` another version may change."""
     kind = type(cast("object", key))
     if isinstance(key, Flag):
-        yield from ((kind, member) for member in list(key) or [key])
+        bits = list(key)  # it leaves out a member that has several bits, or none
+        is_complete = bits and sum(bit.value for bit in bits) == key.value
+        yield from ((kind, member) for member in (bits if is_complete else [key]))
     elif isinstance(key, Enum):
         yield kind, key
     elif isinstance(key, tuple):
@@ -100,17 +102,19 @@ def pattern_of(hint: Any, outer: tuple[object, ...] = ()) -> str:
         return f"(?:{'|'.join(pattern_of(each, inner) for each in arguments)})"
     if origin is tuple and arguments and ... not in arguments:
         return f"t{''.join(pattern_of(each, inner) for each in arguments)};"
-    if not isinstance(origin, type):
-        return ANY_KEYS
-    if is_named_tuple(origin):
-        fields: dict[str, object] = {}
+    return _pattern_of_class(cast("type[object]", origin), inner) if isinstance(origin, type) else ANY_KEYS
+
+
+def _pattern_of_class(cls: type[object], outer: tuple[object, ...]) -> str:
+    if is_named_tuple(cls):
+        hints: dict[str, object] = {}
         with suppress(NameError):  # a type that is local, or imported only for type checkers
-            fields = get_type_hints(origin)
-        return f"t{''.join(pattern_of(fields.get(name), inner) for name in cast('Any', origin)._fields)};"
-    if issubclass(origin, tuple):
+            hints = get_type_hints(cls)
+        return f"t{''.join(pattern_of(hints.get(field.name, Any), outer) for field in record_fields(cls))};"
+    if tuple in cls.__mro__:
         return f"t{ANY_KEYS};"
-    is_abstract = issubclass(origin, Enum) and not origin.__members__
-    return ANY_KEYS if is_abstract else _form_of_class(origin)
+    is_abstract = issubclass(cls, Enum) and not cls.__members__
+    return ANY_KEYS if is_abstract else _form_of_class(cls)
 
 
 def matches(pattern: str, key: object) -> bool:

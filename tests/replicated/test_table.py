@@ -187,7 +187,7 @@ def test_no_operation_gets_slower_with_the_changes_before_it(name: str, is_read:
 
     def lines_for(size: int) -> int:
         table, events = stored_table(size + 10), count()
-        assert not is_read or sum(table.values())
+        assert not is_read or list(table.values())
 
         def trace(*_: object) -> Any:
             next(events)

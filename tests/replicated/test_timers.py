@@ -272,9 +272,12 @@ async def test_a_timer_whose_dead_letter_fits_no_entry_waits(world: World, messa
 async def test_a_timer_is_not_early_by_a_sum_of_floats(world: World) -> None:
     """[ACTOR-58]."""
 
+    def measure(due: float) -> Do:
+        return do(lambda self, ctx: self.notes.append(ctx.time - due))
+
     def start(self: Scripted, ctx: Context) -> None:
         for delay in (tenths / 10 for tenths in range(1, 40)):
-            ctx.send_after(delay, do(lambda self, ctx, due=ctx.time + delay: self.notes.append(ctx.time - due)))
+            ctx.send_after(delay, measure(ctx.time + delay))
 
     await world.start()
     for key in range(5):

@@ -91,7 +91,11 @@ async def test_a_rename_waits_for_migrate(world: World, monkeypatch: pytest.Monk
     monkeypatch.setattr(messages, "OUTBOX_MAX", 1)
     await world.start((deploy := Deploy(world, version(a=Table({1: 2}), notes=[]))).setup)
     await world.ask("it", do(lambda self, ctx: [bool(ctx.send_after(100 + n, note(n))) for n in range(2)]))
-    for migrate, why in ((dict.popitem, "returned tuple"), (None, "looks like a rename, so define")):
+    for migrate, why in (
+        (dict.popitem, "returned tuple"),
+        (lambda stored: rename(stored) | {"c": stored["notes"]}, "self.notes and self.c are the same list"),
+        (None, "looks like a rename, so define"),
+    ):
         await deploy.roll(version(migrate, b=Table(), notes=[]))
         text = f"it cannot be read: it has the attributes 'a', 'notes', and It has 'b', 'notes': .*{why}"
         for message in (TOUCH, STATE):
@@ -189,7 +193,12 @@ def assign(value: object) -> Do:
         (0, assign(Money(1)), "", "it has the type Money; expected str"),
         (Table[int, int]({1: 2}), TOUCH, Table[int | None, int](), {1: 2}),
         (Table[int, int]({1: 2}), TOUCH, Table[str, int](), "it has the key 1; expected <class 'str'>"),
-        (Table({(1, 2): 0}), TOUCH, Table[tuple[int, int, int], int](), "expected tuple[int, int, int]"),
+        (
+            Table[Any, int]({(1, 2): 0}),
+            TOUCH,
+            Table[tuple[int, int, int], int](),
+            "expected tuple[int, int, int]",
+        ),
     ],
 )
 @in_world
@@ -206,6 +215,13 @@ async def test_migrate_converts_a_type_once(world: World) -> None:
     """[ACTOR-95]."""
     new = version(lambda stored: {"a": Money(stored["a"])}, a=Money(0))
     assert await after_deploy(world, version(a=7), new) == {"a": Money(7)}
+
+
+@in_world
+async def test_a_result_of_migrate_that_cannot_be_saved_is_unreadable(world: World) -> None:
+    """[ACTOR-61]: so a timer would wait."""
+    new = version(lambda stored: {"a": Money(stored["a"].bit_count)}, a=Money(0))
+    assert "cannot be read: attribute 'a' of It cannot be saved" in await after_deploy(world, version(a=7), new)
 
 
 @pytest.mark.parametrize(
@@ -286,8 +302,8 @@ async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
     deploy = Deploy(world, old := version(rows=Table(), notes=[]))
     await world.start(deploy.setup, max_frame_size=1 << 20)
     for name in "it", "it/deleted":
-        for at in range(3):
-            await world.ask(name, do(lambda self, ctx, at=at: self.rows.update({at: bytes(400_000)})))
+        for _ in range(3):
+            await world.ask(name, do(lambda self, ctx: self.rows.update({len(self.rows): bytes(400_000)})))
         await world.ask(name, do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
     await deploy.roll(version(rows={}, notes=[]))
     with pytest.raises(ActorFailedError, match=r"cannot be read: its conversion writes 1,2.* another name"):

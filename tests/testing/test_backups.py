@@ -136,7 +136,7 @@ def test_a_version_that_reads_everything_passes(backup: Path, setup: Setup) -> N
         (
             version("free holds me more", migrate=staticmethod(unsavable)),
             ["actors"],
-            "event/0: attribute 'more'",
+            "event/0 cannot be read: attribute 'more'",
         ),
         (version(notes="words"), ["dead letters", "timers", "waiting messages"], "has no field 'text'"),
     ],
