@@ -7,6 +7,7 @@ import socket
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager
 from contextvars import ContextVar
+from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self, TypedDict, Unpack, overload
 
@@ -110,10 +111,10 @@ class ClientParts(Endpoint):
         self._name = None if name is None else checked_node_id(checked_text("name", name))
         self._cluster = checked_cluster_name(checked_text("cluster", cluster))
         self.leader = leader = ClientLeader(self, addresses, checked_tls(tls))
-        messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self.ref, stored=True)
-        self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), messages)
+        codec = partial(ValueCodec, ref_parts=ref_parts, make_ref=self.ref)
+        self.replicas = ReplicaClient(self, Route(self, leader, leader.sender), types, codec)
         self.leases = LeaseClient(self, self.replicas)
-        self.workers = Workers(self, self.replicas, types, messages)
+        self.workers = Workers(self, self.replicas, types)
         self.actors = TrustedActors(self.types)
         self._closing: asyncio.Task[None] | None = None
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from casty.actor import Actor, ActorRef
@@ -48,6 +49,7 @@ from casty.replicated.executor import Executor
 from casty.replicated.invocation import ONLY_REPLICATED, TransactionRef, current
 from casty.replicated.jobs.worker import Workers
 from casty.replicated.leases import LeaseClient
+from casty.replicated.namesakes import stored_groups
 from casty.replicated.refs import ForeignRef, Proxy, ReplicaClient
 from casty.replicated.replicas import Replicas
 from casty.replicated.requests import ACTOR as REPLICAS_ACTOR
@@ -55,7 +57,8 @@ from casty.replicated.service import ReplicaService
 from casty.replicated.store import Store
 from casty.replicated.trust import TrustedActors
 from casty.runtime.registry import Registry
-from casty.values.types import CommonTypes, TypeRegistry
+from casty.values.moves import Groups, Moves
+from casty.values.types import CommonTypes, TypeRegistry, qualname_in
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import CALLBACK, STORE, Schema
 from casty.wire.messages import MessageCodec
@@ -87,13 +90,14 @@ class Parts:
         self.raft_host = host = RaftHost(node, self.mesh, store, commands, self._describe)
         self.leader = NodeRoute(node, self.remote, host.peers)
         self.barriers = ReadBarriers(node, host, self.leader)
-        states = ValueCodec(CommonTypes(types), ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        messages = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, stored=True)
-        replies = ValueCodec(types, ref_parts=ref_parts, make_ref=self._make_ref, by_name=True)
-        executor = Executor(node, types, states, replies, host.crashes, lambda: host.peers.home)
+        moves = Moves(types, self._namesakes_for)
+        codec = partial(ValueCodec, ref_parts=ref_parts, make_ref=self._make_ref)
+        states = codec(CommonTypes(types), stored=True, moves=moves)
+        replies = codec(types, by_name=True, moves=moves)
+        executor = Executor(node, types, moves, states, replies, host.crashes, lambda: host.peers.home)
         self.replicas = Replicas(node, host, self.remote, self.leader, self.barriers, store, executor)
-        self.replica_client = ReplicaClient(node, self.replicas.route, messages)
-        self.workers = Workers(node, self.replica_client, types, messages)
+        self.replica_client = ReplicaClient(node, self.replicas.route, types, codec)
+        self.workers = Workers(node, self.replica_client, types)
         registry.set_fallback(Proxy(node, self.mesh.gate, self.replica_client, self.replicas.class_at).take)
         self.leases = LeaseClient(node, self.replica_client, lambda: options.member and not host.peers.gets_log)
         self.singletons = Singletons(node, self.remote, self.leases, self.replicas.leases)
@@ -115,6 +119,12 @@ class Parts:
         types = self.types.common_types()
         machines = [STORE] if self.raft_host.applier.callbacks.apply is None else [CALLBACK, STORE]
         return Schema.of(machines, types, self.replicas.executor.describe(types))
+
+    def _namesakes_for(self, name: str) -> Groups:
+        """Those in the data that is being read, which may be a backup."""
+        running = current.get()
+        data = self.replicas.store.data if running is None else running.transaction.view.data
+        return stored_groups(data, qualname_in(name))
 
     def _make_ref(self, node_id: str, address: str) -> ActorRef[Any]:
         if self._has_roles and not is_open(address):

@@ -72,7 +72,7 @@ OPERATIONS: Final[Mapping[str, Mapping[str, Role]]] = {
     "$replicas": dict.fromkeys(("show", "top", "outbox", "jobs", "cancel", "retry", "drop"), ADMINISTRATOR)
     | dict.fromkeys(("count", "delete", "set", "retry_all", "drop_all"), ADMINISTRATOR)
     | dict.fromkeys(("pause", "resume", "leases", "break", "erase"), ADMINISTRATOR)
-    | {"keys": CLIENT},
+    | {"keys": CLIENT, "namesakes": CLIENT},
 }
 
 OPEN_ACTORS: Final = frozenset({"$counter", "$echo", "$kv", "$sleep"})

@@ -28,10 +28,13 @@ from casty.replicated.layout import (
     TIMERS,
 )
 from casty.replicated.leader import Leader
+from casty.replicated.namesakes import stored_groups
 from casty.replicated.own_types import OWN_TYPES
 from casty.replicated.pending import PendingState
 from casty.replicated.transaction import UnreadableError
 from casty.values.application_errors import ERROR_TYPE
+from casty.values.moves import meanings
+from casty.values.types import qualname_in
 from casty.wire.member_schema import AnyFields, Fields, Schema, Shape, first_unreadable, type_name_of
 
 logger = logger_of(__name__)
@@ -168,10 +171,21 @@ def can_run(schema: Schema, data: SortedMap, address: str, message: bytes | None
         types[kind] = AnyFields() if kind in schema.migrating else lenient
     known = [value for key, value in (attributes or {}).items() if key.removesuffix(KEPT) in actor.attributes]
     values = [value for value in (message, row, *known) if isinstance(value, bytes)]
+
+    def meaning(name: str) -> str:
+        if name in types:
+            return name
+        alike = [each for each in types if qualname_in(each) == qualname_in(name)]
+        return next(iter(meanings(name, alike, stored_groups(data, qualname_in(name)))), name)
+
     try:
-        is_taken = actor.messages is None or message is None or type_name_of(message) in (None, *actor.messages)
+        sent = None if message is None else type_name_of(message)
+        is_taken = (
+            actor.messages is None or sent is None or sent in actor.messages or meaning(sent) in actor.messages
+        )
         return is_taken and (
-            schema.types is None or not any(first_unreadable(each, types, schema.members) for each in values)
+            schema.types is None
+            or not any(first_unreadable(each, types, schema.members, meaning) for each in values)
         )
     except Exception:  # a client may send any bytes
         return False

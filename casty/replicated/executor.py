@@ -49,6 +49,7 @@ from casty.replicated.time_limit import TimeLimit, TimeLimitExceeded
 from casty.replicated.top import Busiest
 from casty.replicated.transaction import Owner, Transaction, UnreadableError
 from casty.runtime.no_await import run_without_await
+from casty.values.moves import Moves
 from casty.values.packing import broken_rule, pack, unpack
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
@@ -107,6 +108,7 @@ class Executor:
         self,
         node: Node,
         types: TypeRegistry,
+        moves: Moves,
         states: ValueCodec,
         replies: ValueCodec,
         crashes: Crashes,
@@ -117,7 +119,7 @@ class Executor:
         """Those that the program has declared, by the name of their actors."""
         bytes_max = node.options.max_frame_size - COMMAND_OVERHEAD - BOOKKEEPING_BYTES
         self.environment = Environment(
-            self.classes, types, states, replies, node.tracing, bytes_max, self._invoke_asked, cluster_id
+            self.classes, types, moves, states, replies, node.tracing, bytes_max, self._invoke_asked, cluster_id
         )
         self.failures = Failures(node, self.environment)
         self.busiest = Busiest(node)
@@ -260,7 +262,8 @@ class Executor:
         def compare(invocation: Invocation, message: bytes) -> bool:
             (_, one), (_, other) = self._decode(invocation, first), self._decode(invocation, message)
             try:
-                return bool(one == other)
+                encode = self.environment.states.encode  # a class need not have `__eq__`, and may have moved
+                return bool(one == other) or encode(one) == encode(other)
             except BaseException:  # it is the user's `__eq__`
                 return False
 

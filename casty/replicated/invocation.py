@@ -55,6 +55,7 @@ from casty.replicated.transaction import Owner, Transaction, UnreadableError
 from casty.runtime.no_await import WAITS
 from casty.runtime.registry import check_name
 from casty.runtime.tracing import Tracing
+from casty.values.moves import Moves
 from casty.values.packing import pack
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
@@ -79,6 +80,7 @@ class Environment:
 
     classes: Mapping[str, ActorClass]
     types: TypeRegistry
+    moves: Moves
     states: ValueCodec
     """For what all members must be able to read later."""
     replies: ValueCodec
@@ -383,7 +385,7 @@ class Invocation(ReplicatedContext[Any]):
         if fields := [name for name in Limits._fields if name in getattr(job, "__dict__", ())]:
             raise TypeError(f"{type(job).__qualname__}.{fields[0]} must be a ClassVar, because it is a limit")
         limits, data = Limits.of(type(job)), self.environment.states.encode(job)
-        queue = job_messages.PREFIX + self.environment.types.codec_for(type(job)).name
+        queue = self.queue_for(self.environment.types.codec_for(type(job)).name)
         if not layout.is_address(queue):
             raise ValueError(f"the name of {type(job).__qualname__} is too long; see register_type")
         job_id, key = self._new_id("job", job), layout.job_key(self.address, stamp)
@@ -394,6 +396,15 @@ class Invocation(ReplicatedContext[Any]):
         self._enqueued.setdefault(queue, []).append((stamp, entry))
         self.writes.keys[key] = queue.encode()
         return StoredJob(causes.text_of(job_id), key)
+
+    def queue_for(self, name: str) -> str:
+        """The address of the queue for this class. A class that has moved keeps its queue (spec JOB-1)."""
+        data, prefix = self._view.data, layout.actor_key(job_messages.PREFIX)
+        if data.get(prefix + name.encode()) is None:
+            others = [key[len(prefix) :].decode() for key, _ in data.with_prefix(prefix)]
+            if len(found := self.environment.moves.meanings(name, others)) == 1:
+                name = found[0]
+        return job_messages.PREFIX + name
 
     def check_job_size(self, what: str, data: bytes) -> None:
         """Raises MessageTooLargeError."""
@@ -412,17 +423,17 @@ class Invocation(ReplicatedContext[Any]):
         if (queue := self.queue_of(key)) is None:
             return
         self._pass_jobs_on()
-        self._tell_queue(queue, job_messages.cancel(stamp := key[-STAMP_BYTES:]))
+        self.ask_queue(queue, job_messages.cancel(stamp := key[-STAMP_BYTES:]))
         if self._view.data.get(letter := Channel(queue, self.address).prefix(DEAD) + stamp) is not None:
             self.writes.keys[letter] = self.writes.keys[key] = None  # so no operator can send it again
 
     def _pass_jobs_on(self) -> None:
         while self._enqueued:
             queue = next(iter(self._enqueued))
-            self._tell_queue(queue, job_messages.enqueue(*self._enqueued.pop(queue)))
+            self.ask_queue(queue, job_messages.enqueue(*self._enqueued.pop(queue)))
 
-    def _tell_queue(self, queue: str, message: bytes) -> None:
-        reply_in(self.environment.replies, self._call(queue, message), queue, message)
+    def ask_queue(self, queue: str, message: bytes) -> object:
+        return reply_in(self.environment.replies, self._call(queue, message), queue, message)
 
     # ----------------------------------------------------------------------------------------------- timers
 

@@ -18,6 +18,7 @@ p session serial                           the replies of one batch, up to that 
 k                                          the last token of any lease
 u name                                     why the actors of this name are paused; all, without a name
 v queue                                    the place in its line before which all jobs are held
+n name                                     the classes with this qualified name that versions have had together
 w                                          when the last erasure began, and the index of its state
 """
 
@@ -53,6 +54,7 @@ LAST_TOKEN: Final = b"k"
 PAUSES: Final = b"u"
 LINE_STARTS: Final = b"v"
 ERASURE: Final = b"w"
+NAMESAKES: Final = b"n"
 
 KEPT: Final = "?"
 """Follows the name of an attribute that the class did not have when the actor was last saved."""

@@ -32,6 +32,7 @@ from casty.network.node import Node
 from casty.replicated.actor import ReplicatedRef, is_query
 from casty.replicated.context_variables import encode_context
 from casty.replicated.layout import address_of
+from casty.replicated.namesakes import AskedNamesakes
 from casty.replicated.replies import error_text, reply_in, with_actor
 from casty.replicated.requests import (
     ACTOR,
@@ -47,7 +48,9 @@ from casty.replicated.sender import Request
 from casty.replicated.sends import SEND_SECONDS, End, Sends
 from casty.replicated.session_client import SessionClient
 from casty.runtime.tracing import Tracing
+from casty.values.moves import Moves
 from casty.values.packing import unpack
+from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 
 
@@ -125,12 +128,18 @@ class ForeignRef[M](ActorRef[M]):
 class ReplicaClient:
     """The replicated actors, as one node or light client reaches them."""
 
-    def __init__(self, endpoint: Endpoint, route: Route, messages: ValueCodec) -> None:
+    def __init__(
+        self, endpoint: Endpoint, route: Route, types: TypeRegistry, codec: Callable[..., ValueCodec]
+    ) -> None:
+        """`codec` is `ValueCodec` with the refs of this endpoint."""
         self.sends = Sends(endpoint)
         self.session = SessionClient(endpoint, route)
         self.route = route
         self._endpoint = endpoint
-        self._messages = messages
+        self.namesakes = AskedNamesakes(route.leader)
+        moves = Moves(types, self.namesakes.groups_for)
+        self.messages = codec(types, stored=True, moves=moves)
+        self.replies = codec(types, by_name=True, moves=moves)
 
     def ref(self, address: str) -> ReplicatedRef[Any]:
         """The ref of a replicated actor, whether it is known here or not."""
@@ -145,13 +154,17 @@ class ReplicaClient:
         """
         endpoint = self._endpoint
         endpoint.check_loop()
-        data, context = self._messages.encode(message), encode_context(endpoint.tracing, endpoint.wire.values)
+        data, context = self.messages.encode(message), encode_context(endpoint.tracing, self.replies)
         check_size(len(data) + len(context or b""), endpoint.wire.frame_bytes_max)
         return data, context
 
     def reply_in(self, response: Response, address: str, message: object) -> Any:
         """The reply in a response. Raises the error of every other one."""
-        return reply_in(self._endpoint.wire.values, response, address, message)
+        return reply_in(self.replies, response, address, message)
+
+    async def users_reply_in(self, response: Response, address: str, message: object) -> Any:
+        """Like `reply_in`, for a response that may have classes that have moved."""
+        return await self.namesakes.decoded(partial(reply_in, self.replies, response, address, message))
 
     # --------------------------------------------------------------------------------------------- messages
 
@@ -169,7 +182,12 @@ class ReplicaClient:
                 response = await self.session.call(address, data, context, seconds, key)
         except CastyError as error:
             raise _ask_error(error, address, message) from error.__cause__
-        return self.reply_in(response, address, message)
+        try:
+            return self.reply_in(response, address, message)
+        except (CastyError, ApplicationError):
+            if not await self.namesakes.learn():
+                raise
+        return await self.users_reply_in(response, address, message)
 
     async def send(self, address: str, message: object, key: str | None = None) -> None:
         """Sends a message in the order of the calls. Waits only while many others are on their way."""
@@ -212,7 +230,7 @@ class ReplicaClient:
         version: bytes | None = None
         while True:
             version, response = await self.next_response(address, data, context, version)
-            yield self.reply_in(response, address, query)
+            yield await self.users_reply_in(response, address, query)
 
     async def next_response(
         self, address: str, query: bytes, context: bytes | None, known: bytes | None

@@ -28,6 +28,7 @@ from casty.replicated.jobs.queue import JobQueue
 from casty.replicated.leader import Leader
 from casty.replicated.lease_expiry import HeldLeases
 from casty.replicated.messages import Messages
+from casty.replicated.namesakes import Namesakes
 from casty.replicated.outbox import Outbox
 from casty.replicated.reads import Reads
 from casty.replicated.repairs import Repairs
@@ -64,6 +65,7 @@ class Replicas:
         scheduler.subscribe(executor.time_limit)
         self.leader = leader = Leader(node, host, store, clock, scheduler)
         self.deploys = deploys = Deploys(node, host, leader, executor)
+        self.namesakes = Namesakes(node, leader, host.compatibility, executor.environment.moves)
         self.timers = Timers(node, leader, scheduler, executor, deploys)
         self.outbox = Outbox(node, leader, scheduler, executor, deploys)
         self.repairs = Repairs(node, host, leader, executor, (self.timers, self.outbox))

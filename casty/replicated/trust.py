@@ -20,6 +20,6 @@ class TrustedActors:
         """Accepts the messages of a class of actors in replies, and trusts its package (spec VALUE-2)."""
         if actor not in self.known:
             self.known.add(actor)
-            self._types.admit(message_hint(actor))
+            self._types.admit(message_hint(actor), for_replies=True)
             if (kind := get_origin(actor) or actor) is not ReplicatedActor:
                 self._types.trust(kind)

@@ -27,7 +27,7 @@ def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
         if not has_form(value, _FORM):
             raise ValueError(f"it is {shown(value)}; expected a type, a text, arguments and attributes")
         name, text, arguments, attributes = value
-        kinds = [kind for kind in _subclasses(ApplicationError) if name_of(kind) == name]
+        kinds = [kind for kind in error_classes() if name_of(kind) == name]
         if not kinds:
             return ApplicationError(text)
         error = kinds[-1].__new__(kinds[-1])  # the last is that of a module that was reloaded
@@ -53,10 +53,11 @@ def text_in(data: bytes) -> str:
         return shown(data)
 
 
-def _subclasses(kind: type[ApplicationError]) -> Iterator[type[ApplicationError]]:
+def error_classes(kind: type[ApplicationError] = ApplicationError) -> Iterator[type[ApplicationError]]:
+    """All that are loaded."""
     yield kind
     for subclass in kind.__subclasses__():
-        yield from _subclasses(subclass)
+        yield from error_classes(subclass)
 
 
 def _slots_of(kind: type) -> Iterator[str]:

@@ -10,8 +10,10 @@ from casty.base import _protocol as p
 from casty.base.node_ids import is_node_id
 from casty.base.text import shown
 from casty.errors import SerializationError, UnknownTypeError
+from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec, listed
 from casty.values.extensions import DECODERS, BodyError, array_of
+from casty.values.moves import Moves
 from casty.values.packing import (
     TIMESTAMP,
     UnusualKeyError,
@@ -29,7 +31,8 @@ from casty.values.stored import build_stored, has_migrate
 class ValueReader:
     """Decodes values. `find` returns the codec of a class by its name on the wire.
 
-    `exact` and `has_marks` are for commands, and `stored` is for replicated actors; see `ValueCodec`.
+    `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
+    `ValueCodec`.
     """
 
     def __init__(
@@ -40,12 +43,14 @@ class ValueReader:
         exact: bool,
         has_marks: bool = False,
         stored: bool = False,
+        moves: Moves | None = None,
     ) -> None:
         self._find = find
         self._make_ref = make_ref
         self._exact = exact
         self._has_marks = has_marks
         self._stored = stored
+        self._moves = moves
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -101,7 +106,9 @@ class ValueReader:
             codec = self._find(body[0])
         except UnknownTypeError as error:
             fields = f"; the command has the fields {listed(body[1])}" if self._exact else ""
-            raise UnknownTypeError(f"{error}{fields}") from None
+            codec = self._moved(body[0], UnknownTypeError(f"{error}{fields}"))
+        if body[0] == ERROR_TYPE and self._moves is not None:
+            self._moves.follow_error(body[1].get("value"))
         if isinstance(codec, DataclassCodec):
             if self._stored:
                 return self._decode_stored(codec, body[1])
@@ -109,6 +116,11 @@ class ValueReader:
                 self._unmark(codec, body[1])
             return codec.build(body[1], exact=self._exact)
         raise BodyError(f"{codec.name} is an enum")
+
+    def _moved(self, name: str, error: UnknownTypeError) -> DataclassCodec | EnumCodec:
+        if self._moves is None:
+            raise error from None
+        return self._find(self._moves.class_for(name, error))
 
     def _unmark(self, codec: DataclassCodec, fields: dict[Any, Any]) -> dict[str, bytes]:
         """Decodes the known marked fields in place. Removes and returns the others (COMMIT-8)."""
@@ -142,7 +154,10 @@ class ValueReader:
         return self._enum(name).member_named(member)
 
     def _enum(self, name: str) -> EnumCodec:
-        codec = self._find(name)
+        try:
+            codec = self._find(name)
+        except UnknownTypeError as error:
+            codec = self._moved(name, error)
         if isinstance(codec, EnumCodec):
             return codec
         raise BodyError(f"{codec.name} is a dataclass")

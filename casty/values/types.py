@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from enum import EnumType
 from types import ModuleType, get_original_bases
 from typing import Any, get_args
@@ -70,6 +70,11 @@ class TypeRegistry:
         self._codecs_by_name: dict[str, DataclassCodec | EnumCodec] = {}
         self._converted: dict[type, ConvertedCodec] = {}
         """The classes that are registered with `encode` and `decode`."""
+        self._names: tuple[object, dict[str, set[str]]] = None, {}
+        """The result of `names`, after the sizes of what it was made from."""
+        self._homes: dict[str, tuple[Mapping[str, object], str, object]] = {}
+        """For the names that follow a reload: the namespace of the module, a name in it, and its value."""
+        self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
         self.add_own(error_codec(wire_name))
 
@@ -115,6 +120,12 @@ class TypeRegistry:
         self._common.add(cls)
         if cls not in self._converted:
             self._common_packages.add(_package(wire_name(cls)))
+        for observer in self._observers:
+            observer()
+
+    def on_register(self, observer: Callable[[], None]) -> None:
+        """Calls the function after each `register`, which may have changed a name."""
+        self._observers.append(observer)
 
     def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
         if encode is None and decode is None:
@@ -139,14 +150,17 @@ class TypeRegistry:
             return cls
         return next((base for base in cls.__mro__ if base in self._converted), None)
 
-    def admit(self, *hints: object) -> None:
+    def admit(self, *hints: object, for_replies: bool = False) -> None:
         """Accepts a spawned actor's message types, and the dataclasses and enums in the hints of their fields.
 
-        A hint is anything that `Actor[...]` allows: a class, a union, an alias, a generic.
+        A hint is anything that `Actor[...]` allows: a class, a union, an alias, a generic. Types that are only
+        `for_replies` follow a reload of their module; the others stay those that a running actor takes.
         """
         for cls in classes_in(hints):
             if not is_local(cls) and cls not in self._own:
                 self._admit(cls, wire_name(cls))
+                if for_replies:
+                    self._follow(cls)
 
     def trust(self, cls: type) -> None:
         """Trusts the package of a class that this node's own code uses. No effect with `trusted_modules`."""
@@ -192,21 +206,62 @@ class TypeRegistry:
         is listed as `Converted`, which has its shape on the wire.
         """
         found = {name: cls for name, cls in self._admitted.items() if cls in self._common}
-        packages = self._common_packages - {"casty"}
-        for name in self._loaded_at_setup or ():
-            module = sys.modules.get(name)
-            size = len(_namespace(module))
-            if size and self._is_trusted(f"{_name_to_import(name)}:", packages):
-                found |= _types_of(module, name, size)
+        found |= self._loaded_in(self._loaded_at_setup or (), self._common_packages)
         return {name: Converted if cls in self._converted else cls for name, cls in found.items()}
 
     def codec_named(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec for a name from the network. Raises `UnknownTypeError` if the type is not accepted."""
+        if name in self._homes:
+            namespace, key, value = self._homes[name]
+            if key in namespace and namespace[key] is not value:
+                self._reload(name)
         codec = self._codecs_by_name.get(name)
         if codec is None:
             cls = self._find(name)
+            if name not in self._admitted:
+                self._follow(cls)
             codec = self._codecs_by_name[name] = self._converted.get(cls) or _new_codec(cls, name)
         return codec
+
+    def names(self) -> Mapping[str, Collection[str]]:
+        """The names of all accepted classes, by their qualified names. No class has two in one collection."""
+        sizes = len(sys.modules), len(self._admitted), len(self._packages), len(self._sent)
+        if sizes != self._names[0]:
+            classes = self._loaded_in(tuple(sys.modules), self._packages | self._sent) | self._admitted
+            chosen: dict[tuple[type, str], str] = {}
+            for name, cls in classes.items():
+                is_sent_so = cls in self._codecs and self._codecs[cls].name == name
+                if (is_sent_so or (cls, qualname_in(name)) not in chosen) and _package(name) != "casty":
+                    chosen[cls, qualname_in(name)] = name
+            self._names = sizes, {}
+            for (_, qualname), name in chosen.items():
+                self._names[1].setdefault(qualname, set()).add(name)
+        return self._names[1]
+
+    def _loaded_in(self, modules: Iterable[str], packages: set[str]) -> dict[str, type]:
+        """The classes of those modules that are trusted."""
+        found: dict[str, type] = {}
+        packages = packages - {"casty"}
+        for name in modules:
+            module = sys.modules.get(name)
+            size = len(_namespace(module))
+            if size and self._is_trusted(f"{_name_to_import(name)}:", packages):
+                found |= _types_of(module, name, size)
+        return found
+
+    def _follow(self, cls: type) -> None:
+        """Lets its name mean the new class if its module defines it again, as a notebook does."""
+        namespace, key = _namespace(sys.modules.get(cls.__module__)), cls.__qualname__.partition(".")[0]
+        if _loaded(wire_name(cls)) is cls and key in namespace and cls not in self._common:
+            self._homes[wire_name(cls)] = namespace, key, namespace[key]
+
+    def _reload(self, name: str) -> None:
+        del self._homes[name]
+        if self._loaded_at_setup is None and (cls := _loaded(name)) is not None:  # a member keeps its version
+            self._codecs_by_name.pop(name, None)
+            if name in self._admitted:
+                self._admitted[name] = cls
+            self._follow(cls)
 
     def codec_sent_as(self, name: str) -> DataclassCodec | EnumCodec:
         """The codec that a receiver would use for a value sent from here by that name."""
@@ -216,6 +271,7 @@ class TypeRegistry:
     def _admit(self, cls: type, name: str) -> None:
         self._admitted[name] = cls
         self._codecs_by_name.pop(name, None)
+        self._homes.pop(name, None)
         if cls not in self._converted:  # its package is often a library, whose other classes are not wanted
             self.trust(cls)
 
@@ -224,8 +280,9 @@ class TypeRegistry:
         for reply in classes_in(
             hint for base in cls.__mro__ for old in get_original_bases(base) for hint in get_args(old)
         ):
-            if not is_local(reply):
-                self._admitted.setdefault(wire_name(reply), reply)
+            if not is_local(reply) and wire_name(reply) not in self._admitted:
+                self._admitted[wire_name(reply)] = reply
+                self._follow(reply)
 
     def _name_to_send(self, cls: type) -> str:
         """`module:qualname`. Raises `SerializationError` if other nodes cannot find the class by it."""
@@ -292,6 +349,11 @@ def wire_name(cls: type) -> str:
     """`module:qualname`, in all processes of a program the same. The main module has its own name if the
     program was started with `python -m`, else `__main__`."""
     return f"{_name_to_import(cls.__module__)}:{cls.__qualname__}"
+
+
+def qualname_in(name: str) -> str:
+    """A name on the wire without its module; empty if it has none."""
+    return name.partition(":")[2]
 
 
 def is_local(cls: type) -> bool:

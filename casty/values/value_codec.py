@@ -20,6 +20,7 @@ from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.fault_path import Parts, find_fault
 from casty.values.keys import TEXTS
+from casty.values.moves import Moves
 from casty.values.packing import (
     Extension,
     NestingError,
@@ -62,7 +63,7 @@ class ValueCodec:
     `stored` is for the states and messages of replicated actors, instead of the other three options. It marks
     defaults and refuses buffers. Decoding never changes a value and never drops one that had no mark; see
     `build_stored`. `by_name` sends the members of enums by their names (VALUE-10). It is for the replies of
-    replicated actors, and `stored` includes it.
+    replicated actors, and `stored` includes it. `moves` finds the classes that have moved (VALUE-11).
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class ValueCodec:
         marks_defaults: bool = False,
         stored: bool = False,
         by_name: bool = False,
+        moves: Moves | None = None,
     ) -> None:
         self._registry = registry
         self._ref_parts = ref_parts
@@ -89,7 +91,12 @@ class ValueCodec:
         if replicated:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
         self.decode = ValueReader(
-            registry.codec_named, make_ref, exact=replicated, has_marks=marks_defaults, stored=stored
+            registry.codec_named,
+            make_ref,
+            exact=replicated,
+            has_marks=marks_defaults,
+            stored=stored,
+            moves=moves,
         ).decode
         """Returns the value of msgpack bytes; see `ValueReader.decode`."""
         self._trial = ValueReader(

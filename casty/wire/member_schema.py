@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, Flag
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, cast
@@ -231,10 +231,11 @@ def first_unreadable(
     command: bytes,
     types: Mapping[str, Shape | AnyFields],
     members: Mapping[str, frozenset[str]] = MappingProxyType({}),
+    meaning: Callable[[str], str] = str,
 ) -> tuple[str, str] | None:
     """The first type in a command that a member with these types cannot read, and why; None if it can.
 
-    `members` are those of `Schema`.
+    `members` are those of `Schema`. `meaning` gives the name that a type has there.
     """
     values: list[Any] = [unpack(command)]
     while values:
@@ -247,7 +248,7 @@ def first_unreadable(
             code, body = cast("tuple[int, bytes]", value)
             content: Any = None if code in p.EXT_RAW else unpack(body)
             if code in _TYPED:
-                name, content = content
+                name, content = meaning(content[0]), content[1]
                 shape: Shape | AnyFields | Names | None = types.get(name)
                 if code == p.EXT_MEMBER:
                     shape = Names(members[name]) if name in members else None

@@ -160,6 +160,7 @@ async def test_a_stored_message_that_almost_fills_an_entry_can_become_a_dead_let
     system = await cluster.start(3, lambda system: system.replicate("picky", Picky), max_frame_size=frame)
     for key in ("timer", "outbox"):
         await system.ref(f"picky/{key}", Picky).ask(frame - 3000)
+    await asyncio.sleep(1)  # a sent message runs after its sender has replied
     outbox = await system.ref("$replicas", node=await cluster.leader()).ask({"op": "outbox"})
     assert [100 < len(letter["error"]) < 2000 for letter in outbox["letters"]] == [True, True]
 

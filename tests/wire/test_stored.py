@@ -16,13 +16,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from casty.errors import SerializationError
+from casty.errors import ApplicationError, SerializationError
+from casty.values.moves import Moves
 from casty.values.stored import has_migrate
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import first_unreadable
 from conformance.wire.extension import NamedMember
-from conformance.wire.value import pack
+from conformance.wire.value import Dataclass, pack
 
 
 @dataclass(frozen=True)
@@ -191,3 +192,16 @@ def test_bits_without_a_name_never_become_a_flag() -> None:
     assert carried(old(2), old, old) == 2
     with pytest.raises(SerializationError, match="0b1000 of kind had no name"):
         carried(old(9), old, enum_of(IntFlag, {"A": 1, "ADMIN": 8}))
+
+
+class MovedError(ApplicationError):
+    pass
+
+
+@pytest.mark.parametrize("is_namesake", [False, True])
+def test_an_application_error_may_move(is_namesake: bool) -> None:
+    """[VALUE-11]"""
+    types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * is_namesake
+    codec = ValueCodec(types, by_name=True, moves=Moves(types, lambda name: groups))
+    error = codec.decode(pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {}]})))
+    assert type(error) is (ApplicationError if is_namesake else MovedError)

@@ -46,18 +46,18 @@ async def _items(
             client.reply_in(response, name, query)
         items, end, is_up_to_date = cast("list[Any]", unpack(response.data))
         for place, key, status, answer in items:
-            yield _item(client, name, query, key, Response(status, answer), place.hex())
+            yield await _item(client, name, query, key, Response(status, answer), place.hex())
         cursor = end
         if is_up_to_date:
             yield UpToDate(end.hex())
 
 
-def _item(
+async def _item(
     client: ReplicaClient, name: str, query: object, key: str, response: Response, cursor: str
 ) -> Change[Any]:
     if response.status == GONE:
         return Deleted(key, cursor)
     try:
-        return Changed(key, client.reply_in(response, address_of(name, key), query), cursor)
+        return Changed(key, await client.users_reply_in(response, address_of(name, key), query), cursor)
     except (CastyError, ApplicationError) as error:
         return QueryFailed(key, error, cursor)

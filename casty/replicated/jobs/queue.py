@@ -120,6 +120,10 @@ class JobQueue(ReplicatedActor[list[Any]]):
     async def receive(self, msg: list[Any], ctx: ReplicatedContext[list[Any]]) -> None:
         sender = self._invocation.sender
         match msg:
+            case ["take" | "report", *_] if sender is not None and not sender.may_work:
+                raise NotPermittedError("a worker needs a certificate with the role worker or member")
+            case ["status" | "take" | "report", *_] if ctx.is_new and (queue := self._earlier_queue()):
+                ctx.reply(self._invocation.ask_queue(queue, pack(msg)))
             case ["status"]:
                 ctx.reply(list(self._status()))
             case ["enqueue", *jobs] if sender is None:
@@ -129,8 +133,6 @@ class JobQueue(ReplicatedActor[list[Any]]):
                 self._cancel(stamp)
             case ["due", bytes(stamp)] if sender is None:
                 self._on_timer(stamp)
-            case ["take" | "report", *_] if sender is not None and not sender.may_work:
-                raise NotPermittedError("a worker needs a certificate with the role worker or member")
             case ["take", int(count)] if count >= 0:
                 ctx.reply(self._take(min(count, TAKE_MAX)))
             case ["report", bytes(stamp), int(serial), str(outcome), bytes(data)] if outcome in _OUTCOMES:
@@ -139,6 +141,13 @@ class JobQueue(ReplicatedActor[list[Any]]):
                 raise ValueError(f"a job queue takes take, report and status, not {shown(msg)}")
         if ctx.is_new and not self.entries:
             ctx.stop()
+
+    def _earlier_queue(self) -> str | None:
+        """The queue that this class has under its name in another version."""
+        invocation = self._invocation
+        queue = invocation.queue_for(invocation.key)
+        invocation.transaction.read[messages.NAME] = None  # so an observer looks again, if there is none yet
+        return None if queue == invocation.address else queue
 
     def _status(self) -> Status:
         first = next(self._places(Pauses.of(self._invocation.transaction.view.data)), None)

@@ -38,8 +38,7 @@ from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attem
 from casty.replicated.refs import ReplicaClient
 from casty.replicated.requests import TEXT_MAX
 from casty.values.dataclass_codec import is_sendable_class
-from casty.values.types import TypeRegistry
-from casty.values.value_codec import ValueCodec
+from casty.values.types import TypeRegistry, wire_name
 
 logger = logger_of(__name__)
 
@@ -56,16 +55,14 @@ type Report = tuple[Outcome, bytes]
 
 
 class Workers:
-    """All workers of one node or light client. `codec` is that of its messages for replicated actors."""
+    """All workers of one node or light client."""
 
-    def __init__(
-        self, endpoint: Endpoint, client: ReplicaClient, types: TypeRegistry, codec: ValueCodec
-    ) -> None:
+    def __init__(self, endpoint: Endpoint, client: ReplicaClient, types: TypeRegistry) -> None:
         self.by_class: dict[type, Worker] = {}
         self._endpoint = endpoint
         self._client = client
         self._types = types
-        self._codec = codec
+        types.on_register(self._follow_names)
 
     def add(self, job: Any, handler: Handler[Any, Any], concurrency: int, stop_timeout: float) -> None:
         """See `Client.worker`."""
@@ -81,13 +78,17 @@ class Workers:
         self._types.admit(kind)
         queue = partial(self._queue_of, kind)
         queue()  # raises if the class has no name
-        worker = Worker(self._endpoint, self._client, self._codec, queue, handler, concurrency, stop_timeout)
+        worker = Worker(self._endpoint, self._client, kind, queue, handler, concurrency, stop_timeout)
         self.by_class[kind] = worker
         if self._endpoint.is_started:
             worker.start()
 
     def _queue_of(self, kind: type) -> str:
         return PREFIX + self._types.codec_for(kind).name
+
+    def _follow_names(self) -> None:
+        for worker in self.by_class.values():
+            worker.follow_name()
 
     def start(self) -> None:
         """Starts those that were added before the start of the node."""
@@ -111,7 +112,7 @@ class Worker:
         self,
         endpoint: Endpoint,
         client: ReplicaClient,
-        codec: ValueCodec,
+        kind: type,
         queue: Callable[[], str],
         handler: Handler[Any, Any],
         concurrency: int,
@@ -119,14 +120,18 @@ class Worker:
     ) -> None:
         self._endpoint = endpoint
         self._client = client
-        self._codec = codec
+        self._codec = client.messages
+        self._kind = kind
         self._queue = queue
+        self._address = queue()
         self._handler = handler
         self._concurrency = concurrency
         self._stop_timeout = stop_timeout
         self._variables = contextvars.copy_context()
         self._has_room = asyncio.Event()
         self._is_stopping = False
+        self._is_waiting = False
+        """It observes its queue, and no `take` is open."""
         self._taker: asyncio.Task[None] | None = None
         self._handlers: dict[asyncio.Task[None], bytes] = {}
         """Each has a place. The value is the stamp of its job."""
@@ -135,10 +140,13 @@ class Worker:
         self._calls: OrderedSet[asyncio.Task[Any]] = OrderedSet()
         """The `take`, and each attempt until it is reported."""
 
-    @property
-    def _address(self) -> str:
-        """That of its queue. `register_type` may name the class after the worker was added."""
-        return self._queue()
+    def follow_name(self) -> None:
+        """Goes to another queue if `register_type` has named the class. Attempts report to their own."""
+        before, self._address = self._address, self._queue()
+        if before != self._address and self._is_waiting and self._taker is not None:
+            self._taker.cancel()
+            self._taker = None
+            self.start()
 
     def start(self) -> None:
         if self._taker is None and not self._is_stopping:
@@ -194,6 +202,7 @@ class Worker:
 
     async def _wait_for_jobs(self) -> CastyError | None:
         version: bytes | None = None
+        self._is_waiting = True
         try:
             while True:
                 version, response = await self._client.next_response(self._address, STATUS, None, version)
@@ -201,27 +210,31 @@ class Worker:
                     return None
         except CastyError as error:
             return error
+        finally:
+            self._is_waiting = False
 
     async def _take(self) -> bool | CastyError:
         """Begins attempts. Returns whether more jobs may wait."""
-        sent_at, room = self._endpoint.loop.time(), self._room
+        sent_at, room, queue = self._endpoint.loop.time(), self._room, self._address
         try:
-            response = await self._client.session.call(self._address, messages.take(room), None, CALL_SECONDS)
-            taken = self._client.reply_in(response, self._address, "take")
+            response = await self._client.session.call(queue, messages.take(room), None, CALL_SECONDS)
+            taken = self._client.reply_in(response, queue, "take")
         except CastyError as error:
             return error
         for fields in taken:
-            self._begin(self._attempt(Attempt(*fields), sent_at))
+            self._begin(self._attempt(queue, Attempt(*fields), sent_at))
         return len(taken) > 1 or len(taken) == room
 
     # ------------------------------------------------------------------------------------------ one attempt
 
-    async def _attempt(self, attempt: Attempt, sent_at: float) -> None:
+    async def _attempt(self, queue: str, attempt: Attempt, sent_at: float) -> None:
         loop, variables = self._endpoint.loop, self._variables.copy()
         if 2 * self._room <= self._concurrency and attempt.stamp in self._handlers.values():
-            await self._report(attempt, "failed", b"an earlier attempt still runs, and its worker is half full")
+            await self._report(
+                queue, attempt, "failed", b"an earlier attempt still runs, and its worker is half full"
+            )
             return
-        restore_context(variables, self._endpoint.tracing, self._endpoint.wire.values, attempt.context)
+        restore_context(variables, self._endpoint.tracing, self._client.replies, attempt.context)
         report = cast("Report | None", ("returned", b""))
 
         async def handle() -> None:
@@ -237,12 +250,12 @@ class Worker:
             del self._handlers[handler]
             self._has_room.set()
         if report is not None:
-            await self._report(attempt, *report)
+            await self._report(queue, attempt, *report)
 
     async def _handle(self, attempt: Attempt, sent_at: float) -> Report | None:
         """Returns None if the handler still runs."""
         try:
-            job = self._codec.decode(attempt.job)
+            job = await self._client.namesakes.decoded(partial(self._decode, attempt.job))
         except SerializationError as error:
             self._warn("unreadable", f"a job of {attempt.actor} waits for another worker: {error}")
             return "unreadable", _text(str(error))
@@ -280,6 +293,12 @@ class Worker:
             return "failed", _text(text)
         return self._encoded("done", result)
 
+    def _decode(self, data: bytes) -> object:
+        job = self._codec.decode(data)
+        if wire_name(type(job)) != wire_name(self._kind):
+            raise SerializationError(f"it is a {wire_name(type(job))}, and not a {wire_name(self._kind)}")
+        return job
+
     def _encoded(self, outcome: Outcome, value: object) -> Report:
         try:
             data = self._codec.encode(value)
@@ -292,13 +311,13 @@ class Worker:
         self._warn("lost", text := f"the result of a job of {self._address} cannot be sent: {error}")
         return "lost", _text(text)
 
-    async def _report(self, attempt: Attempt, outcome: Outcome, data: bytes) -> None:
+    async def _report(self, queue: str, attempt: Attempt, outcome: Outcome, data: bytes) -> None:
         """Repeats the report until the queue has it. A copy has no effect there."""
         while not self._endpoint.is_ending:
             message = messages.report(attempt, outcome, data)
             try:
-                response = await self._client.session.call(self._address, message, None, CALL_SECONDS)
-                self._client.reply_in(response, self._address, "report")
+                response = await self._client.session.call(queue, message, None, CALL_SECONDS)
+                self._client.reply_in(response, queue, "report")
             except (NotExecutedError, CommitUncertainError):
                 self._unreported.add((attempt.stamp, attempt.serial))
                 await asyncio.sleep(PAUSE_SECONDS)

@@ -1,0 +1,116 @@
+"""The store's list of namesakes: classes with one name that a version has had side by side (spec VALUE-11).
+
+`Namesakes` writes it on the leader, and `AskedNamesakes` reads it for a client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final, cast
+
+from casty.base.sorted_map import SortedMap
+from casty.base.text import shown
+from casty.errors import ApplicationError, CastyError, UnknownTypeError
+from casty.log.compatibility import Compatibility
+from casty.log.leader_route import LeaderRoute
+from casty.log.log_service import checked
+from casty.network.node import Node
+from casty.replicated.layout import NAMESAKES
+from casty.replicated.leader import Leader, LeaderObserver
+from casty.replicated.requests import ACTOR
+from casty.values.moves import Groups, Moves, groups_in
+from casty.values.packing import pack, unpack
+from casty.values.types import qualname_in
+
+ASK_SECONDS: Final = 5.0
+"""Several elections take less."""
+
+
+def stored_groups(data: SortedMap, qualname: str) -> list[list[str]]:
+    stored = data.get(NAMESAKES + qualname.encode())
+    return [] if stored is None else cast("list[list[str]]", unpack(stored))
+
+
+class Namesakes(LeaderObserver):
+    """A leader lists its namesakes before its first transaction, so no value of its version is older."""
+
+    def __init__(self, node: Node, leader: Leader, compatibility: Compatibility, moves: Moves) -> None:
+        self._leader = leader
+        self._compatibility = compatibility
+        self._moves = moves
+        self._listed: dict[str, list[str]] = {}
+        leader.subscribe(self)
+        node.on_tick(self._list)  # a program may import modules later
+
+    def pending_state_begins(self) -> None:
+        self._listed = {}
+        self._list()
+
+    def _list(self) -> None:
+        leader = self._leader
+        if not leader.is_ready or not self._compatibility.here.classes:
+            return
+        if (own := self._moves.own_groups()) == self._listed:
+            return
+        self._listed, has_news = own, False
+        for qualname, group in own.items():
+            groups = stored_groups(leader.pending.data, qualname)
+            if not any(set(group) <= set(each) for each in groups):
+                key, value = NAMESAKES + qualname.encode(), pack([*groups, group])
+                leader.make_room(len(key) + len(value))
+                leader.pending.set(key, value)
+                has_news = True
+        if has_news:
+            leader.change(lambda pending: None).add_done_callback(lambda it: it.cancelled() or it.exception())
+
+    def answer(self, data: SortedMap, name: str) -> dict[str, Any]:
+        """For the op `namesakes`. A member that has not led yet may answer queries, so its types count, too."""
+        qualname, here = qualname_in(name), self._compatibility.here.types or {}
+        told = [schema.types or {} for schema in self._compatibility.members.values() if schema is not None]
+        versions = [self._moves.own_groups(), *(groups_in(each) for each in told if each.keys() != here.keys())]
+        return {
+            "groups": stored_groups(data, qualname) + [own[qualname] for own in versions if qualname in own]
+        }
+
+
+class AskedNamesakes:
+    """What the leader has told a client. A value with a moved class fails once, and is then decoded again."""
+
+    def __init__(self, leader: LeaderRoute) -> None:
+        self._leader = leader
+        self._told: dict[str, Groups] = {}
+        self._wanted: str | None = None
+        leader.on_leader(lambda _: self._told.clear())  # it may be another version
+
+    def groups_for(self, name: str) -> Groups:
+        """See `Moves`."""
+        if name not in self._told:
+            self._wanted = name
+            raise UnknownTypeError(f"the leader has not told whether the type {shown(name)} has moved")
+        return self._told[name]
+
+    async def decoded[T](self, decode: Callable[[], T]) -> T:
+        """Calls `decode` until it needs nothing more from the leader, or the leader does not answer."""
+        while True:
+            self._wanted = None
+            try:
+                return decode()
+            except (CastyError, ApplicationError):
+                if not await self.learn():
+                    raise
+
+    async def learn(self) -> bool:
+        """Asks for the name that the last decoding has missed. Returns whether it should be repeated."""
+        name, self._wanted = self._wanted, None
+        if name is None:
+            return False
+
+        async def ask() -> Groups:
+            groups: Groups = checked(await self._leader.ask(ACTOR, {"op": "namesakes", "type": name}))["groups"]
+            return groups
+
+        try:
+            self._told[name] = await self._leader.retry(ask, ASK_SECONDS)
+        except CastyError:
+            return False
+        return True
