@@ -12,7 +12,7 @@ from typing import Any, Final
 from casty.base import _protocol as p
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.packing import is_array, is_map, pack, unpack_checked
-from casty.values.records import UNSET
+from casty.values.records import LOOSE, UNSET
 
 ID_BYTES: Final = 16
 
@@ -53,6 +53,7 @@ def _digest_of_extension(code: int, body: bytes) -> bytes:
     if code == p.EXT_DATACLASS:
         value[1] = {name: field for name, field in value[1].items() if not name.endswith(OPTIONAL)}
         value[1].pop(UNSET, None)
+        value[1].pop(LOOSE, None)
     if code in (p.EXT_SET, p.EXT_FROZENSET):
         value.sort(key=_digest)
     return derive(code, _digest(value))

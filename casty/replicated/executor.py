@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
 from time import perf_counter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from casty.base.exceptions import for_log, line_of, safe_exception, text_of
 from casty.base.limited_logger import LimitedLogger
@@ -25,7 +25,8 @@ from casty.replicated.actor_class import ActorClass
 from casty.replicated.context_variables import restore_context
 from casty.replicated.failures import Failures
 from casty.replicated.invocation import Environment, Invocation, current
-from casty.replicated.jobs.job import Internal
+from casty.replicated.jobs import results
+from casty.replicated.jobs.job import Done, Internal
 from casty.replicated.layout import Channel
 from casty.replicated.leader import BOOKKEEPING_BYTES
 from casty.replicated.pending import View
@@ -244,7 +245,7 @@ class Executor:
             if message is None:
                 invocation.check(self.classes[invocation.name])
             else:
-                self._decode(invocation, message)
+                self._decode(invocation, message, is_stored=True)
 
     def check_query(self, view: View, name: str, message: bytes) -> None:
         """Raises UnreadableError unless clients may ask these actors this query."""
@@ -302,7 +303,8 @@ class Executor:
         transaction, message = invocation.transaction, None
         savepoint = transaction.begin(invocation.address)
         try:
-            actor_class, message = self._decode(invocation, data)
+            is_stored = invocation.sender is None and invocation.stamps is not None
+            actor_class, message = self._decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
                 return failure(NOT_PERMITTED, f"only replicated actors send {type(message).__qualname__}")
@@ -372,15 +374,22 @@ class Executor:
                 level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
             )
 
-    def _decode(self, invocation: Invocation, data: bytes) -> tuple[ActorClass, object]:
+    def _decode(
+        self, invocation: Invocation, data: bytes, *, is_stored: bool = False
+    ) -> tuple[ActorClass, object]:
         """The class and the message. Raises UnreadableError."""
         name, address = invocation.name, invocation.address
         actor_class = self.classes.get(name) or self._built_in.get(name)
         if actor_class is None:
             raise UnreadableError(NOT_FOUND, f"no replicated actors have the name {name!r}", address)
-        decode = self.environment.states.decode if name in self.classes else _plain_value
+        states = self.environment.states
+        decode = (
+            _plain_value if name not in self.classes else states.decode if is_stored else states.decode_request
+        )
         try:
             message = decode(data)
+            if type(message) is Done:
+                message = results.checked(cast("Done[object]", message))
         except (SerializationError, KeyboardInterrupt) as error:  # `migrate` may raise anything
             text = f"the message for {address} cannot be read: {error}"
             raise UnreadableError("UnreadableMessage", text, address) from error

@@ -28,6 +28,7 @@ from casty.replicated.actor import ReplicatedActor, ReplicatedContext, Replicate
 from casty.replicated.actor_class import ActorClass, ShapeError
 from casty.replicated.context_variables import encode_context
 from casty.replicated.jobs import messages as job_messages
+from casty.replicated.jobs import results
 from casty.replicated.jobs.job import Done, Failed, Job, JobHandle
 from casty.replicated.jobs.messages import Entry, Limits
 from casty.replicated.layout import (
@@ -364,6 +365,11 @@ class Invocation(ReplicatedContext[Any]):
         receiver = self.environment.classes.get(address.partition("/")[0])
         if receiver is not None and (refusal := receiver.refusal(message)):
             raise TypeError(f"the message for {address} is not sent: {refusal}")
+        if type(message) is Done:  # an actor passes it on
+            done = cast("Done[object]", message)
+            return self.environment.states.encode(
+                Done(done.job, results.marked(done.job, done.result), done.id)
+            )
         return self.environment.states.encode(message)
 
     def _require_running(self) -> None:

@@ -8,6 +8,7 @@ from typing import Final
 from casty.replicated.invocation import StoredJob, StoredTimer
 from casty.replicated.jobs.job import Done, Failed
 from casty.replicated.jobs.messages import DONE_TYPE, FAILED_TYPE, HANDLE_TYPE
+from casty.replicated.jobs.results import LOOSE_TYPE, Loose
 from casty.replicated.layout import TIMER_TYPE
 from casty.values.dataclass_codec import DataclassCodec
 from casty.values.types import TypeRegistry
@@ -17,6 +18,7 @@ OWN_TYPES: Final[Mapping[str, type]] = {
     HANDLE_TYPE: StoredJob,
     DONE_TYPE: Done,
     FAILED_TYPE: Failed,
+    LOOSE_TYPE: Loose,
 }
 
 

@@ -115,7 +115,7 @@ class DataclassCodec:
         try:
             if self.round_trips:
                 return self.cls(**fields)
-            copies = {key: _deep_copy(field) for key, field in fields.items()}
+            copies = {key: deep_copy(field) for key, field in fields.items()}
             value = self._build_again(fields)
             for key, copy in copies.items():
                 if copy is not fields[key] and copy != fields[key]:  # `__post_init__` has changed it in place
@@ -131,7 +131,7 @@ class DataclassCodec:
         attributes: dict[str, object] = getattr(value, "__dict__", {})
         if attributes.keys() <= self.names or type(self) is not DataclassCodec:
             return
-        again = self.restore({key: _deep_copy(field) for key, field in fields.items()})
+        again = self.restore({key: deep_copy(field) for key, field in fields.items()})
         for key in sorted(attributes.keys() - self.names - {"__orig_class__"}):
             here, there = attributes[key], getattr(again, key, _UNSET)
             has_identity = (
@@ -281,7 +281,8 @@ class EnumCodec:
         return self._by_name[name]
 
 
-def _deep_copy(value: object) -> object:
+def deep_copy(value: object) -> object:
+    """A copy for code that may change it in place; the value itself if it cannot be copied."""
     try:
         return deepcopy(value)
     except Exception:  # a registered class need not allow it

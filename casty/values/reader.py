@@ -32,7 +32,7 @@ class ValueReader:
     """Decodes values. `find` returns the codec of a class by its name on the wire.
 
     `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
-    `ValueCodec`.
+    `ValueCodec`. `encode` is that of `build_stored`.
     """
 
     def __init__(
@@ -44,6 +44,7 @@ class ValueReader:
         has_marks: bool = False,
         stored: bool = False,
         moves: Moves | None = None,
+        encode: Callable[[object], bytes] | None = None,
     ) -> None:
         self._find = find
         self._make_ref = make_ref
@@ -51,6 +52,7 @@ class ValueReader:
         self._has_marks = has_marks
         self._stored = stored
         self._moves = moves
+        self._encode = encode
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -141,7 +143,7 @@ class ValueReader:
             for key, data in unknown.items():
                 with suppress(SerializationError):  # its type may have been removed with the field
                     fields[key] = self.decode(data)
-        return build_stored(codec, fields, unknown)
+        return build_stored(codec, fields, unknown, self._encode)
 
     def _decode_enum(self, body: object) -> object:
         name, value = array_of(body, str, object)

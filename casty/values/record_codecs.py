@@ -10,7 +10,7 @@ from typing import Any
 
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
-from casty.values.dataclass_codec import DataclassCodec, listed, unmade
+from casty.values.dataclass_codec import DataclassCodec, deep_copy, listed, unmade
 from casty.values.packing import is_array
 from casty.values.records import EXTRA, UNSET, is_model
 
@@ -64,7 +64,7 @@ class PydanticCodec(DataclassCodec):
         if not self._is_model:
             return fields
         if value.__pydantic_private__:
-            again: Any = self._build_again(fields)
+            again: Any = self._build_again({key: deep_copy(field) for key, field in fields.items()})
             if again.__pydantic_private__ != value.__pydantic_private__:
                 raise SerializationError(
                     f"{self.name} would arrive without the values of its private attributes: make them fields, "
@@ -81,7 +81,8 @@ class PydanticCodec(DataclassCodec):
         try:
             if not exact:
                 self._validate(known)
-            value = self._build_again(known)
+            has_hook = getattr(self.cls, "__pydantic_post_init__", None) or hasattr(self.cls, "__post_init__")
+            value = self.restore(known) if has_hook else self._build_again(known)
         except (SerializationError, KeyboardInterrupt):
             raise
         except BaseException as error:
@@ -101,13 +102,14 @@ class PydanticCodec(DataclassCodec):
             for key, field in fields.items()
             if key in self._at_init and key != EXTRA and not self._is_default(key, field)
         }
-        data: Any = fields.get(EXTRA, {}) | given
+        # Validators also run for the models inside, and may change any value in place.
+        data: Any = {key: deep_copy(field) for key, field in (fields.get(EXTRA, {}) | given).items()}
         if not self._is_model:
             data = sys.modules["pydantic_core"].ArgsKwargs((), data)
         elif cls.__pydantic_root_model__:
             if not given:
                 return
-            data = given["root"]
+            data = data["root"]
         checked = cls.__new__(cls)
         cls.__pydantic_validator__.validate_python(data, self_instance=checked, by_alias=False, by_name=True)
         values = dict(zip(self.keys, self._values(checked), strict=True))

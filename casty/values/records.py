@@ -16,6 +16,8 @@ EXTRA: Final = "$extra"
 """The field that has the extra values of a model with `extra="allow"`."""
 UNSET: Final = "$unset"
 """Lists the fields of a model that are not in `model_fields_set`. It is no field: other classes ignore it."""
+LOOSE: Final = "$loose"
+"""Lists the stored fields whose values did not fit the writer's hints (VALUE-12). It is no field either."""
 
 
 def is_record(cls: type) -> bool:

@@ -7,13 +7,18 @@ but no stored value may be changed or lost without an error.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import MISSING
 from typing import Any, cast
 
 from casty.base.text import clipped, text_of
 from casty.errors import SerializationError
-from casty.values.dataclass_codec import DataclassCodec, listed
-from casty.values.records import UNSET
+from casty.values.clocks import reads_clock
+from casty.values.dataclass_codec import DataclassCodec, deep_copy, listed
+from casty.values.field_types import field_types
+from casty.values.packing import is_array
+from casty.values.records import LOOSE, UNSET, record_fields
 
 
 def has_migrate(cls: object) -> bool:
@@ -68,20 +73,78 @@ class StoredValues(dict[str, Any]):
         return super().values()
 
 
-def build_stored(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str] = ()) -> object:
+def build_stored(
+    codec: DataclassCodec,
+    fields: dict[str, Any],
+    marked: Collection[str],
+    encode: Callable[[object], bytes] | None,
+) -> object:
     """An instance with exactly these values. Missing fields get their defaults.
 
     `marked` are the stored names that had their default and that the class lacks; `fields` may omit them. The
-    class's `migrate` runs first if the stored names are not those of the class. Raises `SerializationError` if
-    it fails, if an unknown field is not marked, or if a missing one has no default.
+    class's `migrate` runs first if the stored names or types are not those of the class. Raises
+    `SerializationError` if it fails, if an unknown field is not marked, if a field has another type, or if a
+    missing one has no default. With `encode`, it also raises if the next reading could give another value.
     """
-    unset = fields.pop(UNSET, None)
-    value = codec.restore(_fitted(codec, fields, marked) if marked or fields.keys() != codec.names else fields)
-    codec.mark_unset(value, unset)
+    unset = fields.pop(UNSET) if UNSET in fields else None
+    hints = field_types(codec)
+    retyped = hints.misfits(fields) if hints.checks else []
+    if LOOSE in fields:
+        loose = fields.pop(LOOSE)
+        retyped = [key for key in retyped if not is_array(loose) or key not in loose]
+    if not marked and not retyped and fields.keys() == codec.names:
+        value = codec.restore(fields)
+    elif encode is None or not _may_differ(codec, fields):
+        value = codec.restore(_fitted(codec, fields, marked, retyped))
+    else:
+        value = _steady(codec, fields, marked, retyped, encode)
+    if unset is not None:
+        codec.mark_unset(value, unset)
     return value
 
 
-def _fitted(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str]) -> dict[str, Any]:
+def _may_differ(codec: DataclassCodec, fields: dict[str, Any]) -> bool:
+    """Whether code of the user makes a part of the value."""
+    missing = codec.names - fields.keys()
+    return has_migrate(codec.cls) or bool(missing - codec.constants.keys() if codec.round_trips else missing)
+
+
+def _steady(
+    codec: DataclassCodec,
+    fields: dict[str, Any],
+    marked: Collection[str],
+    retyped: Collection[str],
+    encode: Callable[[object], bytes],
+) -> object:
+    """The value, unless each query would show another one. Two readings show a new id or a counter. A coarse
+    clock, such as `date.today`, shows only in the code."""
+    cls, stored = codec.cls, [*fields, *marked]
+    copy = {key: deep_copy(field) for key, field in fields.items()}
+    value = codec.restore(fitted := _fitted(codec, fields, marked, retyped))
+    again = codec.restore(_fitted(codec, copy, marked, retyped))
+    made = [field for field in record_fields(cls) if field.name not in fitted]
+    makers = [getattr(cls, "migrate", None), *(field.default_factory for field in made)]
+    if any(
+        field.default_factory is MISSING and getattr(value, field.name, MISSING) is not field.default
+        for field in made
+    ):
+        makers += [getattr(cls, name, None) for name in ("__post_init__", "model_post_init")]
+    differs = any(map(reads_clock, makers))
+    with suppress(SerializationError):  # then it cannot be saved either, and that error says why
+        differs = differs or encode(value) != encode(again)
+    if differs:
+        names = listed(key for key in codec.keys if key not in stored or key in retyped)
+        why = (
+            f"the new value of {names} may differ each time, so each query would show another one. Old values "
+            "need one that follows from their fields, or a constant such as None"
+        )
+        raise _unreadable(codec, stored, why)
+    return value
+
+
+def _fitted(
+    codec: DataclassCodec, fields: dict[str, Any], marked: Collection[str], retyped: Collection[str]
+) -> dict[str, Any]:
     stored = dict.fromkeys([*fields, *marked])
     is_migrated = has_migrate(codec.cls)
     if is_migrated:
@@ -90,6 +153,9 @@ def _fitted(codec: DataclassCodec, fields: dict[str, Any], marked: Collection[st
         why = f"the class has no field {listed(unknown)}"
     elif missing := [key for key in codec.required if key not in fields]:
         why = f"{listed(missing)} is missing and has no default"
+    elif retyped and (wrong := [key for key in field_types(codec).misfits(fields) if key in retyped]):
+        kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]
+        why = f"the {kind} in {wrong[0]!r} does not fit the type that this field has now"
     else:
         return {key: value for key, value in fields.items() if key in codec.names}
     raise _unreadable(codec, stored, f"after migrate, {why}" if is_migrated else why)

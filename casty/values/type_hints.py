@@ -39,7 +39,7 @@ def classes_in(hints: Iterable[object]) -> set[type]:
 def _parts(hint: Any) -> Iterator[object]:
     """The parts of a hint: members of a union, arguments of a generic, fields of a record."""
     if isinstance(hint, TypeAliasType):
-        yield _value_of(hint)
+        yield value_of(hint)
     elif isinstance(hint, TypeVar):
         yield from hint.__constraints__ or (hint.__bound__,)
     elif isinstance(hint, NewType):
@@ -52,28 +52,30 @@ def _parts(hint: Any) -> Iterator[object]:
         yield origin
         yield from typing.get_args(hint)
     elif isinstance(hint, type) and is_record(hint):
-        yield from _field_hints(hint)
+        yield from field_hints(hint).values()
 
 
-def _value_of(alias: TypeAliasType) -> object:
+def value_of(alias: TypeAliasType) -> object:
+    """What the alias stands for; None if that is not known."""
     try:
         return alias.__value__
     except Exception:  # it uses names that only type checkers can resolve
         return None
 
 
-def _field_hints(cls: Any) -> Iterator[object]:
+def field_hints(cls: Any) -> dict[str, object]:
+    """The hints of a record by its fields, as far as they are known."""
     fields = record_fields(cls)
     if is_validated(cls):  # pydantic has filled in the type arguments, but perhaps not resolved all names
-        yield from (_hint_alone(cls, field).get(field.name, field.type) for field in fields)
-        return
+        known = [field for field in fields if field.type is not None]
+        return {field.name: _hint_alone(cls, field).get(field.name, field.type) for field in known}
     try:
         hints = typing.get_type_hints(cls)
     except Exception:  # one field cannot be resolved, so resolve each one alone
         hints = dict[str, Any]()
         for field in fields:
-            hints |= _hint_alone(cls, field)
-    yield from (hints[field.name] for field in fields if field.name in hints)
+            hints |= {} if field.type is None else _hint_alone(cls, field)
+    return {field.name: hints[field.name] for field in fields if field.name in hints}
 
 
 def _hint_alone(cls: type, field: dataclasses.Field[Any]) -> dict[str, object]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Collection, Mapping
 from datetime import datetime, time
+from functools import partial
 from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final, Protocol
@@ -19,6 +20,7 @@ from casty.errors import SerializationError
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.fault_path import Parts, find_fault
+from casty.values.field_types import field_types
 from casty.values.keys import TEXTS
 from casty.values.moves import Moves
 from casty.values.packing import (
@@ -31,6 +33,7 @@ from casty.values.packing import (
     new_packer,
 )
 from casty.values.reader import ValueReader, checked_ref
+from casty.values.records import LOOSE
 from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
 from casty.values.types import TypeRegistry
 from casty.values.zones import is_named_zone
@@ -90,15 +93,19 @@ class ValueCodec:
             del self._encoders[bytearray]
         if replicated:
             self._encoders |= {kind: _without_zone(self._encoders[kind]) for kind in (datetime, time)}
-        self.decode = ValueReader(
+        reader = partial(
+            ValueReader,
             registry.codec_named,
             make_ref,
             exact=replicated,
             has_marks=marks_defaults,
             stored=stored,
             moves=moves,
-        ).decode
+        )
+        self.decode = reader(encode=self.encode).decode
         """Returns the value of msgpack bytes; see `ValueReader.decode`."""
+        self.decode_request = reader().decode
+        """The same for a client's message. It is read only once, so a new field may get any default."""
         self._trial = ValueReader(
             registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
         )
@@ -310,10 +317,14 @@ def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
 
 
 def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, stored: bool) -> Encode:
+    hints = field_types(codec) if stored else None
+
     def encode(value: object, level: _Level) -> Extension:
         fields = codec.fields_of(value)
-        if stored:
+        if hints is not None:
             codec.reject_other_attributes(value, fields)
+            if hints.checks and (misfits := hints.misfits(fields)):
+                fields[LOOSE] = misfits
         body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
         if not PLAIN.issuperset(map(type, fields.values())):
             level.check_values(fields.values())

@@ -11,7 +11,7 @@ from casty.base import _protocol as p
 from casty.base.text import shown
 from casty.values.dataclass_codec import OPTIONAL, constant_defaults
 from casty.values.packing import is_array, is_map, pack, unpack
-from casty.values.records import UNSET, record_fields
+from casty.values.records import LOOSE, UNSET, record_fields
 from casty.values.stored import has_migrate
 
 BYTES_MAX: Final = 1 << 18
@@ -37,7 +37,11 @@ class Fields(NamedTuple):
 
     def unmarked(self, fields: Mapping[Any, Any]) -> dict[str, object]:
         """The fields of a command, without the optional ones that this class does not have (spec COMMIT-8)."""
-        plain = {name: value for name, value in fields.items() if not name.endswith(OPTIONAL) and name != UNSET}
+        plain = {
+            name: value
+            for name, value in fields.items()
+            if not name.endswith(OPTIONAL) and name not in (UNSET, LOOSE)
+        }
         known = (name for name in self.needed | self.others if name + OPTIONAL in fields)
         return plain | {name: unpack(fields[name + OPTIONAL]) for name in sorted(known)}
 

@@ -134,3 +134,18 @@ async def test_old_and_new_workers_run_the_jobs_of_a_moved_class(world: World) -
         done.append(len(done))
         assert await ask(client) == done
         await worker.close()
+
+
+@in_world
+async def test_a_result_of_another_type_waits(world: World) -> None:
+    """[ACTOR-61], [VALUE-12]: but not one that had the wrong type for its worker, too."""
+    await (shop := Shop(world)).deploy(version("a:Post", result=str))
+    client = await shop.client(old := version("a:Post", result=int))
+    client.worker(post := old["a:Post"], lambda job, ctx: job.size)
+    for size in (b"loose", 1):
+        await ask(client, post(size))
+        await asyncio.sleep(5)
+    assert await ask(client) == [b"loose"]
+    assert "declare Job[Old | New]" in str(await world.operate("outbox"))
+    await shop.deploy(version("a:Post", result=int | str))
+    assert await ask(client) == [b"loose", 1]

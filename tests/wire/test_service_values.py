@@ -158,11 +158,12 @@ def codec_with(cls: type, mode: str) -> ValueCodec:
 
 @pytest.mark.parametrize(("field", "text"), [({"age": -1}, "greater than"), ({"age": "5"}, "another type")])
 def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, Any], text: str) -> None:
-    loose = make_dataclass("Loose", ["password", "key", "age"])
+    loose = make_dataclass("Loose", ["password", "key", ("age", int)])
     data = codec_with(loose, "message").encode(loose("a", uuid4(), **field))
     with pytest.raises(SerializationError, match=text):
         codec_with(User, "message").decode(data)
     for mode in ("command", "stored"):
+        data = codec_with(loose, mode).encode(loose("a", uuid4(), **field))
         assert vars(codec_with(User, mode).decode(data))["age"] == field["age"]
 
 

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import random
+import sys
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, make_dataclass
-from datetime import datetime
+from datetime import date, datetime
 from enum import Enum, Flag, IntFlag
-from functools import reduce
+from functools import partial, reduce
+from itertools import count
 from operator import or_
-from typing import Any
+from types import ModuleType
+from typing import Any, Literal
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
+import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -58,7 +64,7 @@ def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
     class New:
         items: list[int]
         limit: int = 9
-        key: UUID = field(default_factory=uuid4)
+        key: UUID = field(default_factory=lambda: UUID(int=0))
 
         def __post_init__(self) -> None:
             self.items.sort()
@@ -90,7 +96,7 @@ def test_migrate_gets_the_marked_fields_that_can_be_decoded() -> None:
 
     new = version("things", migrate=migrate)
     assert vars(read_as(new, Old([1]))) == vars(read_as(new, Old([1]), color=Color)) == {"things": [1]}
-    assert seen == [{"items": [1], "limit": 5}, {"items": [1], "limit": 5, "color": Color()}]
+    assert seen[::2] == [{"items": [1], "limit": 5}, {"items": [1], "limit": 5, "color": Color()}]
     assert has_migrate(new)
     assert not has_migrate(Old)
 
@@ -102,7 +108,7 @@ def test_migrate_is_not_called_for_the_same_names() -> None:
 
 def test_a_value_inside_a_mark_follows_the_same_rules() -> None:
     color = version("label", migrate=lambda stored: {"label": stored["name"]})
-    assert read_as(Old, Old([]), color=color).color.label == "red"
+    assert read_as(version("items", "limit", "color"), Old([]), color=color).color.label == "red"
 
 
 @pytest.mark.parametrize(
@@ -205,3 +211,96 @@ def test_an_application_error_may_move(is_namesake: bool) -> None:
     codec = ValueCodec(types, by_name=True, moves=Moves(types, lambda name: groups))
     error = codec.decode(pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {}]})))
     assert type(error) is (ApplicationError if is_namesake else MovedError)
+
+
+def weekday() -> str:
+    return f"{date.today():%A}"  # noqa: DTZ011, RUF100
+
+
+DIFFERENT: list[Callable[[], object]] = [
+    *(uuid4, count().__next__, date.today, partial(datetime.now, None), lambda: [weekday()]),
+    *(lambda: time.time() // 86_400, lambda: random.random() > 2),
+    version(("day", date, field(default_factory=date.today))),
+]
+
+
+@pytest.mark.parametrize("make", DIFFERENT)
+def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], Any]) -> None:
+    """[ACTOR-61]: by its default, by `__post_init__` or by `migrate`. A client's message may have one."""
+    new = "items", ("key", Any, field(default_factory=make))
+    hook = {"__post_init__": lambda self: setattr(self, "key", self.key or make())}
+    for cls in (
+        version(*new),
+        pydantic.create_model("New", items=(Any, ...), key=(Any, pydantic.Field(default_factory=make))),
+        make_dataclass("New", ["items", ("key", Any, None)], namespace=hook),
+        version("items", "key", migrate=lambda stored: stored | {"key": make()}),
+    ):
+        data = codec_of(cart=Old, color=Color).encode(Old([1]))
+        with pytest.raises(SerializationError, match=r"'key' may differ each time.*`migrate"):
+            codec_of(cart=cls).decode(data)
+        assert codec_of(cart=cls).decode_request(data)
+    assert read_as(version(*new, migrate=lambda stored: stored | {"key": 7}), Old([1])).key == 7
+
+
+type Tree = int | list[Tree]
+
+FITTING: list[tuple[object, object]] = [
+    *((int | None, 1), (str, "1"), (Color, Color()), (Literal[b"a"], b"a"), (date, date.min)),
+    *(
+        (list[int], [1]),
+        (Sequence[list[str]], [["1"]]),
+        (dict[str, int], {"a": 1}),
+        (dict[str, str], {"a": "1"}),
+    ),
+    *((tuple[int, ...], (1, 2, 3)), (tuple[int, Tree], (1, [[2]]))),
+]
+
+
+@given(st.sampled_from(FITTING), st.sampled_from(FITTING), st.sampled_from(FITTING))
+def test_a_field_with_another_type_needs_migrate(old: Any, new: Any, written: Any) -> None:
+    """[ACTOR-61], [VALUE-12]: unless the value had the wrong type for its writer, too."""
+    first, value = version(("x", old[0])), written[1]
+    data = codec_of(it=first, color=Color).encode(first(value))
+
+    def read(**options: Any) -> Any:
+        cls = version(("x", new[0]), **options)
+        return codec_of(it=cls, color=Color).decode(data)
+
+    if written is old and old is not new:
+        with pytest.raises(SerializationError, match=r"in 'x' does not fit.*`migrate"):
+            read()
+        assert read(migrate=lambda stored: {"x": new[1]}).x == new[1]
+    else:
+        assert read().x == read(migrate=lambda stored: None).x == value
+
+
+class Fee(pydantic.BaseModel):
+    cents: int
+
+    @pydantic.model_validator(mode="after")
+    def add(self) -> Fee:
+        self.cents += 100
+        return self
+
+
+class Bill(pydantic.BaseModel):
+    fees: list[Fee]
+    _calls: int = 0
+
+    def model_post_init(self, context: object, /) -> None:
+        self.fees.append(Fee(cents=0))
+
+
+@pytest.mark.parametrize("stored", [False, True])
+def test_validators_and_hooks_that_change_a_model_in_place_count_once(stored: bool) -> None:
+    bill, codec = Bill.model_validate({"fees": [{"cents": 1}]}), ValueCodec(TypeRegistry(), stored=stored)
+    assert codec.decode(codec.encode(bill)) == bill
+    assert [fee.cents for fee in bill.fees] == [101, 100]
+
+
+def test_a_reply_has_the_class_of_a_reloaded_module(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "notebook", module := ModuleType("notebook"))
+    codec, data = ValueCodec(TypeRegistry(["notebook"])), pack(NamedMember("notebook:State", "PAID"))
+    for _ in range(3):
+        exec("import enum\nclass State(enum.Enum): PAID = 1", vars(module))
+        assert codec.decode(data) is module.State.PAID

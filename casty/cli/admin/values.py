@@ -15,7 +15,7 @@ from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL
 from casty.values.extensions import DECODERS
 from casty.values.packing import is_array, is_map, unpack
-from casty.values.records import UNSET
+from casty.values.records import LOOSE, UNSET
 
 
 def value_text(stored: bytes | int) -> str:
@@ -80,7 +80,7 @@ def _record(name: str, fields: dict[str, Any]) -> str:
     texts = (
         f"{key.removesuffix(OPTIONAL)}={_text(unpack(value) if key.endswith(OPTIONAL) else value)}"
         for key, value in fields.items()
-        if key != UNSET
+        if key not in (UNSET, LOOSE)
     )
     return f"{_class_name(name)}({', '.join(texts)})"
 

@@ -32,7 +32,7 @@ from casty.log.proposals import check_size
 from casty.network.endpoint import Endpoint
 from casty.replicated import causes
 from casty.replicated.context_variables import restore_context
-from casty.replicated.jobs import messages
+from casty.replicated.jobs import messages, results
 from casty.replicated.jobs.job import Handler, Job, JobContext
 from casty.replicated.jobs.messages import MARGIN_SECONDS, PREFIX, STATUS, Attempt, Limits, Outcome, Status
 from casty.replicated.refs import ReplicaClient
@@ -291,7 +291,7 @@ class Worker:
             who = f"attempt {ctx.attempt} of the job {type(job).__qualname__} of {ctx.actor}"
             self._warn(type(failure), f"{who} has failed: {text}", failure)
             return "failed", _text(text)
-        return self._encoded("done", result)
+        return self._encoded("done", results.marked(job, result))
 
     def _decode(self, data: bytes) -> object:
         job = self._codec.decode(data)

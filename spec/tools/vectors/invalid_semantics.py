@@ -306,6 +306,13 @@ VALUES = Group(
         undecodable("ENUM-AS-DATACLASS", dataclass("Color", value=uint(1)), "An enum is no dataclass"),
         undecodable("DATACLASS-AS-ENUM", enum("Add", uint(1)), "A dataclass is no enum"),
         undecodable("ENUM-VALUE", enum("Color", uint(99)), "A value without a member"),
+        undecodable(
+            "MOVED",
+            extension(1, array(text("shop.basket:Get"), mapping())),
+            "Only replicated actors and their clients read a type that has moved",
+            "VALUE-11",
+            code="UNKNOWN_TYPE",
+        ),
         undecodable("MEMBER-NAME", member("Color", text("PINK")), "A name without a member", "VALUE-10"),
         undecodable("MEMBER-VALUE", member("Color", uint(1)), "A value is no name", "VALUE-10"),
         undecodable("MISSING-FIELD", dataclass("Item", name=text("tea")), "price has no default", "VALUE-3"),

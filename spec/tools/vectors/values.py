@@ -193,6 +193,19 @@ EXTENSIONS = Group(
             canonical=False,
         ),
         value("MEMBER-NO-FLAGS", member("Access", array()), "No flag is set", "VALUE-10", canonical=False),
+        value(
+            "LOOSE",
+            extension(
+                1,
+                array(
+                    text("shop.orders:Add"),
+                    mapping((text("amount"), uint(2)), (text("$loose"), array(text("amount")))),
+                ),
+            ),
+            "Other messages ignore the mark of a stored field",
+            "VALUE-12",
+            canonical=False,
+        ),
         value("DATETIME", moment(7, "2024-02-29T23:59:59.999999"), "A local time without a zone"),
         value("DATETIME-UTC", moment(7, "2024-02-29T12:00:00.000000+00:00"), "UTC"),
         value("DATETIME-OFFSET", moment(7, "0001-01-01T00:00:00.000000-05:30"), "A fixed offset"),

@@ -1,0 +1,77 @@
+"""`reads_clock` finds code whose result may differ each time, although two calls in a row give the same."""
+
+from __future__ import annotations
+
+import dis
+import functools
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
+from typing import Any, Final
+
+from casty.values.records import is_record, record_fields
+
+_OF_TIME: Final = frozenset({"time", "time_ns", "monotonic", "localtime", "gmtime", "ctime", "strftime"})
+_OF_DATETIME: Final = frozenset({"now", "utcnow", "today"})
+
+
+@functools.lru_cache(1024)
+def _reads_clock(code: object) -> bool:
+    seen: dict[int, object] = {}
+    todo: list[Any] = [code]
+    while todo:
+        if id(thing := todo.pop()) in seen:
+            continue
+        seen[id(thing)] = thing
+        if _is_clock(thing):
+            return True
+        todo += _used_by(thing)
+    return False
+
+
+def reads_clock(code: object) -> bool:
+    """Whether this callable, or one that it names, uses a clock or `random`. It runs no code."""
+    return _reads_clock(code) if code.__hash__ else _reads_clock.__wrapped__(code)
+
+
+def _is_clock(thing: Any) -> bool:
+    if type(thing) in (BuiltinFunctionType, MethodType) and type(thing.__self__).__module__ == "random":
+        return True
+    if type(thing) is BuiltinFunctionType and thing.__module__ == "time":
+        return thing.__name__ in _OF_TIME
+    is_builtin = type(thing) in (BuiltinFunctionType, type(vars(dict)["fromkeys"]))
+    return is_builtin and thing.__name__ in _OF_DATETIME
+
+
+def _used_by(thing: Any) -> Iterator[object]:
+    kind: type = type(thing)  # pyright: ignore[reportUnknownVariableType]
+    if kind is functools.partial:
+        yield thing.func
+    elif kind in (MethodType, staticmethod, classmethod):
+        yield thing.__func__
+    elif kind is FunctionType and str(thing.__module__).partition(".")[0] not in sys.stdlib_module_names:
+        yield from _named_in(thing)
+    elif issubclass(kind, type) and is_record(thing):
+        yield from (field.default_factory for field in record_fields(thing))
+
+
+def _named_in(function: FunctionType) -> list[object]:
+    """The globals, variables and modules that it uses, and their attributes with names that it has."""
+    codes = [function.__code__]
+    for code in codes:  # the loop appends to it
+        codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    names = {name for code in codes for name in code.co_names}
+    found: list[object] = [*(function.__defaults__ or ())]
+    places = {"LOAD_GLOBAL": function.__globals__, "IMPORT_NAME": sys.modules}
+    steps = (step for code in codes for step in dis.get_instructions(code))
+    found += [places[step.opname].get(step.argval) for step in steps if step.opname in places]
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # it has no value yet
+            found.append(cell.cell_contents)
+    for _ in range(2):  # as in `datetime.date.today`
+        found += [
+            inspect.getattr_static(owner, name, None) for owner in found if owner is not None for name in names
+        ]
+    return found

@@ -1,0 +1,107 @@
+"""Compares values with type hints, to find a stored field whose type has changed (spec VALUE-12).
+
+Python does not enforce hints. So a writer lists the fields that do not fit its own hints, and a reader refuses
+only the others. A hint that names no kind of stored value, such as a protocol or a ref, allows any value.
+"""
+
+from __future__ import annotations
+
+import functools
+import typing
+from collections.abc import Callable, Collection, Iterable, Mapping
+from types import NoneType, UnionType
+from typing import Annotated, Any, Final, Literal, NamedTuple, NewType, TypeAliasType
+
+from casty.values.dataclass_codec import DataclassCodec, is_sendable_class
+from casty.values.extensions import COLLECTIONS, ENCODERS
+from casty.values.record_codecs import ConvertedCodec
+from casty.values.round_trip import PLAIN
+from casty.values.type_hints import field_hints, value_of
+
+_KINDS: Final = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset}
+_NUMBERS: Final[Mapping[type, tuple[type, ...]]] = {float: (float, int), complex: (complex, float, int)}
+
+
+class Check(NamedTuple):
+    """Whether a value fits one hint. Unless it `is_deep`, only the class of the value counts."""
+
+    fits: Callable[[Any], bool]
+    is_deep: bool = False
+
+    def fits_all(self, values: Collection[object]) -> bool:
+        return all(map(self.fits, values if self.is_deep else dict(zip(map(type, values), values)).values()))  # noqa: B905
+
+
+_ANY: Final = Check(lambda value: True)
+
+
+def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
+    """`aliases` are those that contain this hint."""
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if isinstance(origin, TypeAliasType):
+        value = None if origin in aliases else value_of(origin)
+        return _ANY if value is None else check_of(value, (*aliases, origin))
+    if isinstance(hint, NewType) or origin is Annotated:
+        return check_of(arguments[0] if arguments else hint.__supertype__, aliases)
+    if origin is Literal:
+        return Check(lambda value: value in arguments, is_deep=True)
+    parts = [check_of(argument, aliases) for argument in arguments]
+    if origin in (typing.Union, UnionType):
+        return Check(lambda value: any(part.fits(value) for part in parts), any(part.is_deep for part in parts))
+    cls: Any = NoneType if hint is None else dict if typing.is_typeddict(origin) else origin
+    if is_sendable_class(cls):
+        name = cls.__module__, cls.__qualname__  # its module may have been reloaded
+        return Check(lambda value: any((each.__module__, each.__qualname__) == name for each in _bases(value)))
+    if not isinstance(cls, type) or not (cls in _KINDS or cls.__module__ == "collections.abc"):
+        return _ANY
+    if cls not in _KINDS and not issubclass(cls, Iterable):
+        return _ANY
+    kinds = _NUMBERS.get(cls, (cls,))
+    if all(part is _ANY for part in parts) or origin is not cls:
+        return Check(lambda value: isinstance(value, kinds))
+    is_fixed = cls is tuple and arguments[-1] is not ...
+    return Check(lambda value: isinstance(value, kinds) and _items_fit(value, parts, is_fixed), is_deep=True)
+
+
+def _bases(value: object) -> tuple[type, ...]:
+    return type(value).__mro__
+
+
+def _items_fit(value: Any, parts: list[Check], is_fixed: bool) -> bool:
+    if is_fixed:
+        return len(value) == len(parts) and all(p.fits(item) for p, item in zip(parts, value, strict=True))
+    if type(value) not in _KINDS:
+        return True
+    has_values = len(parts) > 1 and hasattr(value, "values")
+    return parts[0].fits_all(value) and (not has_values or parts[1].fits_all(value.values()))
+
+
+class FieldTypes:
+    """The hints of one record."""
+
+    def __init__(self, hints: Mapping[str, object]) -> None:
+        self.checks = {name: check for name, hint in hints.items() if (check := check_of(hint)) is not _ANY}
+        self._deep = {name: check for name, check in self.checks.items() if check.is_deep}
+        self._names = frozenset(hints)
+        self._fitting: set[tuple[object, ...]] = set()
+        """The names and classes of fields that have fitted. Only deep checks are repeated for them."""
+
+    def misfits(self, fields: Mapping[str, object]) -> list[str]:
+        """The names of the fields whose values do not fit."""
+        shape = (*fields, *map(type, fields.values()))
+        if shape in self._fitting and not self._deep:
+            return []
+        checks = self._deep if shape in self._fitting else self.checks
+        found = [name for name, check in checks.items() if name in fields and not check.fits(fields[name])]
+        if not found and len(self._fitting) < _SHAPES_MAX and self._names.issuperset(fields):
+            self._fitting.add(shape)
+        return found
+
+
+_SHAPES_MAX: Final = 256
+"""A client chooses the order and the types of fields."""
+
+
+@functools.lru_cache(4096)
+def field_types(codec: DataclassCodec) -> FieldTypes:
+    return FieldTypes({} if isinstance(codec, ConvertedCodec) else field_hints(codec.cls))
