@@ -83,7 +83,7 @@ def mapping(*pairs: tuple[Value, Value], width: int = 0) -> Value:
     """A map with keys of any kind."""
     head = _head(len(pairs), width, {0: (0x80, 16), 2: 0xDE, 4: 0xDF})
     wire = head + b"".join(key.wire + value.wire for key, value in pairs)
-    if all(isinstance(key.json, str) for key, _ in pairs):
+    if all(isinstance(key.json, str) and not key.json.startswith("$") for key, _ in pairs):
         return Value(wire, {key.json: value.json for key, value in pairs})
     return Value(wire, {"$map": [[key.json, value.json] for key, value in pairs]})
 

@@ -185,7 +185,9 @@ JOBS: dict[bytes, bytes] = {
     **queue_row(2, SENT + stamp(2), NIL),
 }
 
-SAMPLE = array(binary(record("shop:Seat", row=text("row")).wire), binary(b"tsrow\0\0\0"), uint(1))
+SEAT = record("shop:Seat", **{"row": text("row"), "$loose": array(text("row"))})
+"""Its field is declared as an integer (VALUE-12)."""
+SAMPLE = array(binary(SEAT.wire), binary(b"tsrow\0\0\0"), uint(1))
 NOTES: dict[bytes, bytes] = {
     b"ahall": stamp(1) + fields(**{"sold": uint(0), "": fields(sold=array(text(""), array(SAMPLE)))}).wire,
     b"rhall\0\0\0ti\x81\3\0": bins(record("shop:Seat", row=uint(3)).wire, NIL.wire).wire,
