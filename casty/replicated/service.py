@@ -101,8 +101,8 @@ class ReplicaService(Service):
             match request:
                 case {"op": "keys", "name": str(name), "prefix": str(prefix), "after": str() | None as after}:
                     return await self._read(partial(self._keys, name, prefix, after))
-                case {"op": "namesakes", "type": str(name)}:
-                    return await self._read(lambda: self._replicas.namesakes.answer(self._data, name))
+                case {"op": "namesakes", "type": str(kind)}:
+                    return await self._read(lambda: self._replicas.namesakes.answer(self._data, kind))
                 case {"op": "show", "actor": str(address)}:
                     return await self._read(partial(self._show, address))
                 case {"op": "outbox"}:

@@ -14,12 +14,16 @@ from casty.values.record_codecs import ConvertedCodec
 ERROR_TYPE: Final = "casty:Error"
 
 _FORM: Final = [(str, str, list, dict)]
+_ORIGINAL: Final = "$original"
+"""The attribute in which an error of an unknown class keeps its value, so that saving it again loses nothing."""
 
 
 def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
     """The codec of all application errors. `name_of` gives the name of a class on the wire."""
 
     def encode(error: ApplicationError) -> object:
+        if _ORIGINAL in vars(error):
+            return vars(error)[_ORIGINAL]
         slots = {name: getattr(error, name) for name in _slots_of(type(error)) if hasattr(error, name)}
         return [name_of(type(error)), str(error), list(error.args), vars(error) | slots]
 
@@ -29,7 +33,9 @@ def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
         name, text, arguments, attributes = value
         kinds = [kind for kind in error_classes() if name_of(kind) == name]
         if not kinds:
-            return ApplicationError(text)
+            general = ApplicationError(text)
+            vars(general)[_ORIGINAL] = value
+            return general
         error = kinds[-1].__new__(kinds[-1])  # the last is that of a module that was reloaded
         error.args = tuple(arguments)
         slots = set(_slots_of(kinds[-1]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import make_dataclass
 from enum import Enum
 from typing import Any
@@ -18,7 +19,9 @@ from casty import (
     ReplicatedActor,
     ReplicatedContext,
     ResultLostError,
+    Table,
 )
+from tests.replicated.inside import followers
 from tests.replicated.scripts import World, in_world
 
 type Version = dict[str, Any]
@@ -28,7 +31,7 @@ type Version = dict[str, Any]
 def version(*names: str, members: str = "OPEN PAID", result: object = int) -> Version:
     job: Any = Job
     enum: Any = Enum
-    makers = {
+    makers: dict[str, Callable[[], Any]] = {
         "Parcel": lambda: make_dataclass("Local", ["size"], frozen=True),
         "Stage": lambda: enum("Local", members),
         "Post": lambda: make_dataclass("Local", ["size"], bases=(job[result],)),
@@ -44,10 +47,14 @@ class Shelf(ReplicatedActor[Any]):
 
     def __init__(self) -> None:
         self.items: list[Any] = []
+        self.counts = Table[Any, int]()
 
     async def receive(self, msg: Any, ctx: ReplicatedContext[Any]) -> None:
         if isinstance(msg, Job):
             ctx.enqueue(msg)  # pyright: ignore[reportUnknownArgumentType]
+        elif isinstance(msg, Enum):
+            self.counts[msg] = self.counts.get(msg, 0) + 1
+            ctx.reply(self.counts[msg])
         elif msg is not None:
             self.items.append(msg.result if isinstance(msg, Done) else msg)
         ctx.reply(self.items)
@@ -75,6 +82,14 @@ class Shop:
         for node in () if is_first else self.versions:
             await self.world.cluster.restart(node)
         await asyncio.sleep(5)
+
+    async def deploy_one(self, classes: Version) -> str:
+        """Gives one follower this version."""
+        node = (await followers(self.world.cluster))[0]
+        self.versions[node] = classes
+        await self.world.cluster.restart(node)
+        await asyncio.sleep(5)
+        return node
 
     async def client(self, classes: Version) -> Client:
         register(client := self.world.cluster.connect(trusted_modules=[]), classes)
@@ -149,3 +164,15 @@ async def test_a_result_of_another_type_waits(world: World) -> None:
     assert "declare Job[Old | New]" in str(await world.operate("outbox"))
     await shop.deploy(version("a:Post", result=int | str))
     assert await ask(client) == [b"loose", 1]
+
+
+@in_world
+async def test_the_version_leads_whose_moved_enum_has_the_member(world: World) -> None:
+    """[ACTOR-62], [ACTOR-94]: the keys of a table keep their rows, too."""
+    await (shop := Shop(world)).deploy(version("a:Stage"))
+    client = await shop.client(own := version("a:Stage", members="OPEN PAID LOST"))
+    assert await ask(client, own["a:Stage"].PAID) == 1
+    node = await shop.deploy_one(version("b:Stage", members="OPEN PAID LOST"))
+    assert await ask(client, own["a:Stage"].LOST) == 1
+    assert await world.cluster.leader() == node
+    assert await ask(client, own["a:Stage"].PAID) == 2

@@ -209,8 +209,9 @@ def test_an_application_error_may_move(is_namesake: bool) -> None:
     """[VALUE-11]"""
     types, groups = TypeRegistry(), [["old:MovedError", f"{__name__}:MovedError"]] * is_namesake
     codec = ValueCodec(types, by_name=True, moves=Moves(types, lambda name: groups))
-    error = codec.decode(pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {}]})))
-    assert type(error) is (ApplicationError if is_namesake else MovedError)
+    data = pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {"left": 2}]}))
+    assert type(error := codec.decode(data)) is (ApplicationError if is_namesake else MovedError)
+    assert not is_namesake or codec.encode(error) == data, "a version without the class saves it unchanged"
 
 
 def weekday() -> str:

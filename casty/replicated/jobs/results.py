@@ -23,19 +23,24 @@ class Loose:
 
 def marked(job: object, result: object) -> object:
     """The result as it is sent."""
-    return result if _check_of(type(job)).fits(result) else Loose(result)
+    return result if _fits(job, result) else Loose(result)
 
 
 def checked(done: Done[object]) -> Done[object]:
     """The message as its actor gets it. Raises SerializationError if the result has the type of another R."""
     if isinstance(done.result, Loose):
         return replace(done, result=done.result.value)
-    if not _check_of(type(done.job)).fits(done.result):
+    if not _fits(done.job, done.result):
         raise SerializationError(
             f"the result of a {type(done.job).__qualname__} is a {type(done.result).__qualname__}, which "
             "does not fit the R of its Job[R] now: declare Job[Old | New] while such results exist"
         )
     return done
+
+
+def _fits(job: object, result: object) -> bool:
+    kind: Any = type(job)
+    return _check_of(kind).fits(result)
 
 
 @functools.lru_cache(1024)
