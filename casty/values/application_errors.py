@@ -15,7 +15,7 @@ ERROR_TYPE: Final = "casty:Error"
 
 _FORM: Final = [(str, str, list, dict)]
 _ORIGINAL: Final = "$original"
-"""The attribute in which an error of an unknown class keeps its value, so that saving it again loses nothing."""
+"""The attribute in which an error of an unknown class keeps its value, so it is saved unchanged."""
 
 
 def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:

@@ -6,7 +6,7 @@ import dis
 import functools
 import inspect
 import sys
-from collections.abc import Hashable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any, Final
@@ -33,7 +33,8 @@ def _reads_clock(code: object) -> bool:
 
 def reads_clock(code: object) -> bool:
     """Whether this callable, or one that it names, uses a clock or `random`. It runs no code."""
-    return _reads_clock(code) if isinstance(code, Hashable) else _reads_clock.__wrapped__(code)
+    is_hashable = getattr(type(code), "__hash__", None) is not None
+    return _reads_clock(code) if is_hashable else _reads_clock.__wrapped__(code)
 
 
 def _is_clock(thing: Any) -> bool:

@@ -10,7 +10,7 @@ import functools
 import typing
 from collections.abc import Callable, Collection, Iterable, Mapping
 from types import NoneType, UnionType
-from typing import Annotated, Any, Final, Literal, NamedTuple, NewType, TypeAliasType
+from typing import Annotated, Any, Final, Literal, NewType, TypeAliasType
 
 from casty.values.dataclass_codec import DataclassCodec, is_sendable_class
 from casty.values.extensions import COLLECTIONS, ENCODERS
@@ -18,18 +18,25 @@ from casty.values.record_codecs import ConvertedCodec
 from casty.values.round_trip import PLAIN
 from casty.values.type_hints import field_hints, value_of
 
-_KINDS: Final = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset}
+_KINDS: Final[frozenset[object]] = PLAIN | {*ENCODERS, *COLLECTIONS, list, dict, tuple, set, frozenset}
 _NUMBERS: Final[Mapping[type, tuple[type, ...]]] = {float: (float, int), complex: (complex, float, int)}
 
 
-class Check(NamedTuple):
+class Check:
     """Whether a value fits one hint. Unless it `is_deep`, only the class of the value counts."""
 
-    fits: Callable[[Any], bool]
-    is_deep: bool = False
+    def __init__(self, fits: Callable[[object], bool], *, is_deep: bool = False) -> None:
+        self.fits = fits
+        self.is_deep = is_deep
+        self._fitting: set[type] = set()
 
     def fits_all(self, values: Collection[object]) -> bool:
-        return all(map(self.fits, values if self.is_deep else dict(zip(map(type, values), values)).values()))  # noqa: B905
+        if self._fitting.issuperset(map(type, values)):
+            return True
+        are_fitting = all(map(self.fits, values))
+        if are_fitting and not self.is_deep:
+            self._fitting.update(map(type, values))
+        return are_fitting
 
 
 _ANY: Final = Check(lambda value: True)
@@ -47,20 +54,27 @@ def check_of(hint: Any, aliases: tuple[object, ...] = ()) -> Check:
         return Check(lambda value: value in arguments, is_deep=True)
     parts = [check_of(argument, aliases) for argument in arguments]
     if origin in (typing.Union, UnionType):
-        return Check(lambda value: any(part.fits(value) for part in parts), any(part.is_deep for part in parts))
+        return Check(
+            lambda value: any(part.fits(value) for part in parts), is_deep=any(part.is_deep for part in parts)
+        )
     cls: Any = NoneType if hint is None else dict if typing.is_typeddict(origin) else origin
     if is_sendable_class(cls):
         name = cls.__module__, cls.__qualname__  # its module may have been reloaded
         return Check(lambda value: any((each.__module__, each.__qualname__) == name for each in _bases(value)))
-    if not isinstance(cls, type) or not (cls in _KINDS or cls.__module__ == "collections.abc"):
-        return _ANY
-    if cls not in _KINDS and not issubclass(cls, Iterable):
+    if not _is_kind(cls):
         return _ANY
     kinds = _NUMBERS.get(cls, (cls,))
     if all(part is _ANY for part in parts) or origin is not cls:
         return Check(lambda value: isinstance(value, kinds))
     is_fixed = cls is tuple and arguments[-1] is not ...
     return Check(lambda value: isinstance(value, kinds) and _items_fit(value, parts, is_fixed), is_deep=True)
+
+
+def _is_kind(cls: object) -> bool:
+    """Whether it is a built-in type of stored values, or an abstract collection."""
+    if not isinstance(cls, type):
+        return False
+    return cls in _KINDS or (cls.__module__ == "collections.abc" and Iterable in cls.__mro__)
 
 
 def _bases(value: object) -> tuple[type, ...]:

@@ -11,7 +11,6 @@ from datetime import date, datetime
 from enum import Enum, Flag, IntFlag
 from functools import partial, reduce
 from itertools import count
-from operator import or_
 from types import ModuleType
 from typing import Any, Literal
 from uuid import UUID, uuid4
@@ -164,7 +163,7 @@ def test_members_and_flags_keep_their_names(later: list[str], first: list[str], 
         enum_of(Flag, {name: 1 << at for at, name in enumerate(each)} | {"ALL": (1 << len(each)) - 1})
         for each in (first, later)
     )
-    before, after = (reduce(or_, [kind[name] for name in names], kind(0)) for kind in (old, new))
+    before, after = (reduce(Flag.__or__, [kind[name] for name in names], kind(0)) for kind in (old, new))
     assert carried(before, old, new) is after
     assert codec_of(kind=old).encode(before) == pack(NamedMember("kind", tuple(sorted(names))))
 
@@ -229,7 +228,9 @@ DIFFERENT: list[Callable[[], object]] = [
 def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], Any]) -> None:
     """[ACTOR-61]: by its default, by `__post_init__` or by `migrate`. A client's message may have one."""
     new = "items", ("key", Any, field(default_factory=make))
-    hook = {"__post_init__": lambda self: setattr(self, "key", self.key or make())}
+    hook: dict[str, Callable[[Any], None]] = {
+        "__post_init__": lambda self: setattr(self, "key", self.key or make())
+    }
     for cls in (
         version(*new),
         pydantic.create_model("New", items=(Any, ...), key=(Any, pydantic.Field(default_factory=make))),
@@ -263,8 +264,8 @@ def test_a_field_with_another_type_needs_migrate(old: Any, new: Any, written: An
     first, value = version(("x", old[0])), written[1]
     data = codec_of(it=first, color=Color).encode(first(value))
 
-    def read(**options: Any) -> Any:
-        cls = version(("x", new[0]), **options)
+    def read(migrate: Callable[[dict[str, Any]], object] | None = None) -> Any:
+        cls = version(("x", new[0]), migrate=migrate)
         return codec_of(it=cls, color=Color).decode(data)
 
     if written is old and old is not new:
