@@ -5,7 +5,7 @@
     assert n1.says(N2) == [success(2, match=3)]       # ... and all its messages to n2 since the last call
 
 Every write is durable at once, unless the disk is `slow`: then it waits for `fsync`. Time advances only with
-`tick`, `wait` and `later`.
+`tick`, `wait`, `jump` and `later`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from casty.raft.notices import Notice
 from casty.raft.options import Options
 from casty.raft.types import Configuration, Index, Millis, Recovered, ServerId, Snapshot, Write, base_after
 from tests.raft.shorthand import CLUSTER, N1
-from tests.support.snapshots import DATA
+from tests.support.snapshots import DATA, with_data
 
 
 class Server:
@@ -130,6 +130,11 @@ class Server:
     def later(self, ms: int) -> None:
         """Advances time without a tick."""
         self.now += ms
+
+    def jump(self, ms: int) -> None:
+        """Advances time at once, and then ticks if a deadline has passed."""
+        self.later(ms)
+        self.wait(0)
 
     def wait(self, ms: int) -> None:
         """Advances time, with a tick at each deadline of the server."""
@@ -254,6 +259,13 @@ class Server:
         """The data of the entries that the application got."""
         done = [item for item in self.applied if isinstance(item, Committed)]
         return [entry.data for item in done for entry in item.entries]
+
+    def snapshot_at(self, index: int) -> Snapshot:
+        """A snapshot of its state after that entry."""
+        last, origin = Index(index), self.raft.origin
+        term = self.raft.log.term_at(last)
+        assert origin is not None and term is not None
+        return with_data(Snapshot(last, term, origin, self.raft.configuration_at(last)), b"state")
 
     def warned(self, *words: str) -> bool:
         """Whether one log line above level INFO contains all these words."""

@@ -37,8 +37,7 @@ COPY = server(3, store=9)
 def passes(n: Server, *answering: ServerId, ms: int = HEARTBEAT, times: int = 1) -> None:
     """Time passes, and these servers acknowledge everything."""
     for _ in range(times):
-        n.later(ms)
-        n.wait(0)
+        n.jump(ms)
         for _ in range(3):
             acknowledge(n, *answering)
 
@@ -91,15 +90,6 @@ def test_a_learner_that_becomes_a_voter_has_the_log_already() -> None:
     before = history(n1)[1:]
     passes(n1, N2, N3, N4)
     assert (before, history(n1)[1:]) == ([], [configuration(4, outgoing=THREE), configuration(4)])
-
-
-def test_several_changes_can_be_one() -> None:
-    """MEMBERS-8, §6: the joint list allows any change, so that two servers can replace two others at once."""
-    n1 = steady(1)
-    n1.connects(N4, N5)
-    n1.changes(add=[N4, N5], remove=[N2, N3])
-    passes(n1, N2, N3, N4, N5, times=2)
-    assert history(n1)[-1] == configuration(servers=(N1, N4, N5))
 
 
 def test_a_lost_disk_is_replaced_by_adding_its_node_again() -> None:

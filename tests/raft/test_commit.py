@@ -21,7 +21,6 @@ from tests.raft.shorthand import (
     command,
     install,
     members,
-    noop,
     snapshot,
     yes,
 )
@@ -68,7 +67,8 @@ def test_followers_learn_of_a_commit_at_once() -> None:
     (probe,) = n1.appends(N3)
     n1.hears(N3, yes(probe))
     requests = [probe, *n1.appends(N3)]
-    assert [(request.leader_commit, len(request.entries)) for request in requests] == [(0, 1), (2, 0)]
+    told = [(request.prev_log_index, request.leader_commit, len(request.entries)) for request in requests]
+    assert told == [(1, 0, 1), (2, 2, 0)]
 
 
 def test_an_entry_of_an_earlier_term_is_not_committed_by_counting() -> None:
@@ -130,22 +130,9 @@ def test_a_leader_applies_everything_once_and_in_order() -> None:
         n1.proposes(data)
         acknowledge(n1, N2, N3)
     handed = [item for item in n1.applied if isinstance(item, Committed)]
-    assert [item.first_index + place for item in handed for place in range(len(item.entries))] == [
-        1,
-        2,
-        3,
-        4,
-        5,
-        6,
-    ]
+    indexes = [item.first_index + place for item in handed for place in range(len(item.entries))]
+    assert indexes == list(range(1, 7))
     assert n1.applied_data[1:] == [b"2@1", b"", b"a", b"b", b"c"]
-
-
-def test_what_is_not_committed_is_not_applied() -> None:
-    """COMMIT-3: only then is it "safe to be applied to state machines"."""
-    n1 = steady(1)
-    n1.proposes(b"x")
-    assert b"x" not in n1.applied_data
 
 
 # --------------------------------------------------------------------------------------------- those who wait
@@ -158,7 +145,7 @@ def proposals(n1: Server) -> dict[int, object]:
 
 
 def test_a_proposal_comes_back_with_its_own_entry() -> None:
-    """COMMIT-4, §8: "A client is told of success only when its command is committed and applied"."""
+    """COMMIT-4, COMMIT-3, §8: "A client is told of success only when its command is committed and applied"."""
     n1 = steady(1)
     n1.proposes(b"a", b"b")
     before = proposals(n1)
@@ -281,13 +268,6 @@ def test_a_leader_appends_an_entry_without_effect_on_request() -> None:
 
 
 # ------------------------------------------------------------------------------------ the new leader's log
-
-
-def test_a_new_leader_commits_what_others_left_without_any_client() -> None:
-    """LEADER-2, §8: "each leader commit[s] a blank no-op entry into the log at the start of its term"."""
-    n1 = leader(1, 1, 1)
-    (first,) = n1.appends(N2)
-    assert (first.entries, n1.terms) == ((noop(2),), (1, 1, 1, 2))
 
 
 def test_commands_come_after_the_no_op() -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from casty.raft.events import ChunkLoaded, Restored, Role
 from casty.raft.log import ENTRY_OVERHEAD
-from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest
+from casty.raft.messages import AppendEntriesRequest, InstallSnapshotRequest, Message
 from casty.raft.options import Options
 from casty.raft.types import ServerId
 from tests.raft.harness import Server
@@ -42,7 +44,7 @@ def test_a_compaction_changes_no_index_term_or_vote() -> None:
 
 
 def test_the_entries_after_the_snapshot_stay() -> None:
-    """SNAP-9: a server compacts what it has applied, and nothing else."""
+    """SNAP-9, COMMIT-3: a server compacts what it has applied, and nothing else."""
     n1 = steady(1, 1, 1)
     n1.compacts(snapshot(2, 1))
     assert (n1.terms, n1.restarted().terms, n1.restarted().applied) == (
@@ -248,38 +250,23 @@ def test_a_follower_that_lost_its_chunks_gets_them_again_without_haste() -> None
     assert (at_once, [chunk.offset for chunk in again]) == ([], [0])
 
 
-def test_an_answer_about_another_snapshot_is_ignored() -> None:
-    """TERM-3, SNAP-8: an earlier transfer's answer, or one of another index."""
+NO_ANSWERS: dict[str, Callable[[int], Message]] = {
+    "another snapshot": lambda seq: installed(2, 3, 10, seq=seq),
+    "an earlier request": lambda seq: installed(2, 4, 10, seq=seq - 2),
+    "a request that was never sent": lambda seq: installed(2, 4, 10, seq=seq + 1000),
+    "another term": lambda seq: installed(1, 4, 10, seq=seq),
+    "a byte beyond the end": lambda seq: wants(2, 4, 11, seq=seq),
+    "a byte far beyond the end": lambda seq: wants(2, 4, 99, seq=seq),
+}
+
+
+@pytest.mark.parametrize("answer", NO_ANSWERS.values(), ids=NO_ANSWERS)
+def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int], Message]) -> None:
+    """TERM-3, LEADER-6, SNAP-8: "A response whose request_term is not the receiver's current term, or whose seq
+    it is not waiting for, changes nothing"; neither does one that cannot be true."""
     n1 = compacted()
     (first,) = chunks(n1)
-    n1.hears(N2, installed(2, 3, 10, seq=first.seq), installed(2, 4, 10, seq=first.seq - 2))
-    n1.proposes(b"x")
-    assert n1.says(N2) == []
-
-
-@pytest.mark.parametrize("offset", [11, 99])
-def test_an_answer_that_wants_what_is_not_there_is_ignored(offset: int) -> None:
-    """LEADER-6, SNAP-8: there is no byte beyond the end."""
-    n1 = compacted()
-    (first,) = chunks(n1)
-    n1.hears(N2, wants(2, 4, offset, seq=first.seq))
-    assert n1.says(N2) == []
-
-
-def test_a_snapshot_answer_of_another_term_is_ignored() -> None:
-    """TERM-3: "A response whose request_term is not the receiver's current term ... changes nothing"."""
-    n1 = compacted()
-    (first,) = chunks(n1)
-    n1.hears(N2, installed(1, 4, 10, seq=first.seq))
-    n1.proposes(b"x")
-    assert n1.says(N2) == []
-
-
-def test_a_snapshot_answer_with_a_seq_that_was_never_sent_is_ignored() -> None:
-    """TERM-3: "or whose seq it is not waiting for, changes nothing"."""
-    n1 = compacted()
-    (first,) = chunks(n1)
-    n1.hears(N2, installed(2, 4, 10, seq=first.seq + 1000))
+    n1.hears(N2, answer(first.seq))
     n1.proposes(b"x")
     assert n1.says(N2) == []
 

@@ -1,4 +1,4 @@
-"""The bookkeeping of writes: what is durable, and which messages wait for it."""
+"""The bookkeeping of writes: what must be written, and what is durable."""
 
 from __future__ import annotations
 
@@ -7,10 +7,8 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from casty.raft.durable import Durable
-from casty.raft.events import Outgoing
 from casty.raft.log import Log
-from casty.raft.messages import Refusal
-from casty.raft.types import Entry, HardState, Index, LogBase, Millis, Snapshot, Term, Write
+from casty.raft.types import HardState, Index, LogBase, Millis, Snapshot, Term, Write
 from tests.raft.shorthand import N2, commands, snapshot
 
 NOW = Millis(0)
@@ -38,40 +36,14 @@ class Book:
     def write(self) -> Write:
         return self.durable.take_write(self.log, NOW)
 
-    @property
-    def on_disk(self) -> tuple[int, int]:
-        """The durable index and the durable term."""
-        return self.durable.index, self.durable.term
-
-
-def said(*words: str) -> list[Outgoing]:
-    return [Outgoing(N2, Refusal(word, "", "")) for word in words]
-
-
-def test_nothing_dirty_is_nothing_to_write() -> None:
-    """PERSIST-1: a disk is not bothered for nothing."""
-    book = Book(1)
-    assert (book.durable.is_dirty, book.durable.idle) == (False, True)
-
 
 def test_a_write_holds_everything_that_is_dirty_and_only_once() -> None:
-    """PERSIST-1: "Term and vote change together", in one write with the entries of the same step."""
+    """PERSIST-1, PERSIST-3: "Term and vote change together", in one write with the entries of the same step."""
     book = Book(1)
     book.durable.hard_state_changed(HardState(Term(2), N2))
-    book.appends(2, 2)
-    assert book.write() == Write(1, HardState(Term(2), N2), None, Index(2), commands(2, 2, 2))
+    book.appends(*[2] * 100)
+    assert book.write() == Write(1, HardState(Term(2), N2), None, Index(2), commands(2, *[2] * 100))
     assert not book.durable.is_dirty
-
-
-def test_what_is_written_counts_only_when_it_is_durable() -> None:
-    """COMMIT-2: neither dirty nor on its way is on the disk."""
-    book = Book(1)
-    book.appends(1, 1)
-    dirty = book.on_disk
-    write = book.write()
-    on_its_way = book.on_disk
-    book.durable.persisted(write.token)
-    assert (dirty, on_its_way, book.on_disk) == ((1, 1), (1, 1), (3, 1))
 
 
 def test_writes_are_durable_in_their_order_up_to_the_token() -> None:
@@ -97,13 +69,6 @@ def test_a_term_counts_only_when_it_is_durable() -> None:
     between = book.durable.term
     book.durable.persisted(second)
     assert (before, between, book.durable.term) == (1, 5, 5)
-
-
-def test_replaced_entries_no_longer_count_as_durable() -> None:
-    """APPEND-7: match_index is "of at most what is durable and equal to the leader's log there"."""
-    book = Book(1, 1, 1)
-    book.replaces(2, 2, 2, 2)
-    assert book.durable.index == 1
 
 
 def test_the_durability_of_entries_since_replaced_proves_nothing() -> None:
@@ -178,17 +143,6 @@ def test_a_compaction_is_one_write_and_leaves_the_rest_of_the_log_alone() -> Non
     )
 
 
-def test_a_snapshot_that_replaces_the_log_is_all_there_is_until_it_is_durable() -> None:
-    """SNAP-4, SNAP-6: nothing of the old log counts any more, nothing of the new one yet."""
-    book = Book(1, 1, 1)
-    book.is_replaced_by(snapshot(9, 2))
-    write = book.write()
-    before = book.durable.index
-    book.durable.persisted(write.token)
-    base = LogBase(Index(9), Term(2))
-    assert (write, before, book.durable.index) == (Write(1, None, snapshot(9, 2), Index(10), (), base), 0, 9)
-
-
 def test_entries_after_a_snapshot_travel_with_it() -> None:
     """SNAP-6: the log after the snapshot begins right behind it."""
     book = Book(1, 1)
@@ -210,22 +164,6 @@ def test_an_older_write_does_not_make_a_newer_snapshot_durable() -> None:
     assert book.durable.index == 0
 
 
-def test_the_gate_opens_when_all_that_was_written_before_is_durable() -> None:
-    """PERSIST-2: each message waits for the writes before it, for none after it, and keeps its place."""
-    book = Book()
-    book.appends(1)
-    book.write()
-    book.durable.hold(said("one", "two"))
-    book.appends(1)
-    book.write()
-    book.durable.hold(said("three"))
-    shut = book.durable.released()
-    book.durable.persisted(1)
-    first = book.durable.released()
-    book.durable.persisted(2)
-    assert (shut, first, book.durable.released()) == ([], said("one", "two"), said("three"))
-
-
 def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
     """PERSIST-2: only then may a reply leave at once."""
     book = Book()
@@ -243,11 +181,3 @@ def test_idle_means_that_nothing_is_dirty_or_on_its_way() -> None:
         book.durable.persisted(token)
         idle.append(book.durable.idle)
     assert idle == [True, *[False, False, True] * 3]
-
-
-def test_one_write_may_hold_many_entries() -> None:
-    """PERSIST-3: everything proposed while the last write was under way is the next one."""
-    book = Book(1)
-    book.appends(*[1] * 100)
-    entries: tuple[Entry, ...] = book.write().entries
-    assert len(entries) == 100

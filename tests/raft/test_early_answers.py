@@ -142,16 +142,6 @@ def test_an_early_answer_does_not_tell_a_term_that_is_not_durable() -> None:
     assert (before, n1.says(N2)) == ([early], [success(2, 2, seq=1), success(2, 2, seq=2)])
 
 
-def test_a_request_that_brings_a_new_term_waits_for_the_disk() -> None:
-    """APPEND-8, PERSIST-2: its write has only just begun, and is no sign of a slow disk."""
-    n1 = member(1)
-    n1.slow = True
-    n1.hears(N2, append(2, prev=(1, 1), seq=1))
-    before = n1.says(N2)
-    n1.fsync()
-    assert (before, n1.says(N2)) == ([], [success(2, 1, seq=1)])
-
-
 def test_a_leader_takes_an_early_answer_of_an_older_term_for_a_sign_of_life() -> None:
     """APPEND-8, LEADER-4, TERM-3: it answers a request of the present term."""
     n1 = leader(1)
@@ -172,11 +162,3 @@ def test_a_slow_disk_stops_no_heartbeat() -> None:
         n1.tick()
         acknowledge(n1, N2, N3)
     assert n1.role is Role.LEADER
-
-
-def test_pre_votes_leave_at_once() -> None:
-    """PERSIST-2, PREVOTE-1: a question about a durable term promises nothing."""
-    n1 = member(1)
-    n1.slow = True
-    n1.tick()
-    assert len(n1.says(N2)) == 1

@@ -65,10 +65,15 @@ def test_a_higher_term_brings_no_vote_in_it() -> None:
 
 
 def test_a_request_of_a_lower_term_is_refused_with_the_receivers_term() -> None:
-    """TERM-2, §5.1: "If a server receives a request with a stale term number, it rejects the request"."""
+    """TERM-2, VOTE-1, APPEND-1, SNAP-1, §5.1: "If a server receives a request with a stale term number, it
+    rejects the request", however good the sender's log is. Nothing else changes."""
     n1 = member(1, 1, term=5)
-    n1.hears(N2, vote(4, last=(9, 4)), append(4, prev=(2, 1)), install(4, snapshot(9, 4)))
-    assert n1.says(N2) == [denied(5, asked=4), refusal(5, asked=4), wants(5, 9, 0, asked=4)]
+    n1.later(900)
+    before = (n1.raft.status(), n1.raft.deadline, n1.kept)
+    n1.hears(N2, vote(4, last=(9, 4)), install(4, snapshot(9, 4)))
+    n1.hears(N2, append(4, prev=(2, 1)), append(4, *commands(2, 4), prev=(1, 1), commit=2))
+    assert n1.says(N2) == [denied(5, asked=4), wants(5, 9, 0, asked=4), *[refusal(5, asked=4)] * 2]
+    assert (n1.raft.status(), n1.raft.deadline, n1.kept) == before
 
 
 def test_a_vote_request_of_term_0_is_answered_too() -> None:
@@ -87,17 +92,11 @@ def test_a_late_vote_is_not_counted() -> None:
     assert (n1.role, n1.term) == (Role.CANDIDATE, 3)
 
 
-def test_a_vote_for_another_request_is_not_counted() -> None:
-    """TERM-3: "whose seq it is not waiting for, changes nothing"."""
+def test_a_vote_for_another_request_or_term_is_not_counted() -> None:
+    """TERM-3: "A response whose request_term is not the receiver's current term, or whose seq it is not waiting
+    for, changes nothing"."""
     n1, request = candidate(1)
-    n1.hears(N2, granted(request.term, seq=request.seq + 1))
-    assert n1.role is Role.CANDIDATE
-
-
-def test_a_vote_with_the_right_seq_and_the_wrong_term_is_not_counted() -> None:
-    """TERM-3: "A response whose request_term is not the receiver's current term ... changes nothing"."""
-    n1, request = candidate(1)
-    n1.hears(N2, granted(1, seq=request.seq))
+    n1.hears(N2, granted(request.term, seq=request.seq + 1), granted(1, seq=request.seq))
     assert n1.role is Role.CANDIDATE
 
 
@@ -136,13 +135,6 @@ def test_a_vote_is_given_again_to_the_same_candidate() -> None:
     n1 = member(1)
     n1.hears(N2, vote(2, last=(1, 1), seq=1), vote(2, last=(1, 1), seq=2))
     assert n1.says(N2) == [granted(2, seq=1), granted(2, seq=2)]
-
-
-def test_a_candidate_of_a_lower_term_gets_no_vote() -> None:
-    """VOTE-1, Figure 2, RequestVote 1: "Reply false if term < currentTerm", however good its log."""
-    n1 = member(1, 1, term=5)
-    n1.hears(N2, vote(4, last=(9, 4)))
-    assert n1.says(N2) == [denied(5, asked=4)]
 
 
 UP_TO_DATE = [

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import pytest
 
-from casty.raft.configuration import decode_configuration, encode_configuration
-from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Index, Members, Snapshot, Term
+from casty.raft.configuration import decode_configuration
+from casty.raft.types import ClusterId, Configuration, Entry, EntryKind, Members, Term
 from tests.raft.harness import Server
-from tests.raft.servers import acknowledge, formed, fresh, leader, locked, member
+from tests.raft.servers import acknowledge, formed, fresh, locked, member
 from tests.raft.shorthand import (
     N1,
     N2,
     N3,
     N4,
     THREE,
+    Question,
     append,
     command,
     configuration,
@@ -21,13 +22,14 @@ from tests.raft.shorthand import (
     install,
     members,
     members_entry,
+    no,
     noop,
     refusal,
     server,
     snapshot,
     success,
+    wants,
 )
-from tests.support.snapshots import with_data
 
 
 def test_the_first_leader_writes_the_list_and_a_cluster_id_into_entry_one() -> None:
@@ -60,12 +62,6 @@ def test_entry_one_is_committed_by_a_majority() -> None:
     assert (before, n1.commit) == (0, 1)
 
 
-def test_a_later_leader_writes_no_second_entry_one() -> None:
-    """FORM-6, FORM-8: entry 1 stands already; this leader's no-op is an ordinary one."""
-    n1 = leader(1)
-    assert n1.appends(N2)[0].entries == (noop(2),)
-
-
 def test_entry_one_makes_a_member() -> None:
     """FORM-2, FORM-8: the server was locked to that list."""
     n1 = locked()
@@ -84,38 +80,31 @@ OTHER_LISTS: list[Members] = [members(4), (N1, N2), (N1, N2, server(3, store=9))
 
 
 @pytest.mark.parametrize("servers", OTHER_LISTS, ids=["longer", "shorter", "another n3", "another n1"])
-def test_a_locked_server_takes_no_entry_one_of_another_list(servers: Members) -> None:
-    """FORM-8: "anything else is BAD_FORMATION"; the log stays empty."""
+def test_a_locked_server_takes_no_entry_one_and_no_snapshot_of_another_list(servers: Members) -> None:
+    """FORM-8: "anything else is BAD_FORMATION"; the log stays empty. A snapshot binds as much as entry 1."""
     n1 = locked()
-    n1.hears(N2, append(1, entry_one(1, servers=servers)))
-    assert (n1.says(N2), n1.objects(), n1.terms) == ([refusal(1)], [("BAD_FORMATION", "FORM-8")], ())
+    n1.hears(N2, append(1, entry_one(1, servers=servers)), install(1, snapshot(5, 1, servers=servers)))
+    assert (n1.says(N2), n1.objects()) == ([refusal(1), wants(1, 5, 0)], 2 * [("BAD_FORMATION", "FORM-8")])
+    assert (n1.membership_state, n1.raft.log.last_index) == ("locked", 0)
 
 
-@pytest.mark.parametrize("servers", OTHER_LISTS, ids=["longer", "shorter", "another n3", "another n1"])
-def test_a_locked_server_takes_no_snapshot_of_another_list(servers: Members) -> None:
-    """FORM-8: a snapshot binds as much as entry 1 does."""
-    n1 = locked()
-    n1.hears(N2, install(1, snapshot(5, 1, servers=servers)))
-    assert (n1.objects(), n1.membership_state, n1.raft.log.last_index) == (
-        [("BAD_FORMATION", "FORM-8")],
-        "locked",
-        0,
-    )
+FOREIGN = Configuration(ClusterId(b"d" * 16), THREE)
+NOT_ITS_OWN: dict[str, Question] = {
+    "a snapshot with another cluster id": install(1, snapshot(5, 1, now=FOREIGN)),
+    "a snapshot with another origin": install(1, snapshot(5, 1, servers=members(4), now=configuration())),
+    "another entry 1": append(2, members_entry(2, FOREIGN)),
+    "a later entry": append(1, members_entry(1, FOREIGN), prev=(1, 1)),
+}
 
 
-def test_a_member_takes_no_snapshot_of_another_cluster() -> None:
-    """FORM-8, FORM-7: the same names with another cluster id belong to another cluster."""
+@pytest.mark.parametrize("request_", NOT_ITS_OWN.values(), ids=NOT_ITS_OWN)
+def test_a_member_takes_nothing_of_another_cluster(request_: Question) -> None:
+    """FORM-8, FORM-7, MEMBERS-1: "A MEMBER accepts them only with its own origin and cluster id". The same
+    names with another cluster id belong to another cluster."""
     n1 = member(1)
-    foreign = Configuration(ClusterId(b"d" * 16), THREE)
-    n1.hears(N2, install(1, with_data(Snapshot(Index(5), Term(1), THREE, foreign), b"theirs")))
-    assert (n1.objects(), n1.raft.configuration) == ([("BAD_FORMATION", "FORM-8")], configuration())
-
-
-def test_a_member_takes_no_snapshot_of_another_origin() -> None:
-    """FORM-8: "A MEMBER accepts them only with its own origin and cluster id"."""
-    n1 = member(1)
-    n1.hears(N2, install(1, snapshot(5, 1, servers=members(4), now=configuration())))
-    assert (n1.objects(), n1.raft.log.last_index) == ([("BAD_FORMATION", "FORM-8")], 1)
+    n1.hears(N2, request_)
+    assert (n1.says(N2), n1.objects()) == ([no(request_)], [("BAD_FORMATION", "FORM-8")])
+    assert (n1.terms, n1.raft.log.last_index, n1.configuration) == ((1,), 1, configuration())
 
 
 def test_a_locked_server_takes_a_snapshot_whose_members_have_changed() -> None:
@@ -137,13 +126,6 @@ def test_entry_one_names_voters_and_nothing_else(entry: Entry) -> None:
     assert (n1.says(N2), n1.objects(), n1.terms) == ([], [("BAD_PAYLOAD", "FORM-8")], ())
 
 
-def test_a_later_entry_of_another_cluster_is_refused() -> None:
-    """FORM-8, MEMBERS-1: "All configurations of a cluster have its cluster id"."""
-    n1 = member(1)
-    n1.hears(N2, append(1, members_entry(1, Configuration(ClusterId(b"d" * 16), THREE)), prev=(1, 1)))
-    assert (n1.says(N2), n1.objects(), n1.terms) == ([refusal(1)], [("BAD_FORMATION", "FORM-8")], (1,))
-
-
 def test_an_entry_one_that_says_nothing_is_refused() -> None:
     """FORM-8: data of entry 1 "that is no configuration" is BAD_PAYLOAD, and so is data in a no-op."""
     n1 = locked()
@@ -151,21 +133,3 @@ def test_an_entry_one_that_says_nothing_is_refused() -> None:
     n1.hears(N2, append(2, entry_one(1), Entry(Term(1), EntryKind.NOOP, b"x")))
     assert (n1.says(N2), n1.objects(), n1.membership_state) == ([], 2 * [("BAD_PAYLOAD", "FORM-8")], "locked")
     assert n1.term == 1
-
-
-def test_a_member_takes_no_other_entry_one() -> None:
-    """FORM-8: it belongs to another cluster with the same node ids."""
-    n1 = member(1)
-    foreign = Configuration(ClusterId(b"d" * 16), THREE)
-    n1.hears(N2, append(2, Entry(Term(2), EntryKind.MEMBERS, encode_configuration(foreign))))
-    assert (n1.objects(), n1.terms) == ([("BAD_FORMATION", "FORM-8")], (1,))
-
-
-def test_a_follower_hears_of_a_commit_with_the_answer_to_its_probe() -> None:
-    """COMMIT-1: commits made during a probe are sent to the follower before the next heartbeat."""
-    n1 = leader(1)
-    probe = n1.appends(N3)[0]
-    acknowledge(n1, N2)
-    n1.hears(N3, success(2, 2, seq=probe.seq))
-    update = n1.appends(N3)[-1]
-    assert (update.prev_log_index, update.leader_commit) == (2, 2)

@@ -31,8 +31,7 @@ COPY = server(3, store=9)
 def beat(n: Server, *answering: ServerId) -> set[ServerId]:
     """The servers that get the next heartbeat. These acknowledge it, or all if none is named."""
     n.forget()
-    n.later(HEARTBEAT)
-    n.wait(0)
+    n.jump(HEARTBEAT)
     asked = {message.to for message in n.outbox}
     acknowledge(n, *answering or asked)
     return asked
@@ -95,8 +94,7 @@ def test_a_removed_server_is_told_that_what_it_got_again_is_committed() -> None:
     n1.proposes(b"x")
     for request in removal:
         n1.hears(N3, yes(request))
-    n1.later(HEARTBEAT)
-    n1.wait(0)
+    n1.jump(HEARTBEAT)
     n1.proposes(b"y")
     x, y = n1.appends(N2)[-2:]
     n1.disconnects(N3)
@@ -184,8 +182,7 @@ def test_a_server_that_is_removed_a_second_time_is_told_again() -> None:
         for request in n1.appends(N3):
             told.append(request.leader_commit)
             n1.hears(N3, yes(request))
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
     assert (n1.results, n1.configuration, told[-1]) == (["done", "done"], configuration(2), n1.commit)
 
 
@@ -232,8 +229,7 @@ def test_a_removed_server_gets_no_more_entries_once_it_has_the_one_that_removed_
         n1.hears(N3, yes(request))
     asked, got = list[bool](), 0
     for _ in range(4):
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
         n1.proposes(b"x")
         requests = n1.appends(N3)
         asked, got = [*asked, bool(requests)], got + sum(len(each.entries) for each in requests)

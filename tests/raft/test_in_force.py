@@ -37,12 +37,6 @@ def follower() -> Server:
     return n1
 
 
-def test_a_configuration_is_in_force_as_soon_as_it_is_in_the_log() -> None:
-    """MEMBERS-2: "that of the last entry of kind members in the server's log, committed or not"."""
-    n1 = follower()
-    assert (n1.commit, n1.configuration) == (2, FOUR)
-
-
 def test_it_is_in_force_before_it_is_durable() -> None:
     """MEMBERS-2, §6: "a server always uses the latest configuration in its log"; the log in memory counts."""
     n1 = member(1)

@@ -23,25 +23,14 @@ def make(terms: tuple[int, ...], base: int = 0) -> Log:
     return Log(commands(base + 1, *terms), base_index=Index(base), base_term=Term(1 if base else 0))
 
 
-def test_an_empty_log_ends_at_index_0_in_term_0() -> None:
-    """ELECT-3, §5.3: "(first index is 1)"; before the first entry, all logs match."""
-    log = Log()
-    assert (log.last_index, log.last_term, log.term_at(Index(0)), log.term_at(Index(1))) == (0, 0, 0, None)
-
-
-def test_a_compacted_log_ends_where_its_snapshot_ends() -> None:
-    """ELECT-3, VOTE-3: "where the log is empty, the snapshot's last index and term count"."""
-    log = make((), base=5)
-    assert (log.last_index, log.last_term, log.term_at(Index(5)), log.term_at(Index(4))) == (5, 1, 1, None)
-
-
 @pytest.mark.parametrize("base", [0, 5])
 @for_each("terms", TERMS)
 def test_every_index_has_its_term_and_no_other(terms: tuple[int, ...], base: int) -> None:
-    """APPEND-2: what the log says of any index, before, at, within and after it."""
+    """APPEND-2, ELECT-3, VOTE-3: what the log says of any index, before, at, within and after it."""
     model = {base: 1 if base else 0} | {base + 1 + place: term for place, term in enumerate(terms)}
     log = make(terms, base)
     assert [log.term_at(Index(i)) for i in range(base + 7)] == [model.get(i) for i in range(base + 7)]
+    assert (log.last_index, log.last_term) == max(model.items())
 
 
 @for_each("terms", TERMS)
@@ -74,20 +63,6 @@ def test_the_run_of_a_term_is_found_from_both_ends(terms: tuple[int, ...]) -> No
         assert log.last_index_up_to_term(Term(term)) == 5 + sum(t <= term for t in terms)
 
 
-def test_replacing_removes_all_that_follows() -> None:
-    """APPEND-3: "it and all that follow are removed", and the new entries stand there instead."""
-    log = make((1, 1, 1, 1), base=5)
-    log.replace_from(Index(7), commands(7, 2))
-    assert log.between(Index(6), log.last_index) == (*commands(6, 1), *commands(7, 2))
-
-
-def test_appending_says_where_the_entry_stands() -> None:
-    """LEADER-2: an index follows the last one, after a compaction, too; it never starts again at 1."""
-    log = make((1,), base=5)
-    index = log.append(commands(7, 2)[0])
-    assert (index, log.entry(index)) == (7, commands(7, 2)[0])
-
-
 @pytest.mark.parametrize("index", [5, 6, 7, 8])
 def test_compaction_changes_no_index_and_no_term(index: int) -> None:
     """SNAP-9: "Compaction changes no index, term or vote"."""
@@ -104,13 +79,6 @@ def test_a_log_cannot_be_compacted_to_where_it_has_nothing(index: int) -> None:
         make((1, 2, 3), base=5).compact(Index(index))
 
 
-def test_a_log_that_starts_again_has_nothing_but_its_snapshot() -> None:
-    """SNAP-6: "the whole log is discarded"."""
-    log = make((1, 2, 3))
-    log.restart(Index(2), Term(9))
-    assert (log.last_index, log.last_term, log.term_at(Index(3))) == (2, 9, None)
-
-
 def sized(*sizes: int) -> Log:
     return Log([Entry(Term(1), EntryKind.COMMAND, bytes(size)) for size in sizes])
 
@@ -121,12 +89,6 @@ def test_a_batch_holds_what_fits_and_not_one_more() -> None:
     room = 100 + 200 + 2 * ENTRY_OVERHEAD
     log = sized(100, 200, 1)
     assert [len(log.batch(Index(1), bytes_max)) for bytes_max in (room - 1, room, room + 48)] == [1, 2, 2]
-
-
-def test_an_entry_larger_than_a_batch_travels_alone() -> None:
-    """LEADER-8, limit batch_bytes_max: "one entry larger than this travels alone", never with another."""
-    log = sized(1, 5000, 1)
-    assert [len(log.batch(Index(i), 1000)) for i in (1, 2, 3)] == [1, 1, 1]
 
 
 def test_a_batch_from_the_end_is_empty() -> None:

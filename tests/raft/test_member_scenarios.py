@@ -7,12 +7,11 @@ from collections.abc import Callable
 import pytest
 
 from casty.raft.events import Role
-from casty.raft.types import Index, ServerId, Snapshot, Term
+from casty.raft.types import ServerId
 from tests.raft.cluster import Cluster, lists
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import ELECTION, N1, N2, N3, N4, N5, members, server
 from tests.raft.test_scenarios import formed_cluster, shown, squeezed
-from tests.support.snapshots import with_data
 
 COPY = server(3, store=9)
 """n3 after it lost its disk."""
@@ -205,7 +204,7 @@ def test_a_server_that_was_removed_while_it_was_down_learns_it() -> None:
     cluster.wait(ELECTION)
     cluster.changes(N1, remove=(N4,))
     cluster.wait(ELECTION)
-    cluster[N1].compacts(snapshot_by(cluster, N1, cluster[N1].commit))
+    cluster[N1].compacts(cluster[N1].snapshot_at(cluster[N1].commit))
     cluster.heal()
     cluster.wait(5 * ELECTION)
     cluster.transcript.clear()
@@ -231,20 +230,12 @@ def test_a_locked_server_joins_a_cluster_whose_members_have_all_changed() -> Non
 # ---------------------------------------------------------------------------------------------------- snapshots
 
 
-def snapshot_by(cluster: Cluster, who: ServerId, index: int) -> Snapshot:
-    """A snapshot of that server's state after the entry."""
-    raft = cluster[who].raft
-    assert raft.origin is not None
-    term = raft.log.term_at(Index(index)) or Term(0)
-    return with_data(Snapshot(Index(index), term, raft.origin, raft.configuration_at(Index(index))), b"state")
-
-
 def test_a_snapshot_between_two_steps_brings_the_joint_list() -> None:
     """MEMBERS-2, MEMBERS-8: n2 has the joint list only from there, and completes the change."""
     cluster = cluster_with(N4)
     cluster.cut_off(N2)
     cluster.changes(N1, add=(N4,), until=lambda: cluster[N1].commit == 3)
-    taken = snapshot_by(cluster, N1, 3)
+    taken = cluster[N1].snapshot_at(3)
     assert lists(taken.configuration) == "voters={n1 n2 n3 n4} outgoing={n1 n2 n3}"
     for who in (N1, N3, N4):
         cluster[who].fsync()

@@ -144,36 +144,11 @@ def test_a_locked_server_campaigns_for_its_own_list_whatever_it_discovers() -> N
     assert (before, n1.role) == (Role.PRE_CANDIDATE, Role.CANDIDATE)
 
 
-def test_a_member_campaigns_without_formation_and_needs_a_majority() -> None:
-    """FORM-3: "a MEMBER campaigns with formation false and needs a majority of the list"."""
-    n1 = member(1)
-    ask = pre_votes(n1)
-    n1.hears(N2, yes(ask))
-    request = only(n1.says(N2), VoteRequest)
-    n1.hears(N2, yes(request))
-    assert (ask.formation, request.formation, n1.role) == (False, False, Role.LEADER)
-
-
-def test_a_server_that_expects_only_itself_forms_alone() -> None:
-    """FORM-3, FORM-6: in a list of one, the server's own vote is enough."""
-    n1 = fresh(1)
-    n1.tick()
-    assert (n1.role, n1.membership_state, n1.commit) == (Role.LEADER, "member", 1)
-
-
 # ----------------------------------------------------------------------------------------------------- granting
 
 
-def test_a_fresh_server_votes_for_the_list_it_discovered_and_is_bound_to_it() -> None:
-    """FORM-5, FORM-4: "A grant of a FRESH server's vote locks the list"."""
-    n1 = fresh(3)
-    n1.hears(N2, vote(1, formation=True))
-    assert (n1.says(N2), n1.membership_state) == ([granted(1)], "locked")
-    assert n1.kept.hard_state == HardState(Term(1), N2, THREE)
-
-
 def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
-    """FORM-5: "list, term and vote are durable before the grant leaves"."""
+    """FORM-5, FORM-4: "list, term and vote are durable before the grant leaves"."""
     n1 = fresh(3)
     n1.slow = True
     n1.hears(N2, vote(1, formation=True))
@@ -181,17 +156,12 @@ def test_list_term_and_vote_are_durable_before_the_grant_leaves() -> None:
     write = n1.writes[0].hard_state
     n1.fsync()
     assert (before, write, n1.says(N2)) == ([], HardState(Term(1), N2, THREE), [granted(1)])
-
-
-def test_a_pre_vote_locks_nothing_at_the_voter() -> None:
-    """FORM-3, PREVOTE-1: a pre-vote locks no server."""
-    n1 = fresh(3)
-    n1.hears(N2, pre_vote(0, formation=True))
-    assert (n1.says(N2), n1.membership_state) == ([pre_granted(0)], "fresh")
+    assert n1.membership_state == "locked"
 
 
 def test_a_fresh_server_keeps_its_store_id_before_it_grants_a_pre_vote() -> None:
-    """FORM-15: the candidate may lock a list that names this store, also after this server has ended."""
+    """FORM-15, FORM-3, PREVOTE-1: the candidate may lock a list that names this store, also after this server
+    has ended."""
     n1 = fresh(3)
     n1.slow = True
     n1.hears(N2, pre_vote(0, formation=True))
@@ -258,6 +228,7 @@ INCOMPATIBLE: list[tuple[str, Callable[[], Server], Message, Message]] = [
     ("locked, longer list", locked, vote(9, last=(9, 9), members=members(4)), denied(9)),
     ("locked, pre-vote", locked, pre_vote(9, last=(9, 9), members=members(4)), pre_denied(1, asked=9)),
     ("member, longer list", lambda: member(1), vote(9, last=(9, 9), members=members(4)), denied(9)),
+    ("member, pre-vote", lambda: member(1), pre_vote(1, last=(9, 9), members=members(5)), pre_denied(1)),
 ]
 
 
@@ -267,7 +238,8 @@ INCOMPATIBLE: list[tuple[str, Callable[[], Server], Message, Message]] = [
 def test_a_listed_candidate_that_cannot_have_the_vote_is_told_so(
     make: Callable[[], Server], request_: Message, answer: Message
 ) -> None:
-    """TERM-2: "Every request from a server on the list gets a response", also one for another list."""
+    """TERM-2, PREVOTE-2, FORM-5: "Every request from a server on the list gets a response", also one for
+    another list."""
     n1 = make()
     n1.hears(N2, request_)
     assert n1.says(N2) == [answer]

@@ -71,7 +71,7 @@ def test_an_outsiders_term_is_not_read(membership_state: str, message: Message, 
 
 @pytest.mark.parametrize("message", REQUESTS, ids=lambda m: type(m).__name__)
 def test_an_outsider_is_told_that_it_is_not_a_member(message: Message) -> None:
-    """FORM-7, NOT_A_MEMBER: it tells the outsider's operator why nothing happens."""
+    """FORM-7, PREVOTE-2, NOT_A_MEMBER: it tells the outsider's operator why nothing happens."""
     n1 = member(1)
     n1.hears(N4, message)
     assert n1.objects() == [("NOT_A_MEMBER", "FORM-7")]
@@ -132,7 +132,8 @@ def test_a_fresh_server_reads_no_term_in_an_election_it_has_no_part_in(question:
 
 @pytest.mark.parametrize("make", [lambda: member(1), locked], ids=["member", "locked"])
 def test_a_leader_that_a_change_brought_is_heard(make: Callable[[], Server]) -> None:
-    """FORM-7: this server was down meanwhile, and n4 has announced the cluster's id on its connection."""
+    """FORM-7, MEMBERS-10, ELECT-2: this server was down meanwhile, and n4 has announced the cluster's id on its
+    connection."""
     n1 = make()
     n1.discovers(*members(4), formed=[N4])
     n1.hears(N4, append(5, prev=(7, 5)))

@@ -50,23 +50,17 @@ PROMISES: list[tuple[str, Message, Message]] = [
 
 @pytest.mark.parametrize(("request_", "answer"), [p[1:] for p in PROMISES], ids=[p[0] for p in PROMISES])
 def test_a_reply_waits_for_what_it_promises(request_: Message, answer: Message) -> None:
-    """PERSIST-1, PERSIST-2, VOTE-4, TERM-4, SNAP-4: "what a message promised is durable before it leaves"."""
+    """PERSIST-1, PERSIST-2, VOTE-4, TERM-4, SNAP-4, APPEND-8: "what a message promised is durable before it
+    leaves"."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, request_)
     before = n1.says(N2)
     n1.fsync()
     assert (before, n1.says(N2)) == ([], [answer])
-
-
-@pytest.mark.parametrize("request_", [p[1] for p in PROMISES], ids=[p[0] for p in PROMISES])
-def test_what_was_promised_is_there_after_a_crash(request_: Message) -> None:
-    """PERSIST-1: "currentTerm, votedFor, the locked list and the log survive a crash"."""
-    n1 = member(1, 1)
-    n1.hears(N2, request_)
     again = n1.restarted()
     same = [(n.raft.status().term, n.raft.status().voted_for, n.terms, n.kept.snapshot) for n in (n1, again)]
-    assert same[0] == same[1]
+    assert same[0] == same[1], "and it survives a crash"
 
 
 def test_a_vote_survives_a_crash() -> None:
@@ -93,13 +87,6 @@ def test_a_term_learned_from_a_response_is_written_down_too() -> None:
     n1, request = candidate(1)
     n1.hears(N2, no(request, term=50))
     assert n1.restarted().term == 50
-
-
-def test_removed_entries_do_not_come_back_after_a_crash() -> None:
-    """PERSIST-1, APPEND-3: the removal was acknowledged with the new entries."""
-    n1 = member(1, 1, 1, 1)
-    n1.hears(N2, append(2, command(2, 2), prev=(1, 1)))
-    assert n1.restarted().terms == (1, 2)
 
 
 def test_a_crash_before_the_disk_was_done_leaves_a_prefix() -> None:
@@ -142,8 +129,8 @@ def test_request_vote_waits_for_the_candidates_own_vote() -> None:
 
 
 def test_a_refusal_waits_even_when_it_changes_nothing_itself() -> None:
-    """PERSIST-2: "Every Raft response, refusals included, leaves only when all that was written before it is
-    durable"."""
+    """PERSIST-2, TERM-3: "Every Raft response, refusals included, leaves only when all that was written before
+    it is durable"."""
     n1 = member(1, 1)
     n1.slow = True
     n1.hears(N2, append(1, command(3, 1), prev=(2, 1), seq=1), append(1, prev=(9, 1), seq=2))
@@ -220,27 +207,18 @@ def test_the_leader_counts_itself_only_for_what_is_on_its_disk() -> None:
     assert (before, n1.commit) == (2, 3)
 
 
-def test_a_majority_without_the_leader_commits_as_well() -> None:
-    """COMMIT-2, COMMIT-1, thesis §10.2.1: "the leader may even commit an entry before it has been written to
-    its own disk, if a majority of followers have"."""
-    n1 = leader(1)
-    acknowledge(n1, N2, N3)
-    n1.slow = True
-    n1.proposes(b"x")
-    acknowledge(n1, N2, N3)
-    assert n1.commit == 3
-
-
 def test_nothing_is_applied_that_is_not_durable_here() -> None:
-    """COMMIT-3: a state machine ahead of its own log would have no way back after a crash."""
+    """COMMIT-1, COMMIT-2, COMMIT-3, thesis §10.2.1: "the leader may even commit an entry before it has been
+    written to its own disk, if a majority of followers have". But a state machine ahead of its own log would
+    have no way back after a crash."""
     n1 = leader(1)
     acknowledge(n1, N2, N3)
     n1.slow = True
     n1.proposes(b"x")
     acknowledge(n1, N2, N3)
-    before = n1.applied_data[-1]
+    assert (n1.commit, n1.applied_data[-1]) == (3, b"")
     n1.fsync()
-    assert (before, n1.applied_data[-1]) == (b"", b"x")
+    assert n1.applied_data[-1] == b"x"
 
 
 def test_a_server_alone_commits_when_its_disk_is_done_and_no_earlier() -> None:

@@ -42,8 +42,8 @@ def pre_candidate(*terms: int, size: int = 3, term: int | None = None) -> tuple[
 
 
 def test_an_election_begins_with_a_question_that_changes_nothing() -> None:
-    """PREVOTE-1, thesis §9.6: "a candidate only increments its term if it first learns from a majority of the
-    cluster that they would be willing to grant the candidate their votes"."""
+    """PREVOTE-1, FORM-3, thesis §9.6: "a candidate only increments its term if it first learns from a majority
+    of the cluster that they would be willing to grant the candidate their votes"."""
     n1 = member(1, 2, 2, term=4)
     n1.tick()
     sent = [(m.to, m.message) for m in n1.outbox]
@@ -71,7 +71,7 @@ def test_one_pre_voter_counts_once() -> None:
 
 
 def test_denied_pre_votes_leave_the_term_as_it_is() -> None:
-    """PREVOTE-1: a server that cannot win does not disturb the others, however often it tries."""
+    """PREVOTE-1, MEMBERS-11: a server that cannot win does not disturb the others, however often it tries."""
     n1, request = pre_candidate(1)
     for _ in range(20):
         n1.hears(N2, no(request))
@@ -133,7 +133,7 @@ def test_a_pre_candidate_that_grants_a_vote_asks_no_longer() -> None:
 
 
 def test_a_pre_vote_changes_nothing_at_the_receiver() -> None:
-    """PREVOTE-1: "A pre-vote changes neither term nor vote nor timer at the receiver"."""
+    """PREVOTE-1, PREVOTE-2: "A pre-vote changes neither term nor vote nor timer at the receiver"."""
     n1 = member(1, term=3, voted_for=N3)
     n1.later(900)
     before = (n1.raft.status(), n1.raft.deadline, n1.kept)
@@ -171,13 +171,6 @@ def test_a_pre_vote_compares_with_the_snapshot_where_the_log_is_empty(
     assert n1.says(N2) == [pre_granted(3) if expected else pre_denied(3)]
 
 
-def test_a_pre_vote_is_denied_to_a_term_that_is_over() -> None:
-    """PREVOTE-2: "its own term is not above the sender's"."""
-    n1 = member(1, term=5)
-    n1.hears(N2, pre_vote(4, last=(9, 4)))
-    assert n1.says(N2) == [pre_denied(5, asked=4)]
-
-
 @pytest.mark.parametrize(("silence", "expected"), [(0, False), (ELECTION - 1, False), (ELECTION, True)])
 def test_a_pre_vote_is_denied_while_a_leader_is_heard(silence: int, expected: bool) -> None:
     """PREVOTE-2, thesis §4.2.3: it "has not heard from one within the election timeout"."""
@@ -201,20 +194,6 @@ def test_a_candidate_may_grant_a_pre_vote() -> None:
     n1, _ = candidate(1)
     n1.hears(N2, pre_vote(2, last=(1, 1)))
     assert n1.says(N2) == [pre_granted(2)]
-
-
-def test_a_pre_vote_for_another_list_is_not_granted() -> None:
-    """PREVOTE-2, FORM-5: "the list fits"."""
-    n1 = member(1)
-    n1.hears(N2, pre_vote(1, last=(9, 9), members=members(5)))
-    assert n1.says(N2) == [pre_denied(1)]
-
-
-def test_an_outsider_gets_no_pre_vote() -> None:
-    """PREVOTE-2, FORM-7: dropped, and the peer is told why."""
-    n1 = member(1)
-    n1.hears(N4, pre_vote(1, last=(9, 9)))
-    assert (n1.says(N4), n1.objects()) == ([], [("NOT_A_MEMBER", "FORM-7")])
 
 
 # -------------------------------------------------------------------------------------------------- catching up

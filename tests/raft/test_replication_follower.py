@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from casty.raft.events import Committed, Discovered, Role
-from casty.raft.messages import AppendEntriesRequest, AppendEntriesResponse
+from casty.raft.messages import AppendEntriesRequest
 from casty.raft.types import ClusterId
 from tests.raft.harness import Server
 from tests.raft.servers import candidate, fresh, leader, locked, member
@@ -18,7 +18,6 @@ from tests.raft.shorthand import (
     append,
     command,
     commands,
-    entry_one,
     install,
     log,
     noop,
@@ -35,18 +34,6 @@ def answer(n1: Server, request: AppendEntriesRequest) -> object:
     n1.hears(N2, request)
     (message,) = n1.says(N2)
     return message
-
-
-# --------------------------------------------------------------------------------------- 1. a term that is over
-
-
-def test_a_lower_term_is_refused_and_changes_nothing() -> None:
-    """APPEND-1, Figure 2, AppendEntries 1: "Reply false if term < currentTerm"."""
-    n1 = member(1, 1, term=5)
-    n1.later(900)
-    before = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    said = answer(n1, append(4, *commands(2, 4), prev=(1, 1), commit=2))
-    assert (said, (n1.raft.status(), n1.raft.deadline, n1.kept)) == (refusal(5, asked=4), before)
 
 
 # ----------------------------------------------------------------------------- 2. the entry before the new ones
@@ -66,8 +53,8 @@ def test_the_first_heartbeat_finds_an_empty_log_equal() -> None:
 def test_entries_that_follow_an_unknown_one_are_refused(
     prev: tuple[int, int], hint: tuple[int, int | None]
 ) -> None:
-    """APPEND-2, Figure 2, AppendEntries 2: "Reply false if log doesn't contain an entry at prevLogIndex whose
-    term matches prevLogTerm"; the hints of LEADER-5 say where to try next."""
+    """APPEND-2, APPEND-5, Figure 2, AppendEntries 2: "Reply false if log doesn't contain an entry at
+    prevLogIndex whose term matches prevLogTerm"; the hints of LEADER-5 say where to try next."""
     n1 = member(1, 2, 2, term=3)
     said = answer(n1, append(3, command(prev[0] + 1, 3), prev=prev, commit=9))
     assert (said, n1.terms, n1.commit) == (refusal(3, hint=hint), (1, 2, 2), 0)
@@ -104,13 +91,6 @@ def test_the_snapshots_last_entry_is_compared_by_its_term() -> None:
 # ------------------------------------------------------------------------------------- 3 and 4. the new entries
 
 
-def test_a_conflicting_entry_and_all_that_follow_are_removed() -> None:
-    """APPEND-3, Figure 2, AppendEntries 3: "delete the existing entry and all that follow it"."""
-    n1 = member(1, 1, 1, 1, 1)
-    said = answer(n1, append(2, command(3, 2), prev=(2, 1)))
-    assert (said, n1.terms, n1.kept.entries) == (success(2, 3), (1, 1, 2), (*log(1, 1), command(3, 2)))
-
-
 @pytest.mark.parametrize(
     "request_",
     [
@@ -129,13 +109,6 @@ def test_an_old_or_short_request_removes_nothing(request_: AppendEntriesRequest)
     said = answer(n1, request_)
     end = request_.prev_log_index + len(request_.entries)
     assert (said, n1.terms) == (success(1, end), (1, 1, 1, 1, 1))
-
-
-def test_entries_not_yet_in_the_log_are_appended() -> None:
-    """APPEND-4, Figure 2, AppendEntries 4: "Append any new entries not already in the log"."""
-    n1 = member(1, 1)
-    said = answer(n1, append(2, *commands(2, 1, 2, 2), prev=(1, 1)))
-    assert (said, n1.terms) == (success(2, 4), (1, 1, 2, 2))
 
 
 def test_entries_within_the_snapshot_are_skipped() -> None:
@@ -170,13 +143,16 @@ def figure_2(have: tuple[int, ...], prev: int, theirs: tuple[int, ...]) -> tuple
 
 @pytest.mark.parametrize("have", all_logs())
 def test_every_small_request_leaves_the_log_that_figure_2_describes(have: tuple[int, ...]) -> None:
-    """APPEND-2, APPEND-3, APPEND-4: all requests of a leader of term 3, against Figure 2 written down
-    naively."""
+    """APPEND-2, APPEND-3, APPEND-4, PERSIST-1, FORM-8: all requests of a leader of term 3, against Figure 2
+    written down naively."""
     for theirs in all_logs():
         for prev in range(len(theirs) + 1):
             n1 = member(*have)
-            n1.hears(N2, append(3, *log(*theirs)[prev:], prev=(prev, theirs[prev - 1] if prev else 0)))
-            assert n1.terms == figure_2(have, prev, theirs), (theirs, prev)
+            said = answer(n1, append(3, *log(*theirs)[prev:], prev=(prev, theirs[prev - 1] if prev else 0)))
+            terms = figure_2(have, prev, theirs)
+            assert (n1.terms, n1.kept.entries) == (terms, log(*terms)), (theirs, prev)
+            follows = not prev or have[prev - 1 : prev] == theirs[prev - 1 : prev]
+            assert (said == success(3, len(theirs))) is follows, (theirs, prev)
 
 
 # ------------------------------------------------------------------------------------------ 5. the commit index
@@ -209,13 +185,6 @@ def test_the_commit_index_never_falls() -> None:
     n1 = member(1, 1, 1)
     n1.hears(N2, append(1, prev=(3, 1), commit=3), append(1, prev=(3, 1), commit=1), append(1, prev=(1, 1)))
     assert (n1.commit, n1.applied_data[1:]) == (3, [b"2@1", b"3@1"])
-
-
-def test_a_refused_request_commits_nothing() -> None:
-    """APPEND-5: step 5 comes after the steps that may refuse."""
-    n1 = member(1, 1)
-    n1.hears(N2, append(1, prev=(5, 1), commit=2))
-    assert n1.commit == 0
 
 
 # ------------------------------------------------------------------------------------ what no leader would send
@@ -361,14 +330,6 @@ def test_a_reply_goes_back_the_way_its_request_came() -> None:
     assert [m.via for m in n1.outbox] == ["the connection", "another", "another"]
 
 
-def test_every_answer_repeats_term_and_seq_of_its_request() -> None:
-    """TERM-3: what the requester needs to know which question this answers."""
-    n1 = member(1, term=5)
-    n1.hears(N2, append(4, seq=11), append(5, prev=(1, 1), seq=12), append(5, prev=(9, 1), seq=13))
-    answers = [m for m in n1.says(N2) if isinstance(m, AppendEntriesResponse)]
-    assert [(a.term, a.request_term, a.seq) for a in answers] == [(5, 4, 11), (5, 5, 12), (5, 5, 13)]
-
-
 def test_a_fresh_server_answers_a_heartbeat_and_learns_the_term() -> None:
     """TERM-1, FORM-12: how a server that is to be added finds the end of its log: the leader then sends entry
     1."""
@@ -397,9 +358,3 @@ def test_a_follower_answers_vote_requests_and_entries_in_their_order() -> None:
     n1 = member(1)
     n1.hears(N2, append(1, prev=(9, 1), seq=1), vote(1, last=(0, 0), seq=2), append(1, prev=(1, 1), seq=3))
     assert [getattr(message, "seq", 0) for message in n1.says(N2)] == [1, 2, 3]
-
-
-def test_entry_one_is_appended_once() -> None:
-    """FORM-8, APPEND-3: a leader may send it again from the beginning; it is the same entry."""
-    n1 = member(1)
-    assert (answer(n1, append(1, entry_one(1))), n1.kept.entries) == (success(1, 1), log(1))

@@ -33,13 +33,13 @@ from tests.raft.shorthand import (
 
 
 def test_a_new_leader_at_once_sends_its_no_op_to_all_followers() -> None:
-    """LEADER-1, LEADER-2, Figure 2, Leaders: "Upon election: send initial empty AppendEntries RPCs (heartbeat)
-    to each server"; ours carries the no-op."""
+    """LEADER-1, LEADER-2, FORM-6, FORM-8, Figure 2, Leaders: "Upon election: send initial empty AppendEntries
+    RPCs (heartbeat) to each server"; ours carries the no-op."""
     n1 = leader(1, 1, size=5)
     said = [(m.to, m.message) for m in n1.outbox]
     seqs = [message.seq for _, message in said if isinstance(message, AppendEntriesRequest)]
     first = [append(2, noop(2), prev=(2, 1), seq=seq) for seq in seqs]
-    assert said == list(zip((N2, N3, N4, N5), first, strict=True))
+    assert (said, n1.terms) == (list(zip((N2, N3, N4, N5), first, strict=True)), (1, 1, 2))
 
 
 def test_heartbeats_go_to_all_followers_in_each_interval() -> None:
@@ -192,8 +192,7 @@ def test_the_answers_of_a_copy_do_not_maintain_leadership() -> None:
     learner = server(2, store=9)
     n1.connects(learner)
     for _ in range(20):
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
         acknowledge(n1, learner)
     assert n1.role is not Role.LEADER
 
@@ -248,28 +247,17 @@ def test_without_hints_the_leader_goes_back_one_entry_at_a_time() -> None:
     assert n1.commit == 5
 
 
-def test_a_hint_of_a_shorter_log_is_followed() -> None:
-    """LEADER-5: the follower's log ends before; everything between is skipped in one step."""
-    n1 = leader(*[1] * 50)
-    (request,) = n1.appends(N2)
-    n1.hears(N2, no(request, hint=(3, None)))
-    assert sent(n1) == [(2, 49)]
-
-
-def test_a_hint_of_a_term_the_leader_has_leads_to_its_own_last_entry_of_it() -> None:
+@pytest.mark.parametrize(
+    ("terms", "hint", "prev"),
+    [((1,) * 50, (3, None), 2), ((1, 2, 2, 3, 3, 3), (2, 2), 3), ((1, 1, 1, 4, 4, 4), (3, 2), 2)],
+    ids=["to the end of a shorter log", "to its own last entry of that term", "before a term that it lacks"],
+)
+def test_a_hint_leads_back_in_one_step(terms: tuple[int, ...], hint: tuple[int, int | None], prev: int) -> None:
     """LEADER-5, §5.3: "one AppendEntries RPC will be required for each term with conflicting entries"."""
-    n1 = leader(1, 2, 2, 3, 3, 3)
+    n1 = leader(*terms)
     (request,) = n1.appends(N2)
-    n1.hears(N2, no(request, hint=(2, 2)))
-    assert sent(n1) == [(3, 4)]
-
-
-def test_a_hint_of_a_term_the_leader_lacks_skips_the_whole_term() -> None:
-    """LEADER-5: no entry of that term can be right."""
-    n1 = leader(1, 1, 1, 4, 4, 4)
-    (request,) = n1.appends(N2)
-    n1.hears(N2, no(request, hint=(3, 2)))
-    assert sent(n1) == [(2, 5)]
+    n1.hears(N2, no(request, hint=hint))
+    assert sent(n1) == [(prev, len(terms) + 1 - prev)]
 
 
 @pytest.mark.parametrize("hint", [(99, None), (7, None), (99, 1), (0, None), (0, 9)])

@@ -6,13 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from casty.raft.events import Restored, Role
+from casty.raft.events import Restored
 from casty.raft.options import Options
-from casty.raft.types import Index, Snapshot, Term
 from tests.raft.cluster import Cluster
 from tests.raft.servers import fresh, locked, member
 from tests.raft.shorthand import N1, N2, N3, N4, N5, members
-from tests.support.snapshots import with_data
 
 RAFT_PAGE = Path(__file__).parents[2] / "spec" / "raft.md"
 
@@ -204,7 +202,7 @@ def test_figure_8_with_an_entry_of_the_leaders_own_term_it_cannot() -> None:
 
 
 def test_a_leader_in_a_minority_commits_nothing_and_its_tail_is_gone_after_the_heal() -> None:
-    """COMMIT-1, COMMIT-4, APPEND-3, §5.3: the entries that it accepted meanwhile were never reported as
+    """COMMIT-1, COMMIT-4, APPEND-3, TERM-2, §5.3: the entries that it accepted meanwhile were never reported as
     committed."""
     cluster = formed_cluster(5)
     cluster.cut_off(N1)
@@ -247,17 +245,6 @@ def test_a_majority_that_is_away_stops_everything_and_then_nothing_is_lost() -> 
     assert cluster.terms == {(1, 1, 2)}
 
 
-def test_an_old_leader_that_wakes_up_is_told_at_once() -> None:
-    """TERM-1, TERM-2, §5.1: it slept through an election; its first heartbeat is refused, and it follows."""
-    cluster = formed_cluster()
-    cluster.cut_off(N1)
-    cluster.times_out(N2)
-    cluster.heal()
-    cluster[N1].forget()
-    cluster.heartbeat(N2)
-    assert (cluster.leaders, cluster[N1].role, cluster[N1].raft.leader) == ([N2], Role.FOLLOWER, N2)
-
-
 def test_a_crashed_leaders_acknowledged_commands_are_in_the_next_leaders_log() -> None:
     """COMMIT-1, VOTE-3, Figure 3, Leader Completeness: "present in the logs of the leaders for all
     higher-numbered terms"; n3, which lacks them, cannot win."""
@@ -279,7 +266,7 @@ def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
     cluster.cut_off(N3)
     for number in range(5):
         cluster.proposes(N1, b"%d" % number)
-    cluster[N1].compacts(snapshot_of(cluster, 5))
+    cluster[N1].compacts(cluster[N1].snapshot_at(5))
     cluster.heal()
     cluster.proposes(N1, b"last")
     assert isinstance(cluster[N3].applied[1], Restored)
@@ -288,12 +275,6 @@ def test_a_follower_far_behind_is_brought_up_by_a_snapshot() -> None:
         [b"4", b"last"],
         [7] * 3,
     )
-
-
-def snapshot_of(cluster: Cluster, index: int) -> Snapshot:
-    """A snapshot by n1, with the cluster id that was drawn."""
-    now = cluster[N1].configuration
-    return with_data(Snapshot(Index(index), Term(1), now.voters, now), b"state")
 
 
 def test_all_servers_apply_the_same_commands_in_the_same_order() -> None:

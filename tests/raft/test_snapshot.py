@@ -43,14 +43,6 @@ def answers(n1: Server, *requests: Message) -> list[Message]:
 # ----------------------------------------------------------------------------------------------------- refusing
 
 
-def test_a_snapshot_of_a_lower_term_is_refused_and_changes_nothing() -> None:
-    """SNAP-1, Figure 13, 1: "Reply immediately if term < currentTerm"."""
-    n1 = member(1, term=5)
-    before = (n1.raft.status(), n1.raft.deadline, n1.kept)
-    said = answers(n1, install(4, BIG))
-    assert (said, (n1.raft.status(), n1.raft.deadline, n1.kept)) == ([wants(5, 9, 0, asked=4)], before)
-
-
 def test_a_candidate_follows_the_leader_that_sends_it_a_snapshot() -> None:
     """SNAP-2, VOTE-7: the first chunk is as good as a heartbeat."""
     n1, _ = candidate(1)
@@ -109,13 +101,6 @@ def test_another_chunk_than_the_one_wanted_is_not_stored() -> None:
     wanted = [4, 4, 8, 8, 8, 8]
     assert said == [*[wants(2, 9, offset) for offset in wanted], installed(2, 9, 10)]
     assert n1.kept.snapshot == BIG
-
-
-def test_the_middle_of_a_snapshot_begins_nothing() -> None:
-    """SNAP-2: the first wanted is 0."""
-    n1 = member(1, term=2)
-    assert answers(n1, install(2, BIG, offset=8)) == [wants(2, 9, 0)]
-    assert n1.kept.snapshot is None
 
 
 OTHERS = [
@@ -207,10 +192,11 @@ def test_after_a_damaged_snapshot_a_good_one_is_taken() -> None:
     assert answers(n1, install(2, BIG)) == [installed(2, 9, 10)]
 
 
-def test_a_snapshot_larger_than_this_server_accepts_is_refused() -> None:
-    """SNAP-3, limit snapshot_bytes_max: "A receiver holds it in memory until it is complete"."""
+@pytest.mark.parametrize("length", [None, 1], ids=["whole", "its first chunk"])
+def test_a_snapshot_larger_than_this_server_accepts_is_refused(length: int | None) -> None:
+    """SNAP-3, limit snapshot_bytes_max: at once, or a gigabyte is sent only to be refused in the end."""
     n1 = member(1, term=2, options=Options(expected_size=3, snapshot_bytes_max=9))
-    assert answers(n1, install(2, BIG)) == [wants(2, 9, 0)]
+    assert answers(n1, install(2, BIG, length=length)) == [wants(2, 9, 0)]
     assert n1.objects() == [("BAD_SNAPSHOT", "SNAP-3")]
 
 
@@ -237,25 +223,7 @@ def test_a_snapshot_of_another_cluster_is_refused_however_old_it_is() -> None:
     assert n1.objects() == [("BAD_FORMATION", "FORM-8")]
 
 
-def test_a_snapshot_that_is_announced_too_large_is_refused_with_its_first_chunk() -> None:
-    """SNAP-3, limit snapshot_bytes_max: else a gigabyte is held in memory, and sent again, to be refused in the
-    end."""
-    n1 = member(1, term=2, options=Options(expected_size=3, snapshot_bytes_max=9))
-    n1.hears(N2, install(2, BIG, length=1))
-    assert n1.objects() == [("BAD_SNAPSHOT", "SNAP-3")]
-
-
 # --------------------------------------------------------------------------------------------------- installing
-
-
-def test_installed_leaves_only_when_the_snapshot_is_durable() -> None:
-    """SNAP-4, Figure 13, 5: "Save snapshot file"; until then the leader must keep it."""
-    n1 = member(1, term=2)
-    n1.slow = True
-    before = answers(n1, install(2, BIG))
-    applied = n1.applied[:]
-    n1.fsync()
-    assert (before, applied, n1.says(N2), n1.applied) == ([], [], [installed(2, 9, 10)], [Restored(BIG)])
 
 
 def test_a_snapshot_within_the_log_leaves_what_follows() -> None:
@@ -350,10 +318,3 @@ def test_a_snapshot_in_progress_maintains_leadership() -> None:
         n1.hears(N2, install(2, BIG, offset=offset, length=2))
         n1.wait(ELECTION - 1)
     assert (n1.role, n1.kept.snapshot) == (Role.FOLLOWER, BIG)
-
-
-def test_a_restart_begins_with_the_snapshot() -> None:
-    """COMMIT-3, Figure 13, 8: "after a restart from the snapshot's index on"; the state machine is empty
-    then."""
-    n1 = member(1, 1, after=snapshot(5, 1))
-    assert (n1.applied, n1.commit) == ([Restored(snapshot(5, 1))], 5)

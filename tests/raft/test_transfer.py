@@ -88,8 +88,7 @@ def test_a_leader_whose_successor_does_not_appear_leads_on() -> None:
     n1 = steady(1)
     n1.hands_over(N3)
     for _ in range(4):
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
         acknowledge(n1, N2)
     n1.proposes(b"x")
     assert (n1.role, n1.results, n1.refused, n1.terms) == (Role.LEADER, ["uncertain"], [], (1, 2, 2))
@@ -151,8 +150,7 @@ def test_no_step_of_a_change_comes_between() -> None:
     acknowledge(n1, N2, N3)
     during = n1.configuration.outgoing, len(orders(n1, N3))
     for _ in range(5):
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
         acknowledge(n1, N2, N3)
     assert (during, n1.results) == (((N1, N2, N3), 1), ["uncertain", "done"])
 
@@ -221,8 +219,7 @@ def test_a_leader_that_was_removed_steps_down_if_no_server_takes_over() -> None:
     while n1.role is Role.LEADER:
         acknowledge(n1, N2, N3)
         n1.forget()
-        n1.later(HEARTBEAT)
-        n1.wait(0)
+        n1.jump(HEARTBEAT)
     assert (n1.term, n1.outbox, n1.notices[-1]) == (2, [], SteppedDown(Term(2), StepDownReason.REMOVED))
     n1.wait(10 * ELECTION)
     assert n1.outbox == []
@@ -233,11 +230,3 @@ def test_a_learner_that_had_to_lead_hands_over() -> None:
     n5 = elect(learner())
     acknowledge(n5, N2, N3)
     assert (n5.commit, len(orders(n5, N2)) + len(orders(n5, N3))) == (3, 1)
-
-
-def test_a_new_leader_needs_no_vote_to_be_followed() -> None:
-    """MEMBERS-10, ELECT-2: until it hands over, it leads like any other."""
-    n2 = member(1, me=N2)
-    n2.discovers(N1, N2, N3, N4, formed=[N4])
-    n2.hears(N4, append(2, prev=(1, 1)))
-    assert n2.raft.leader == N4

@@ -124,8 +124,7 @@ def test_a_leader_that_one_majority_does_not_answer_is_cut_off(
     acknowledge(n1, *answering)  # the second entry stays uncommitted if one majority is missing
     n1.slow = True
     for _ in range(10):
-        n1.later(ELECTION // 4)
-        n1.wait(0)
+        n1.jump(ELECTION // 4)
         acknowledge(n1, *answering)
     assert (n1.role is Role.LEADER) is expected
 
@@ -245,11 +244,3 @@ def test_a_removed_server_keeps_its_vote() -> None:
     again = n3.restarted()
     again.hears(N1, vote(2, last=(3, 1)))
     assert (again.says(N1), again.terms, again.kept.hard_state.voted_for) == ([denied(2)], (1, 1, 1), N2)
-
-
-def test_not_a_member_does_not_stop_a_server_that_its_configuration_names() -> None:
-    """MEMBERS-11: "NOT_A_MEMBER is advice": it changes nothing in the core, which never gets it."""
-    n1 = member(1)
-    for _ in range(3):
-        n1.tick()
-    assert asked(n1, PreVoteRequest) == {N2, N3}
