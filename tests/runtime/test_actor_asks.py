@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from casty.actor import Actor, Context
 from casty.errors import (
     ActorFailedError,
     ActorStoppedError,
@@ -16,13 +15,6 @@ from casty.errors import (
 from casty.system import ActorSystem
 from tests.support import until_it_waits
 from tests.support.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
-
-
-async def test_an_ask_returns_what_the_actor_replies() -> None:
-    """[ACTOR-8]"""
-    async with ActorSystem() as system:
-        _, ref = await spawn_server(system)
-        assert await ref.ask(Say("hello")) == "hello"
 
 
 async def test_a_failure_reaches_the_asker_at_once() -> None:
@@ -54,15 +46,6 @@ async def test_a_failure_after_the_reply_does_not_change_it() -> None:
     async with ActorSystem() as system:
         _, ref = await spawn_server(system)
         assert await ref.ask(Fail(ValueError("later"), reply="done")) == "done"
-
-
-async def test_an_ask_to_a_stopped_actor_fails_at_once() -> None:
-    """[ACTOR-9]"""
-    async with ActorSystem() as system:
-        _, ref = await spawn_server(system)
-        await system.stop(ref)
-        with pytest.raises(ActorStoppedError, match="actor server has stopped"):
-            await ref.ask(Say("hello"), timeout=None)
 
 
 async def test_when_an_actor_stops_all_it_has_not_answered_fails_at_once() -> None:
@@ -102,15 +85,3 @@ def test_every_error_of_an_ask_says_what_kind_it_is() -> None:
     assert issubclass(ActorStoppedError, ActorUnavailableError)
     for error in (ActorFailedError, ActorUnavailableError, AskTimeoutError, ReentrancyError):
         assert issubclass(error, CastyError)
-
-
-async def test_an_asked_message_may_be_one_without_a_request() -> None:
-    """[ACTOR-8] `Request` is for type checkers; any message can be asked."""
-
-    class Echo(Actor[int]):
-        async def receive(self, msg: int, ctx: Context[int]) -> None:
-            ctx.reply(msg)
-
-    async with ActorSystem() as system:
-        echo = await system.spawn(Echo)
-        assert await echo.ask(3) == 3

@@ -301,7 +301,7 @@ FORM = r"write `async def receive\(self, msg, ctx\)`"
         (TooEarly, ActorStartError, "`self.context` is there from `on_start` on, not in the constructor"),
         (Duck, TypeError, "gave <.*Duck object.*>, whose class does not inherit from Actor"),
         (Registered, TypeError, "whose class does not inherit from Actor"),
-        (lambda: None, TypeError, "gave None, whose class does not inherit from Actor"),
+        (lambda: None, TypeError, "returns one; .* gave None, whose class does not inherit from Actor"),
         (make, TypeError, "is async: do what it awaits in `on_start`"),
         (Answering(), TypeError, r"an object that exists already is spawned by `spawn\(lambda: actor\)`"),
         ("Answering", TypeError, "spawn takes an Actor class or a function that returns one, not 'Answering'"),

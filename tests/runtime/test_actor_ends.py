@@ -16,7 +16,7 @@ from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.runtime import cell
 from casty.system import ActorSystem
 from tests.support import UnspeakableError, logged, settle, until_it_waits
-from tests.support.actors import Gated, Noted, spawn_child
+from tests.support.actors import Gated, Node, Noted, spawn_child
 from tests.support.raising import EXCEPTIONS, Raising
 
 NOTHING = "messages discarded: 0, asks refused: 0"
@@ -48,13 +48,19 @@ async def with_mail(ref: ActorRef[Any], message: object) -> asyncio.Task[Any]:
     return await until_it_waits(ref.ask("asked", timeout=None))
 
 
+async def held_up(ref: ActorRef[Any]) -> asyncio.Event:
+    """Keeps a `Noted` busy until the event is set."""
+    go = asyncio.Event()
+    await ref.send(go)
+    await asyncio.sleep(0)
+    return go
+
+
 async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] The cause, the message and what was discarded; the traceback leads to the actor's code."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        go = asyncio.Event()
-        await ref.send(go)
-        await asyncio.sleep(0)
+        go = await held_up(ref)
         asked = await with_mail(ref, ValueError("oh"))
         go.set()
         with pytest.raises(
@@ -70,6 +76,7 @@ async def test_a_failed_receive_ends_the_actor_with_one_line(caplog: pytest.LogC
         )
     ]
     (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
+    assert record.name == "casty.runtime.cell"
     assert record.exc_text is not None
     assert record.exc_text.endswith("ValueError: oh")
     assert "in receive" in record.exc_text
@@ -208,9 +215,7 @@ async def test_a_stop_that_was_asked_for_is_no_error(caplog: pytest.LogCaptureFi
     async with ActorSystem() as system:
         await system.stop(await system.spawn(Noted, name="a", notes=notes))
         ref = await system.spawn(Noted, name="b", notes=notes)
-        pause = asyncio.Event()
-        await ref.send(pause)
-        await asyncio.sleep(0)
+        pause = await held_up(ref)
         asked = await with_mail(ref, lambda ctx: ctx.stop())
         pause.set()
         with pytest.raises(ActorStoppedError):
@@ -278,9 +283,7 @@ async def test_a_fault_while_the_actor_drains_is_a_fault(caplog: pytest.LogCaptu
     """[ACTOR-20] [ACTOR-22] The stop was asked for; the end was another."""
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        pause = asyncio.Event()
-        await ref.send(pause)
-        await asyncio.sleep(0)
+        pause = await held_up(ref)
         asked = await with_mail(ref, ValueError("oh"))
         stopping = await until_it_waits(system.stop(ref))
         pause.set()
@@ -357,13 +360,7 @@ async def test_a_fault_is_logged_although_the_end_takes_long(
 
 async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] Logs of several nodes are read together."""
-
-    class Named(ActorSystem):
-        @property
-        def node_id(self) -> str:
-            return "node-1"
-
-    async with Named() as system:
+    async with Node() as system:
         ref = await system.spawn(Noted, name="a", notes=[])
         await ref.send(ValueError("oh"))
     text = "actor a on node node-1 ended: ValueError('oh') in receive of ValueError"
@@ -381,9 +378,7 @@ async def test_a_hook_of_dead_letters_that_raises_does_not_disturb_the_end() -> 
 
     async with ActorSystem(on_dead_letter=hook) as system:
         ref = await system.spawn(Noted, name="a", notes=[])
-        pause = asyncio.Event()
-        await ref.send(pause)
-        await asyncio.sleep(0)
+        pause = await held_up(ref)
         asked = await with_mail(ref, ValueError("oh"))
         pause.set()
         with pytest.raises(ActorStoppedError):

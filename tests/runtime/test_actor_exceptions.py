@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
 import pytest
@@ -30,46 +30,48 @@ def way(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
-async def test_an_unreadable_exception_is_an_ordinary_failure() -> None:
-    """[ACTOR-21]: pytest cannot show it either, so it is not in the list above."""
-    async with ActorSystem() as system:
-        for way in WAYS:
-            with pytest.raises(ActorStartError, match=r"on_start of actor @\d+ raised .*ClosedError"):
-                await system.spawn(Closed, way, "on_start")
-            for hook in ("receive", "on_error", "on_stop"):
-                ref = await system.spawn(Closed, way, hook)
-                asks = [asyncio.create_task(ref.ask(each, timeout=None)) for each in range(2)]
-                outcomes = await asyncio.gather(*asks, return_exceptions=True)
-                assert list(map(type, outcomes)) == [ActorFailedError, ActorStoppedError]
-                await settle()
-    assert system.dead_letter_count == 0
+class Hooked(Noted):
+    """Awaits `act()` in one of its hooks. It stops after a failure."""
 
-
-class Closed(Noted):
-    """Raises such an exception in one hook, and for the others' sake in `receive`."""
-
-    def __init__(self, way: str, hook: str) -> None:
+    def __init__(self, hook: str, act: Callable[[], Awaitable[None]]) -> None:
         super().__init__([])
-        self.way = way
         self.hook = hook
+        self.act = act
 
-    async def _maybe(self, hook: str) -> None:
+    async def _reach(self, hook: str) -> None:
         if hook == self.hook:
-            await do_raise(ClosedError(), self.way)
+            await self.act()
 
     async def on_start(self) -> None:
-        await self._maybe("on_start")
+        await self._reach("on_start")
 
     async def receive(self, msg: Any, ctx: Context[Any]) -> None:
-        await self._maybe("receive")
-        raise ValueError
+        await self._reach("receive")
+        await super().receive(msg, ctx)
 
     async def on_error(self, exc: Exception) -> bool:
-        await self._maybe("on_error")
+        await self._reach("on_error")
         return False
 
+    async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
+        await self._reach("on_child_stopped")
+
     async def on_stop(self) -> None:
-        await self._maybe("on_stop")
+        await self._reach("on_stop")
+
+
+async def test_an_unreadable_exception_is_an_ordinary_failure(way: str) -> None:
+    """[ACTOR-21]: pytest cannot show it either, so it is not in the list above."""
+    async with ActorSystem() as system:
+        with pytest.raises(ActorStartError, match=r"on_start of actor @\d+ raised .*ClosedError"):
+            await system.spawn(Hooked, "on_start", lambda: do_raise(ClosedError(), way))
+        for hook in ("receive", "on_error", "on_stop"):
+            ref = await system.spawn(Hooked, hook, lambda: do_raise(ClosedError(), way))
+            asks = [asyncio.create_task(ref.ask(ValueError(), timeout=None)) for _ in range(2)]
+            outcomes = await asyncio.gather(*asks, return_exceptions=True)
+            assert list(map(type, outcomes)) == [ActorFailedError, ActorStoppedError]
+            await settle()
+    assert system.dead_letter_count == 0
 
 
 async def is_over(system: ActorSystem, ref: ActorRef[Any]) -> None:
@@ -109,7 +111,7 @@ async def test_any_exception_in_receive_fails_the_queued_asks(error: BaseExcepti
 
 
 async def test_spawn_wraps_any_exception_of_on_start(error: BaseException, way: str) -> None:
-    """[ACTOR-16]"""
+    """[ACTOR-16] [ACTOR-21]"""
 
     class Starting(Raising):
         async def on_start(self) -> None:
@@ -141,19 +143,13 @@ async def test_the_actor_ends_after_any_exception_in_on_stop(
     error: BaseException, way: str, by_fault: bool
 ) -> None:
     """[ACTOR-23] Of an idle actor and of one that fails."""
-
-    class Stopping(Raising):
-        async def on_stop(self) -> None:
-            await do_raise(self.error, self.way)
-
     async with ActorSystem() as system:
-        ref = await system.spawn(Stopping, name="a", error=error, way=way)
+        ref = await system.spawn(Hooked, "on_stop", lambda: do_raise(error, way), name="a")
         if by_fault:
             with pytest.raises(ActorFailedError):
                 await ref.ask(ValueError(), timeout=None)
         else:
             await system.stop(ref, timeout=None)
-        await settle()
         await is_over(system, ref)
 
 
@@ -170,22 +166,15 @@ async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseExcepti
         ref = await system.spawn(Deciding, name="a", error=error, way=way)
         with pytest.raises(ActorFailedError, match="ValueError"):
             await ref.ask(ValueError(), timeout=None)
-        await settle()
         await is_over(system, ref)
 
 
 async def test_any_exception_in_on_child_stopped_is_a_failure(error: BaseException, way: str) -> None:
     """[ACTOR-25]"""
-
-    class Parent(Raising):
-        async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
-            await do_raise(self.error, self.way)
-
     async with ActorSystem() as system:
-        ref = await system.spawn(Parent, name="a", error=error, way=way)
+        ref = await system.spawn(Hooked, "on_child_stopped", lambda: do_raise(error, way), name="a")
         child = await ref.ask(spawn_child([]))
         await system.stop(child)
-        await settle()
         await is_over(system, ref)
 
 
@@ -262,31 +251,8 @@ async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(h
         except asyncio.CancelledError:
             raise OutcomeError from None
 
-    class Turning(Noted):
-        async def on_start(self) -> None:
-            if hook == "on_start":
-                await turn()
-
-        async def on_stop(self) -> None:
-            if hook == "on_stop":
-                await turn()
-
-        async def on_error(self, exc: Exception) -> bool:
-            if hook == "on_error":
-                await turn()
-            return False
-
-        async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
-            await turn()
-
-        async def receive(self, msg: Any, ctx: Context[Any]) -> None:
-            if msg == "turn":
-                await turn()
-            else:
-                await super().receive(msg, ctx)
-
     async with ActorSystem(shutdown_timeout=0) as system:
-        spawning = asyncio.create_task(system.spawn(Turning, name="a", notes=[]))
+        spawning = asyncio.create_task(system.spawn(Hooked, hook, turn, name="a"))
         asked: list[asyncio.Task[Any]] = []
         if hook == "on_start":
             await waiting.wait()
@@ -294,7 +260,7 @@ async def test_a_cancelled_hook_that_raises_another_exception_blocks_no_caller(h
             ref = await spawning
             if hook == "on_child_stopped":
                 await system.stop(await ref.ask(spawn_child([])))
-            message = {"on_error": ValueError(), "receive": "turn", "on_stop": lambda ctx: ctx.stop()}
+            message = {"on_error": ValueError(), "on_stop": lambda ctx: ctx.stop()}
             asked.append(asyncio.create_task(ref.ask(message.get(hook, "queued"), timeout=None)))
             await waiting.wait()
         (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "a"]
@@ -352,26 +318,9 @@ def test_a_fatal_exception_answers_the_askers_first(
 ) -> None:
     """[ACTOR-21] [ACTOR-9] It goes out of the loop, and through no asker. Then the system can be stopped."""
 
-    class Fatal(Noted):
-        async def on_stop(self) -> None:
-            if in_which == "on_stop":
-                await do_raise(fatal(), way)
-
-        async def on_error(self, exc: Exception) -> bool:
-            await do_raise(fatal(), way)
-            return True
-
-        async def on_child_stopped(self, child: ActorRef[Any], exc: Exception | None) -> None:
-            await do_raise(fatal(), way)
-
-        async def receive(self, msg: Any, ctx: Context[Any]) -> None:
-            if msg == "fatal":
-                await do_raise(fatal(), way)
-            await super().receive(msg, ctx)
-
     async def before(system: ActorSystem) -> list[asyncio.Task[Any]]:
         await system.spawn(Noted, name="other", notes=[])
-        ref = await system.spawn(Fatal, name="a", notes=[])
+        ref = await system.spawn(Hooked, in_which, lambda: do_raise(fatal(), way), name="a")
         message: Any = {"receive": "fatal", "on_error": ValueError(), "on_stop": lambda ctx: ctx.stop()}
         if in_which == "on_child_stopped":
             child = await ref.ask(spawn_child([]))

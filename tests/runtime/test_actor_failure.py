@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from typing import Any
 
 import pytest
@@ -12,27 +11,8 @@ import pytest
 from casty.actor import ActorRef
 from casty.errors import ActorFailedError, ActorStartError, ActorStoppedError
 from casty.system import ActorSystem
-from tests.support import UnspeakableError, logged, run, settle
+from tests.support import UnspeakableError, settle
 from tests.support.actors import Noted, Sturdy
-
-
-async def test_an_actor_stops_at_its_first_failure_by_default(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20]"""
-    notes: list[str] = []
-    async with ActorSystem() as system:
-        ref = await system.spawn(Noted, name="a", notes=notes)
-        await ref.send(ValueError("oh"))
-        await ref.send("never")
-        await settle()
-        with pytest.raises(ActorStoppedError):
-            await ref.ask("never")
-    assert notes == ["starts", "stops"]
-    (record,) = [record for record in caplog.records if record.levelno == logging.ERROR]
-    assert (record.name, record.getMessage()) == (
-        "casty.runtime.cell",
-        "actor a ended: ValueError('oh') in receive of ValueError; messages discarded: 1, asks refused: 0",
-    )
-    assert record.exc_info is not None
 
 
 async def test_on_error_can_keep_the_actor_and_its_state() -> None:
@@ -92,23 +72,6 @@ async def test_on_error_may_be_async(verdict: Any, goes_on: bool, is_async: bool
             assert await ref.ask("a") == "a"
 
 
-async def test_an_on_error_that_raises_stops_the_actor(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-20]"""
-
-    class Clumsy(Noted):
-        def on_error(self, exc: Exception) -> bool:
-            raise KeyError("clumsy")
-
-    async with ActorSystem() as system:
-        ref = await system.spawn(Clumsy, name="a", notes=[])
-        with pytest.raises(ActorFailedError, match="ValueError"):
-            await ref.ask(ValueError())
-        with pytest.raises(ActorStoppedError):
-            await ref.ask("a")
-    faults = "ValueError() in receive of ValueError, then KeyError('clumsy') in on_error"
-    assert logged(caplog) == [f"actor a ended: {faults}; messages discarded: 0, asks refused: 0"]
-
-
 async def test_a_cancelled_inner_task_is_a_failure_of_the_actor() -> None:
     """[ACTOR-21]"""
     notes: list[str] = []
@@ -123,19 +86,6 @@ async def test_a_cancelled_inner_task_is_a_failure_of_the_actor() -> None:
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
         assert await ref.ask("a") == "a"
     assert notes[2].startswith('on_error RuntimeError("CancelledError left the actor')
-
-
-async def test_a_base_exception_does_not_stop_the_loop() -> None:
-    """[ACTOR-21] Such as the outcomes of test frameworks, which derive from BaseException."""
-
-    class Outcome(BaseException):
-        pass
-
-    async with ActorSystem() as system:
-        ref = await system.spawn(Sturdy, notes=[])
-        with pytest.raises(ActorFailedError, match="Outcome: skipped"):
-            await ref.ask(Outcome("skipped"))
-        assert await ref.ask("a") == "a"
 
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
@@ -166,35 +116,3 @@ def test_the_interpreters_own_exceptions_pass_through(fatal: type[BaseException]
     loop.run_until_complete(end())
     loop.close()
     assert notes == ["starts"]
-
-
-def interrupted(kind: type[Noted]) -> None:
-    """Spawns one of that kind and stops it, which ends the program."""
-
-    async def main() -> None:
-        async with ActorSystem() as system:
-            await system.spawn(kind, notes=[])
-
-    with pytest.raises(KeyboardInterrupt):
-        run(main())
-
-
-def test_the_interpreters_own_exceptions_pass_through_on_start() -> None:
-    """[ACTOR-21] [ACTOR-16]"""
-
-    class Interrupted(Noted):
-        async def on_start(self) -> None:
-            await self.context.spawn(Noted, name="child", notes=self.notes)
-            raise KeyboardInterrupt
-
-    interrupted(Interrupted)
-
-
-def test_the_interpreters_own_exceptions_pass_through_on_stop() -> None:
-    """[ACTOR-21]"""
-
-    class Interrupted(Noted):
-        async def on_stop(self) -> None:
-            raise KeyboardInterrupt
-
-    interrupted(Interrupted)

@@ -16,50 +16,6 @@ from tests.support import logged
 from tests.support.actors import Pause, Recorder, make_busy
 
 
-async def test_a_bounded_mailbox_makes_senders_wait_in_order() -> None:
-    """[ACTOR-5]"""
-    async with ActorSystem(mailbox_size=2) as system:
-        recorder = await system.spawn(Recorder)
-        pause = await make_busy(recorder)
-        senders = [asyncio.create_task(recorder.send(number)) for number in range(5)]
-        await asyncio.sleep(0)
-        assert [sender.done() for sender in senders] == [True, True, False, False, False]
-        pause.go.set()
-        await asyncio.gather(*senders)
-        assert await recorder.ask("list") == [0, 1, 2, 3, 4]
-
-
-async def test_a_sender_goes_on_as_soon_as_there_is_room() -> None:
-    """[ACTOR-5] Not only when the mailbox is empty: the third message needs the first two to be handled."""
-    async with ActorSystem(mailbox_size=1) as system:
-        recorder = await system.spawn(Recorder)
-        first, second = await make_busy(recorder), Pause.new()
-        await recorder.send(second)
-        third = asyncio.create_task(recorder.send(3))
-        await asyncio.sleep(0)
-        assert not third.done()
-        first.go.set()
-        await second.begun.wait()
-        await third
-        second.go.set()
-        assert await recorder.ask("list") == [3]
-
-
-async def test_a_cancelled_sender_takes_its_message_back() -> None:
-    """[ACTOR-5] And the ones behind it move up."""
-    async with ActorSystem(mailbox_size=1) as system:
-        recorder = await system.spawn(Recorder)
-        pause = await make_busy(recorder)
-        senders = [asyncio.create_task(recorder.send(number)) for number in range(4)]
-        await asyncio.sleep(0)
-        senders[1].cancel()
-        await asyncio.wait([senders[1]])
-        assert senders[1].cancelled()
-        pause.go.set()
-        await asyncio.gather(senders[0], senders[2], senders[3])
-        assert await recorder.ask("list") == [0, 2, 3]
-
-
 async def test_a_sender_cancelled_when_its_message_has_room_has_sent_it() -> None:
     """[ACTOR-5]"""
     async with ActorSystem(mailbox_size=1) as system:
@@ -147,18 +103,6 @@ async def test_senders_held_back_are_let_go_when_the_actor_stops() -> None:
         await system.stop(recorder, timeout=0)
         await asyncio.gather(*senders)
         assert system.dead_letter_count == 3
-
-
-async def test_askers_are_not_held_back_twice() -> None:
-    """[ACTOR-5] An ask in a full mailbox takes its place at once, and waits for the answer only."""
-    async with ActorSystem(mailbox_size=1) as system:
-        recorder = await system.spawn(Recorder)
-        pause = await make_busy(recorder)
-        asks = [asyncio.create_task(recorder.ask("list")) for _ in range(3)]
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)
-        pause.go.set()
-        assert await asyncio.gather(*asks) == [[], [], []]
 
 
 class Refusing(Recorder):

@@ -1,10 +1,9 @@
-"""Messages are handled one at a time, in order, and without copies (guarantees.md)."""
+"""Messages are handled one at a time, in order, and copied only on request (guarantees.md)."""
 
 from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -12,6 +11,7 @@ import pytest
 from casty.actor import Actor, Context
 from casty.errors import AskTimeoutError, ResultLostError, SerializationError
 from casty.system import ActorSystem
+from casty.testing import CopyingActorSystem
 from tests.support import logged
 from tests.support.actors import Recorder
 
@@ -40,14 +40,6 @@ async def test_messages_of_many_senders_are_handled_in_the_order_of_the_calls() 
         assert await recorder.ask("list") == list(range(3000))
 
 
-async def test_an_ask_does_not_overtake_the_messages_sent_before_it() -> None:
-    """[ACTOR-2] Although the actor, woken by the first message, has not run yet when the ask comes."""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder)
-        await recorder.send("first")
-        assert await recorder.ask("list") == ["first"]
-
-
 async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply() -> None:
     """[ACTOR-6]"""
 
@@ -63,18 +55,6 @@ async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply(
             await picky.ask("not an int", timeout=0.01)
 
 
-class Copying(ActorSystem):
-    """Copies only lists, so that there is something that cannot be copied."""
-
-    def _copier(self) -> Callable[[Any], Any]:
-        return self._copy
-
-    def _copy(self, message: Any) -> Any:
-        if not isinstance(message, list):
-            raise SerializationError(f"{message!r} is not a list")
-        return list(message)
-
-
 class Keeper(Actor[list[int]]):
     """Keeps the first list it is sent, and replies with it, or with something that cannot be copied."""
 
@@ -83,7 +63,7 @@ class Keeper(Actor[list[int]]):
 
     async def receive(self, msg: list[int], ctx: Context[list[int]]) -> None:
         self.kept = self.kept or msg
-        ctx.reply("not a list" if msg == [0] else self.kept)
+        ctx.reply(object() if msg == [0] else self.kept)
 
 
 async def test_messages_are_passed_by_reference() -> None:
@@ -96,7 +76,7 @@ async def test_messages_are_passed_by_reference() -> None:
 
 async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None:
     """[ACTOR-7]"""
-    async with Copying() as system:
+    async with CopyingActorSystem() as system:
         renewer = await system.spawn(Keeper)
         numbers = [1]
         await renewer.send(numbers)
@@ -107,14 +87,21 @@ async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None
         assert await renewer.ask([]) == [1]
 
 
-async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
-    """[ACTOR-7]"""
-    async with Copying() as system:
+async def test_refs_in_copied_messages_stay_the_refs_they_are() -> None:
+    """VALUE-5: a ref is local again at home."""
+    async with CopyingActorSystem() as system:
         renewer: Any = await system.spawn(Keeper)
-        with pytest.raises(SerializationError, match="'text' is not a list"):
-            await renewer.send("text")
-        with pytest.raises(SerializationError, match="'text' is not a list"):
-            await renewer.ask("text")
+        assert (await renewer.ask([renewer]))[0] is renewer
+
+
+async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
+    """[ACTOR-7] VALUE-1"""
+    async with CopyingActorSystem() as system:
+        renewer: Any = await system.spawn(Keeper)
+        with pytest.raises(SerializationError, match=r"list\[0\]: .*object"):
+            await renewer.send([object()])
+        with pytest.raises(SerializationError, match=r"list\[0\]: .*object"):
+            await renewer.ask([object()])
         assert await renewer.ask([5]) == [5]
 
 
@@ -122,10 +109,10 @@ async def test_a_reply_that_cannot_be_copied_raises_in_the_asker_and_spares_the_
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """[ACTOR-7]"""
-    async with Copying() as system:
+    async with CopyingActorSystem() as system:
         renewer = await system.spawn(Keeper)
-        with pytest.raises(ResultLostError, match="'not a list' is not a list"):
+        with pytest.raises(ResultLostError, match="of type object"):
             await renewer.ask([0])
         assert await renewer.ask([5]) == [0]
     (line,) = logged(caplog)
-    assert re.fullmatch(r"actor @1 replied to list with a str that cannot be copied: .+", line)
+    assert re.fullmatch(r"actor @1 replied to list with a object that cannot be copied: .+", line)

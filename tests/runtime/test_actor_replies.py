@@ -26,7 +26,7 @@ async def test_none_is_a_reply() -> None:
 
 
 async def test_the_first_reply_counts_and_a_second_is_a_warning_once(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-11]"""
+    """[ACTOR-11] [ACTOR-8]"""
 
     class Twice(Actor[int]):
         async def receive(self, msg: int, ctx: Context[int]) -> None:
@@ -66,7 +66,7 @@ async def test_a_reply_without_an_ask_does_nothing() -> None:
 
 
 async def test_a_reply_finds_its_own_asker_however_late_it_comes() -> None:
-    """[ACTOR-12] With one context for all messages, both would be answered to the last asker."""
+    """[ACTOR-12] [ACTOR-8] With one context for all messages, both would be answered to the last asker."""
     async with ActorSystem() as system:
         server, ref = await spawn_server(system)
         first = await until_it_waits(ref.ask(Keep()))

@@ -69,7 +69,7 @@ class Reader(Actor[str]):
 
 
 async def test_an_actor_always_has_the_context_variables_of_its_spawner() -> None:
-    """[ACTOR-15]"""
+    """[ACTOR-15] [ACTOR-2]"""
     async with ActorSystem() as system:
         request.set("the spawner's")
         reader = await system.spawn(Reader)

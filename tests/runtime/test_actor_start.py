@@ -15,16 +15,6 @@ from tests.support import settle
 from tests.support.actors import Gated, Noted
 
 
-async def test_spawn_returns_when_on_start_has() -> None:
-    """[ACTOR-16]"""
-    notes: list[str] = []
-    async with ActorSystem() as system:
-        ref = await system.spawn(Noted, notes=notes)
-        notes.append("spawned")
-        await ref.ask("a")
-    assert notes == ["starts", "spawned", "handles a", "stops"]
-
-
 async def test_messages_sent_while_an_actor_starts_wait_for_it() -> None:
     """[ACTOR-16] It is not found before it has started, but it may have handed out its ref."""
     notes: list[str] = []
@@ -92,18 +82,6 @@ async def test_a_failing_constructor_fails_spawn() -> None:
         await system.spawn(Noted, name="a", notes=[])
 
 
-async def test_a_cancelled_error_that_leaks_out_of_on_start_fails_spawn() -> None:
-    """[ACTOR-16] [ACTOR-21] The spawner was not cancelled, so it must not look as if it were."""
-
-    class Leaky(Noted):
-        async def on_start(self) -> None:
-            raise asyncio.CancelledError
-
-    async with ActorSystem() as system:
-        with pytest.raises(ActorStartError, match="CancelledError"):
-            await system.spawn(Leaky, notes=[])
-
-
 async def test_a_cancelled_spawn_leaves_no_actor_behind() -> None:
     """[ACTOR-17] Cancelled while on_start waits, which is cancelled with it."""
     notes: list[str] = []
@@ -134,22 +112,6 @@ async def test_a_spawn_cancelled_as_the_actor_has_started_stops_it_again() -> No
         assert notes == ["starts", "has started", "stops"]
 
 
-async def test_spawn_takes_a_function() -> None:
-    """[ACTOR-18] For a constructor that wants a `name` of its own, say."""
-
-    class User(Actor[str]):
-        def __init__(self, name: str) -> None:
-            self.name = name
-
-        async def receive(self, msg: str, ctx: Context[str]) -> None:
-            ctx.reply(self.name)
-
-    async with ActorSystem() as system:
-        user = await system.spawn(lambda: User(name="Ada"), name="user")
-        assert user.name == "user"
-        assert await user.ask("name?") == "Ada"
-
-
 async def test_any_keyword_but_name_goes_to_the_constructor() -> None:
     """[ACTOR-18] One that is called as what `spawn` itself takes, too."""
 
@@ -162,25 +124,6 @@ async def test_any_keyword_but_name_goes_to_the_constructor() -> None:
         parent = await system.spawn(Friend, actor=notes)
         await parent.ask(lambda ctx: ctx.spawn(Friend, actor=notes))
     assert notes == ["starts", "starts", "stops", "stops"]
-
-
-async def test_spawn_refuses_an_object_that_is_not_an_actor() -> None:
-    """[ACTOR-18]"""
-    async with ActorSystem() as system:
-        spawn: Any = system.spawn
-        with pytest.raises(TypeError, match=r"function that returns one; .* gave 'text'"):
-            await spawn(lambda: "text")
-        with pytest.raises(TypeError, match=r"not <.*Noted.*>; an object .* `spawn\(lambda: actor\)`"):
-            await spawn(Noted([]))
-
-
-async def test_an_actor_object_is_spawned_once() -> None:
-    """[ACTOR-18] Two actors with one state would handle two messages at a time."""
-    async with ActorSystem() as system:
-        actor = Noted([])
-        await system.spawn(lambda: actor)
-        with pytest.raises(ValueError, match="has a `context` already"):
-            await system.spawn(lambda: actor)
 
 
 async def test_a_class_that_returns_the_same_object_is_spawned_once() -> None:

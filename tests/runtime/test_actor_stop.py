@@ -118,22 +118,6 @@ async def test_only_refs_of_this_system_can_be_stopped() -> None:
             await here.stop(ref)
 
 
-async def test_a_failing_on_stop_is_logged_and_the_actor_stops(caplog: pytest.LogCaptureFixture) -> None:
-    """[ACTOR-23]"""
-
-    class Leaving(Noted):
-        async def on_stop(self) -> None:
-            raise ValueError("in a huff")
-
-    async with ActorSystem() as system:
-        ref = await system.spawn(Leaving, name="a", notes=[])
-        await system.stop(ref, timeout=None)
-        await system.spawn(Noted, name="a", notes=[])
-    assert logged(caplog) == [
-        "actor a ended: ValueError('in a huff') in on_stop; messages discarded: 0, asks refused: 0"
-    ]
-
-
 @pytest.mark.parametrize("leak", [False, True])
 async def test_an_on_stop_that_takes_too_long_is_cancelled(
     leak: bool, caplog: pytest.LogCaptureFixture

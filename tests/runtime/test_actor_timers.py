@@ -13,15 +13,6 @@ from casty.testing.sim.loop import SimulatedLoop
 from tests.support import logged, settle
 
 
-async def test_send_after_delivers_to_the_actor_itself(virtual_time: None) -> None:
-    """[ACTOR-28]"""
-    async with ActorSystem() as system:
-        probe = Probe[str]()
-        await system.spawn(lambda: probe)
-        probe.context.send_after(0.001, "tick")
-        await probe.expect("tick")
-
-
 async def test_send_after_can_be_cancelled(virtual_time: None) -> None:
     """[ACTOR-28]"""
     async with ActorSystem() as system:

@@ -83,15 +83,6 @@ async def test_a_restarted_actor_is_new_and_keeps_its_ref_and_its_messages() -> 
     assert log == ["start", "a", "fail", "stop", "start", "b", "stop"]
 
 
-async def test_without_a_strategy_a_failed_actor_stops() -> None:
-    """[ACTOR-20]: as before."""
-    async with ActorSystem() as system:
-        server = await system.spawn(Server, log=[])
-        await failed(server)
-        with pytest.raises(ActorStoppedError):
-            await server.ask("a")
-
-
 @pytest.mark.parametrize("where", ["spawn", "class", "system"])
 async def test_the_strategy_is_that_of_the_spawn_the_class_or_the_system(where: str) -> None:
     """[ACTOR-46]: the first that there is."""

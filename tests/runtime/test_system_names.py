@@ -14,9 +14,10 @@ import pytest
 from casty.actor import Actor, ActorRef, Context, Terminated
 from casty.base import _protocol
 from casty.errors import ActorNotFoundError, ActorStoppedError, NameTakenError
-from casty.runtime.registry import NAME_BYTES_MAX, check_name
+from casty.runtime.registry import NAME_BYTES_MAX
 from casty.system import ActorSystem, check_class
 from tests.support import run
+from tests.support.actors import Node
 
 
 class Echo(Actor[Any]):
@@ -112,12 +113,6 @@ def test_the_limit_is_that_of_the_wire() -> None:
     assert NAME_BYTES_MAX == _protocol.NAME_BYTES_MAX
 
 
-def test_a_name_is_text() -> None:
-    """[ACTOR-31]"""
-    with pytest.raises(TypeError, match="an actor's name must be a str, not 5"):
-        check_name(5)  # type: ignore[arg-type]  # what a caller without a type checker may do
-
-
 async def test_an_actor_without_a_name_has_an_address() -> None:
     """[ACTOR-31] The address is not a name, so `lookup` does not find it."""
     async with ActorSystem() as system:
@@ -177,12 +172,6 @@ async def test_refs_to_one_actor_are_equal() -> None:
 
 async def test_a_ref_on_a_node_says_so() -> None:
     """[ACTOR-33]"""
-
-    class Node(ActorSystem):
-        @property
-        def node_id(self) -> str:
-            return "node-1"
-
     async with Node() as system, Node() as twin:
         ref = await system.spawn(Echo, name="a")
         assert (ref.node_id, repr(ref)) == ("node-1", "<ActorRef a on node node-1>")
@@ -212,12 +201,6 @@ class FarRef(ActorRef[Any]):
 
 async def test_a_ref_of_another_kind_is_equal_too() -> None:
     """[ACTOR-33] Nothing but the address tells refs apart."""
-
-    class Node(ActorSystem):
-        @property
-        def node_id(self) -> str:
-            return "node-1"
-
     async with Node() as system:
         ref = await system.spawn(Echo, name="a")
         far = FarRef("node-1", "a")

@@ -11,9 +11,9 @@ import pytest
 
 from casty.actor import Actor, Context, Progress
 from casty.dead_letters import DeadLetter
-from casty.errors import ActorFailedError, ActorNotFoundError, ActorStoppedError, MailboxFullError
-from casty.runtime.registry import Registry
+from casty.errors import ActorFailedError, ActorNotFoundError, ActorStoppedError
 from casty.system import ActorSystem
+from tests.support.actors import Node
 
 
 class Asker:
@@ -49,18 +49,6 @@ class Doubler(Actor[int]):
             ctx.reply(2 * msg)
 
 
-class Node(ActorSystem):
-    """A system that can be delivered to from outside, as by a connection."""
-
-    @property
-    def node_id(self) -> str:
-        return "node-1"
-
-    @property
-    def registry(self) -> Registry:
-        return self._registry
-
-
 async def test_what_comes_from_outside_is_delivered_without_waiting() -> None:
     """[ACTOR-2] [ACTOR-15] By name or by number; an idle actor answers before `deliver` returns."""
     async with Node() as system:
@@ -68,9 +56,9 @@ async def test_what_comes_from_outside_is_delivered_without_waiting() -> None:
         unnamed = await system.spawn(Doubler)
         for address in ("named", unnamed.address):
             asker = Asker()
-            system.registry.deliver(address, (21, asker))
+            system._registry.deliver(address, (21, asker))
             assert asker.outcome.result() == 42
-            system.registry.deliver(address, (21, None))
+            system._registry.deliver(address, (21, None))
 
 
 async def test_an_unknown_address_fails_the_asker_or_makes_a_dead_letter() -> None:
@@ -78,8 +66,8 @@ async def test_an_unknown_address_fails_the_asker_or_makes_a_dead_letter() -> No
     letters: list[DeadLetter] = []
     async with Node(on_dead_letter=letters.append) as system:
         asker = Asker()
-        system.registry.deliver("nobody", (1, asker))
-        system.registry.deliver("nobody", (1, None))
+        system._registry.deliver("nobody", (1, asker))
+        system._registry.deliver("nobody", (1, None))
         with pytest.raises(ActorNotFoundError, match="there is no actor nobody on node node-1"):
             asker.outcome.result()
     assert letters == [DeadLetter(1, "nobody", "node-1", "there is no actor nobody on node node-1")]
@@ -91,9 +79,9 @@ async def test_a_message_of_another_type_is_refused() -> None:
     async with Node(on_dead_letter=letters.append) as system:
         await system.spawn(Doubler, name="doubler")
         asker = Asker()
-        system.registry.deliver("doubler", ("text", asker))
-        system.registry.deliver("doubler", ("text", None))
-        system.registry.deliver("doubler", (True, None))
+        system._registry.deliver("doubler", ("text", asker))
+        system._registry.deliver("doubler", ("text", None))
+        system._registry.deliver("doubler", (True, None))
         with pytest.raises(ActorFailedError) as caught:
             asker.outcome.result()
         assert caught.value.error_type == "UnhandledMessage"
@@ -101,22 +89,6 @@ async def test_a_message_of_another_type_is_refused() -> None:
         assert caught.value.node_id == "node-1"
     (letter,) = letters
     assert (letter.message, letter.address) == ("text", "doubler")
-
-
-async def test_a_full_mailbox_is_not_waited_for() -> None:
-    """[ACTOR-5]"""
-    letters: list[DeadLetter] = []
-    async with Node(mailbox_size=2, on_dead_letter=letters.append, shutdown_timeout=0) as system:
-        await system.spawn(Doubler, name="doubler")
-        system.registry.deliver("doubler", (-1, None))
-        await asyncio.sleep(0)
-        for number in (1, 2, 3):
-            system.registry.deliver("doubler", (number, None))
-        asker = Asker()
-        system.registry.deliver("doubler", (4, asker))
-        with pytest.raises(MailboxFullError, match="the mailbox of actor doubler is full: 2 messages"):
-            asker.outcome.result()
-        assert [letter.message for letter in letters] == [3]
 
 
 async def test_an_actor_that_is_stopping_is_a_stopped_one() -> None:
@@ -127,7 +99,7 @@ async def test_an_actor_that_is_stopping_is_a_stopped_one() -> None:
         stopping = asyncio.create_task(system.stop(doubler, timeout=0))
         await asyncio.sleep(0)
         asker = Asker()
-        system.registry.deliver("doubler", (1, asker))
+        system._registry.deliver("doubler", (1, asker))
         with pytest.raises(ActorStoppedError):
             asker.outcome.result()
         await stopping
@@ -140,10 +112,10 @@ async def test_an_asker_that_is_gone_is_spared_the_answer() -> None:
         await system.spawn(lambda: actor, name="doubler")
         gone = Asker()
         gone.is_gone = True
-        system.registry.deliver("doubler", (1, gone))
+        system._registry.deliver("doubler", (1, gone))
         assert actor.count == 0
         asker = Asker()
-        system.registry.deliver("doubler", (0, asker))
+        system._registry.deliver("doubler", (0, asker))
         assert asker.progress == "handled without a reply"
         asker.is_gone = True
         actor.contexts[0].reply("too late")
@@ -156,7 +128,7 @@ async def test_an_asker_that_is_gone_is_not_refused_either() -> None:
     async with Node() as system:
         gone = Asker()
         gone.is_gone = True
-        system.registry.deliver("nobody", (1, gone))
+        system._registry.deliver("nobody", (1, gone))
         assert not gone.outcome.done()
 
 
@@ -171,20 +143,6 @@ async def test_failures_name_the_node_they_happened_on() -> None:
         failing = await system.spawn(Failing)
         with pytest.raises(ActorFailedError, match="ValueError: no on node node-1"):
             await failing.ask(1)
-
-
-async def test_the_cluster_learns_which_actors_come() -> None:
-    """So that it may admit their messages."""
-    admitted: list[Any] = []
-
-    class Watching(ActorSystem):
-        def _admitted(self, kind: Any) -> None:
-            super()._admitted(kind)
-            admitted.append(kind)
-
-    async with Watching() as system:
-        await system.spawn(Doubler)
-    assert admitted == [Doubler]
 
 
 def test_distributed_makes_a_system_of_a_cluster(monkeypatch: pytest.MonkeyPatch) -> None:

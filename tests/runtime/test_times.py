@@ -236,7 +236,7 @@ def test_a_node_has_no_such_sizes_counts_and_flags(options: dict[str, Any], word
 
 
 async def test_an_invalid_actor_name_is_refused() -> None:
-    """[ACTOR-37]: a number that is looked for would just not be found."""
+    """[ACTOR-37] [ACTOR-31]: a number that is looked for would just not be found."""
     wrong: Any = 5
     for system in (ActorSystem(), DistributedActorSystem("127.0.0.1", 0, node_id="n1")):
         with pytest.raises(TypeError, match="an actor's name must be a str, not 5"):

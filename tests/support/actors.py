@@ -49,6 +49,14 @@ class Recorder(Actor[Any]):
                 self.seen.append(msg)
 
 
+class Node(ActorSystem):
+    """A system with a node id, but without a network."""
+
+    @property
+    def node_id(self) -> str:
+        return "node-1"
+
+
 # ---------------------------------------------------------------------------------------------- a noted life
 
 
