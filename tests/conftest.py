@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import inspect
 import os
@@ -14,6 +15,7 @@ from hypothesis import HealthCheck, settings
 
 from casty.base import logs
 from casty.base.exceptions import line_of
+from casty.system import ActorSystem
 from tests import support
 from tests.support import run
 
@@ -99,13 +101,19 @@ def _has_nodes_in_this_process(test: pytest.Function) -> bool:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Runs the coroutine; leaves every other test to pytest."""
+    """Runs the coroutine, inside its fixture `system` if it has one; leaves every other test to pytest."""
     callspec = getattr(pyfuncitem, "callspec", None)
     support.event_loop = "asyncio" if callspec is None else callspec.params.get("event_loop", "asyncio")
     if support.event_loop == "asyncio" and _has_nodes_in_this_process(pyfuncitem):
         support.event_loop = "steady"
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None
-    arguments = inspect.signature(pyfuncitem.obj).parameters
-    run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in arguments}))
+    arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(pyfuncitem.obj).parameters}
+
+    async def main() -> None:
+        system = arguments.get("system")
+        async with system if isinstance(system, ActorSystem) else contextlib.nullcontext():
+            await pyfuncitem.obj(**arguments)
+
+    run(main())
     return True

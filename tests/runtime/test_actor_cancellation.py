@@ -15,9 +15,8 @@ from tests.support import logged, run, settle, until_it_waits
 from tests.support.actors import Gated, Noted, spawn_child
 
 
-async def test_an_actor_cancelled_in_on_error_stops() -> None:
+async def test_an_actor_cancelled_in_on_error_stops(notes: list[str]) -> None:
     """[ACTOR-29] That it was about to decide makes no difference."""
-    notes: list[str] = []
 
     class Deciding(Noted):
         async def on_error(self, exc: Exception) -> bool:
@@ -76,9 +75,8 @@ async def test_the_on_stop_of_a_cancelled_actor_is_like_any_other(caplog: pytest
     ]
 
 
-async def test_a_cancelled_task_stops_its_actor() -> None:
+async def test_a_cancelled_task_stops_its_actor(notes: list[str]) -> None:
     """[ACTOR-29] As a loop does when it is torn down; on_stop may wait even then."""
-    notes: list[str] = []
 
     class Patient(Noted):
         async def on_stop(self) -> None:
@@ -126,9 +124,8 @@ async def test_an_actor_cancelled_in_on_stop_is_over_at_once() -> None:
     assert task.cancelled()
 
 
-async def test_a_parent_cancelled_while_its_children_stop_takes_them_along() -> None:
+async def test_a_parent_cancelled_while_its_children_stop_takes_them_along(notes: list[str]) -> None:
     """[ACTOR-29] [ACTOR-24] [ACTOR-23] Its own `on_stop` comes after theirs, as ever."""
-    notes: list[str] = []
     system = ActorSystem()
     parent = await system.spawn(Noted, name="parent", notes=notes, label="parent")
     child = await parent.ask(spawn_child(notes))
@@ -140,9 +137,8 @@ async def test_a_parent_cancelled_while_its_children_stop_takes_them_along() -> 
     assert notes == ["parent starts", "child starts", "child waits", "child stops", "parent stops"]
 
 
-def test_a_loop_torn_down_during_a_shutdown_leaves_no_on_stop_out() -> None:
+def test_a_loop_torn_down_during_a_shutdown_leaves_no_on_stop_out(notes: list[str]) -> None:
     """[ACTOR-29] [ACTOR-23] As Ctrl-C does, while parents wait for their children."""
-    notes: list[str] = []
 
     async def main() -> None:
         system = ActorSystem()

@@ -14,9 +14,8 @@ from tests.support import logged, settle
 from tests.support.actors import Gated, Noted, Sturdy, spawn_child
 
 
-async def test_children_stop_before_their_parent_the_youngest_first() -> None:
+async def test_children_stop_before_their_parent_the_youngest_first(notes: list[str]) -> None:
     """[ACTOR-24]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Noted, notes=notes, label="parent")
         older = await parent.ask(spawn_child(notes, "older"))
@@ -34,27 +33,25 @@ async def test_children_stop_before_their_parent_the_youngest_first() -> None:
     ]
 
 
-async def test_a_stopping_actor_spawns_no_children() -> None:
+async def test_a_stopping_actor_spawns_no_children(system: ActorSystem) -> None:
     """[ACTOR-24] Nor does one that has stopped."""
-    async with ActorSystem() as system:
-        actor = Noted([])
-        ref = await system.spawn(lambda: actor, name="a")
+    actor = Noted([])
+    ref = await system.spawn(lambda: actor, name="a")
 
-        async def stop_and_spawn(ctx: Context[Any]) -> None:
-            ctx.stop()
-            with pytest.raises(ActorStoppedError, match="actor a has stopped"):
-                await ctx.spawn(Noted, notes=[])
+    async def stop_and_spawn(ctx: Context[Any]) -> None:
+        ctx.stop()
+        with pytest.raises(ActorStoppedError, match="actor a has stopped"):
+            await ctx.spawn(Noted, notes=[])
 
-        await ref.ask(stop_and_spawn)
-        context = actor.context
-        await system.stop(ref)
-        with pytest.raises(ActorStoppedError):
-            await context.spawn(Noted, notes=[])
+    await ref.ask(stop_and_spawn)
+    context = actor.context
+    await system.stop(ref)
+    with pytest.raises(ActorStoppedError):
+        await context.spawn(Noted, notes=[])
 
 
-async def test_a_child_that_is_starting_stops_with_its_parent() -> None:
+async def test_a_child_that_is_starting_stops_with_its_parent(notes: list[str]) -> None:
     """[ACTOR-24] [ACTOR-16] The caller of `spawn` gets the reason."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         actor = Noted(notes, "parent")
         parent = await system.spawn(lambda: actor)
@@ -67,9 +64,8 @@ async def test_a_child_that_is_starting_stops_with_its_parent() -> None:
     assert notes == ["parent starts", "starts", "parent stops"]
 
 
-async def test_a_child_may_finish_starting_while_its_parent_stops() -> None:
+async def test_a_child_may_finish_starting_while_its_parent_stops(notes: list[str]) -> None:
     """[ACTOR-24] Then it is stopped like any other: it has started, so on_stop is called."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         actor = Noted(notes, "parent")
         parent = await system.spawn(lambda: actor)
@@ -97,9 +93,8 @@ class Parent(Noted):
             await self.context.spawn(Noted, name=child.name, notes=self.notes, label="second")
 
 
-async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again() -> None:
+async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again(notes: list[str]) -> None:
     """[ACTOR-25] [ACTOR-33] Existing refs to the child stay valid."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Parent, notes=notes, label="parent")
         child = await parent.ask(spawn_child(notes))
@@ -117,9 +112,8 @@ async def test_a_parent_hears_of_a_child_that_failed_and_may_spawn_it_again() ->
     ]
 
 
-async def test_a_parent_hears_of_a_child_that_was_stopped() -> None:
+async def test_a_parent_hears_of_a_child_that_was_stopped(notes: list[str]) -> None:
     """[ACTOR-25] It is told before the messages that wait, and outlives the end."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Parent, notes=notes, label="parent")
         child = await parent.ask(spawn_child(notes))
@@ -138,29 +132,27 @@ async def test_a_parent_hears_of_a_child_that_was_stopped() -> None:
     assert notes == ["child stops", "parent stops"]
 
 
-async def test_a_busy_parent_hears_of_each_of_its_children() -> None:
+async def test_a_busy_parent_hears_of_each_of_its_children(system: ActorSystem, notes: list[str]) -> None:
     """[ACTOR-25] In the order in which they stopped."""
-    notes: list[str] = []
-    async with ActorSystem() as system:
-        parent = await system.spawn(Parent, notes=notes, label="parent")
-        children = [await parent.ask(spawn_child([], name)) for name in ("a", "b", "c")]
-        go = asyncio.Event()
-        await parent.send(go)
-        await settle()
-        for child in (children[1], children[0], children[2]):
-            await system.stop(child)
-        notes.clear()
-        go.set()
-        await settle()
-        assert notes == [
-            "parent goes on",
-            "parent loses b: None",
-            "parent loses a: None",
-            "parent loses c: None",
-        ]
+    parent = await system.spawn(Parent, notes=notes, label="parent")
+    children = [await parent.ask(spawn_child([], name)) for name in ("a", "b", "c")]
+    go = asyncio.Event()
+    await parent.send(go)
+    await settle()
+    for child in (children[1], children[0], children[2]):
+        await system.stop(child)
+    notes.clear()
+    go.set()
+    await settle()
+    assert notes == [
+        "parent goes on",
+        "parent loses b: None",
+        "parent loses a: None",
+        "parent loses c: None",
+    ]
 
 
-async def test_a_child_that_could_not_start_has_not_stopped() -> None:
+async def test_a_child_that_could_not_start_has_not_stopped(notes: list[str]) -> None:
     """[ACTOR-16] [ACTOR-25] Else a parent that replaces its children would go round for ever."""
 
     class Unwilling(Noted):
@@ -174,7 +166,6 @@ async def test_a_child_that_could_not_start_has_not_stopped() -> None:
                 with pytest.raises(ActorStartError):
                     await self.context.spawn(Unwilling, name=child.name, notes=[])
 
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Patient, notes=notes)
         child = await parent.ask(spawn_child([]))
@@ -200,9 +191,8 @@ async def test_a_failing_on_child_stopped_is_a_failure_of_the_parent(caplog: pyt
     assert logged(caplog) == ["actor parent failed in on_child_stopped and goes on: ValueError('alone')"]
 
 
-async def test_a_parent_hears_of_a_child_that_stops_while_it_starts_itself() -> None:
+async def test_a_parent_hears_of_a_child_that_stops_while_it_starts_itself(notes: list[str]) -> None:
     """[ACTOR-25] After on_start has returned."""
-    notes: list[str] = []
 
     class Impatient(Parent):
         async def on_start(self) -> None:

@@ -170,24 +170,23 @@ WORKING: list[Any] = [
 
 
 @pytest.mark.parametrize("kind", WORKING)
-async def test_a_class_may_be_written_in_many_ways(kind: Any) -> None:
+async def test_a_class_may_be_written_in_many_ways(system: ActorSystem, kind: Any) -> None:
     """[ACTOR-18] [ACTOR-19] It starts, has its context, answers, has children, and stops."""
-    async with ActorSystem() as system:
-        made: list[Actor[Any]] = []
+    made: list[Actor[Any]] = []
 
-        def make() -> Actor[Any]:
-            made.append(kind())
-            return made[0]
+    def make() -> Actor[Any]:
+        made.append(kind())
+        return made[0]
 
-        ref = await system.spawn(make, name="a")
-        name = getattr(kind, "__origin__", kind).__name__
-        assert await ref.ask(1) == name
-        assert made[0].context.self_ref == ref
-        await made[0].context.spawn(kind, name="child")
-        with pytest.raises(ValueError, match="has a `context` already"):
-            await system.spawn(lambda: made[0])
-        await system.stop(ref)
-        assert await (await system.spawn(kind)).ask(1) == name
+    ref = await system.spawn(make, name="a")
+    name = getattr(kind, "__origin__", kind).__name__
+    assert await ref.ask(1) == name
+    assert made[0].context.self_ref == ref
+    await made[0].context.spawn(kind, name="child")
+    with pytest.raises(ValueError, match="has a `context` already"):
+        await system.spawn(lambda: made[0])
+    await system.stop(ref)
+    assert await (await system.spawn(kind)).ask(1) == name
 
 
 # -------------------------------------------------------------------------------------------- what does not
@@ -308,14 +307,13 @@ FORM = r"write `async def receive\(self, msg, ctx\)`"
     ],
 )
 async def test_a_class_that_cannot_work_is_refused_when_it_is_spawned(
-    kind: Any, error: type[Exception], text: str
+    system: ActorSystem, kind: Any, error: type[Exception], text: str
 ) -> None:
     """[ACTOR-18] In words that say what to change; the name is free and nothing else is left."""
-    async with ActorSystem() as system:
-        for _ in range(2):
-            with pytest.raises(error, match=text):
-                await system.spawn(kind, name="a")
-        await system.spawn(Answering, name="a")
+    for _ in range(2):
+        with pytest.raises(error, match=text):
+            await system.spawn(kind, name="a")
+    await system.spawn(Answering, name="a")
 
 
 class Sync(Answering):
@@ -355,7 +353,7 @@ async def test_a_hook_that_is_not_async_is_told_so(caplog: pytest.LogCaptureFixt
     assert line.count("is not async") == 2
 
 
-async def test_a_type_error_of_the_actor_s_own_is_left_as_it_is() -> None:
+async def test_a_type_error_of_the_actor_s_own_is_left_as_it_is(system: ActorSystem) -> None:
     """[ACTOR-8]"""
 
     class Failing(Actor[Any]):
@@ -365,7 +363,6 @@ async def test_a_type_error_of_the_actor_s_own_is_left_as_it_is() -> None:
         async def later(self, msg: Any) -> None:
             raise TypeError("of my own")
 
-    async with ActorSystem() as system:
-        ref = await system.spawn(Failing)
-        with pytest.raises(ActorFailedError, match=r"^TypeError: of my own "):
-            await ref.ask(asyncio.Event())
+    ref = await system.spawn(Failing)
+    with pytest.raises(ActorFailedError, match=r"^TypeError: of my own "):
+        await ref.ask(asyncio.Event())

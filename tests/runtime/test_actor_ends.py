@@ -257,9 +257,8 @@ async def test_asks_that_were_handled_without_a_reply_count_as_refused(
     ]
 
 
-async def test_a_cancelled_actor_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_cancelled_actor_is_a_warning(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-20] [ACTOR-29] No fault of its own, but work was interrupted, and the line says which."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=notes)
         asked = await with_mail(ref, asyncio.Event())
@@ -336,26 +335,24 @@ async def test_the_line_is_one_line_whatever_was_raised(caplog: pytest.LogCaptur
 
 
 async def test_a_fault_is_logged_although_the_end_takes_long(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    system: ActorSystem, notes: list[str], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-20] A child that is busy holds up the end, and so the line; another one says what it waits for."""
     monkeypatch.setattr(cell, "SLOW_STOP_SECONDS", 0.001)
-    notes: list[str] = []
-    async with ActorSystem() as system:
-        parent = await system.spawn(Noted, name="parent", notes=notes)
-        child = await parent.ask(spawn_child(notes))
-        go = asyncio.Event()
-        await child.send(go)
-        await parent.send(ValueError("oh"))
-        while not logged(caplog):
-            await asyncio.sleep(0.001)
-        assert logged(caplog) == [
-            "actor parent failed (ValueError('oh') in receive of ValueError) and has not ended after 0.001 s: "
-            "it waits for its children child"
-        ]
-        go.set()
-        await settle()
-        assert ends(caplog)[-1][0] == "ERROR"
+    parent = await system.spawn(Noted, name="parent", notes=notes)
+    child = await parent.ask(spawn_child(notes))
+    go = asyncio.Event()
+    await child.send(go)
+    await parent.send(ValueError("oh"))
+    while not logged(caplog):
+        await asyncio.sleep(0.001)
+    assert logged(caplog) == [
+        "actor parent failed (ValueError('oh') in receive of ValueError) and has not ended after 0.001 s: "
+        "it waits for its children child"
+    ]
+    go.set()
+    await settle()
+    assert ends(caplog)[-1][0] == "ERROR"
 
 
 async def test_a_line_names_the_node(caplog: pytest.LogCaptureFixture) -> None:

@@ -126,31 +126,29 @@ async def test_spawn_wraps_any_exception_of_on_start(error: BaseException, way: 
             await system.spawn(Noted, name=name, notes=[])
 
 
-async def test_spawn_wraps_any_exception_of_a_constructor(error: BaseException) -> None:
+async def test_spawn_wraps_any_exception_of_a_constructor(system: ActorSystem, error: BaseException) -> None:
     """[ACTOR-16]"""
 
     def construct() -> Actor[Any]:
         raise error
 
-    async with ActorSystem() as system:
-        with pytest.raises(ActorStartError, match="construct"):
-            await system.spawn(construct, name="a")
-        await system.spawn(Noted, name="a", notes=[])
+    with pytest.raises(ActorStartError, match="construct"):
+        await system.spawn(construct, name="a")
+    await system.spawn(Noted, name="a", notes=[])
 
 
 @pytest.mark.parametrize("by_fault", [False, True])
 async def test_the_actor_ends_after_any_exception_in_on_stop(
-    error: BaseException, way: str, by_fault: bool
+    system: ActorSystem, error: BaseException, way: str, by_fault: bool
 ) -> None:
     """[ACTOR-23] Of an idle actor and of one that fails."""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Hooked, "on_stop", lambda: do_raise(error, way), name="a")
-        if by_fault:
-            with pytest.raises(ActorFailedError):
-                await ref.ask(ValueError(), timeout=None)
-        else:
-            await system.stop(ref, timeout=None)
-        await is_over(system, ref)
+    ref = await system.spawn(Hooked, "on_stop", lambda: do_raise(error, way), name="a")
+    if by_fault:
+        with pytest.raises(ActorFailedError):
+            await ref.ask(ValueError(), timeout=None)
+    else:
+        await system.stop(ref, timeout=None)
+    await is_over(system, ref)
 
 
 async def test_the_actor_ends_after_any_exception_in_on_error(error: BaseException, way: str) -> None:
@@ -207,24 +205,22 @@ class Cancelling(Noted):
 
 
 @pytest.mark.parametrize("message", ["cancel", "cancel and wait"])
-async def test_an_actor_that_cancels_its_own_task_stops(message: str) -> None:
+async def test_an_actor_that_cancels_its_own_task_stops(system: ActorSystem, message: str) -> None:
     """[ACTOR-29] Also where it waits for nothing afterwards; its askers are told."""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Cancelling, name="a", notes=[])
-        with pytest.raises(ActorStoppedError):
-            await ref.ask(message, timeout=None)
-        await is_over(system, ref)
+    ref = await system.spawn(Cancelling, name="a", notes=[])
+    with pytest.raises(ActorStoppedError):
+        await ref.ask(message, timeout=None)
+    await is_over(system, ref)
 
 
-async def test_a_withdrawn_cancellation_does_not_stop_the_actor() -> None:
+async def test_a_withdrawn_cancellation_does_not_stop_the_actor(system: ActorSystem) -> None:
     """[ACTOR-29]"""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Cancelling, name="a", notes=[])
-        assert await ref.ask("cancel and not", timeout=None) == "not cancelled"
-        assert await ref.ask("hello") == "hello"
+    ref = await system.spawn(Cancelling, name="a", notes=[])
+    assert await ref.ask("cancel and not", timeout=None) == "not cancelled"
+    assert await ref.ask("hello") == "hello"
 
 
-async def test_an_actor_that_cancels_its_own_start_does_not_start() -> None:
+async def test_an_actor_that_cancels_its_own_start_does_not_start(system: ActorSystem) -> None:
     """[ACTOR-16] [ACTOR-29] Though on_start returns: a spawn that raises leaves no actor behind."""
 
     class Starting(Noted):
@@ -233,10 +229,9 @@ async def test_an_actor_that_cancels_its_own_start_does_not_start() -> None:
             assert task is not None
             task.cancel()
 
-    async with ActorSystem() as system:
-        with pytest.raises(ActorStartError, match="on_start of actor a raised CancelledError"):
-            await system.spawn(Starting, name="a", notes=[])
-        await system.spawn(Noted, name="a", notes=[])
+    with pytest.raises(ActorStartError, match="on_start of actor a raised CancelledError"):
+        await system.spawn(Starting, name="a", notes=[])
+    await system.spawn(Noted, name="a", notes=[])
 
 
 @pytest.mark.parametrize("hook", ["on_start", "on_stop", "on_error", "on_child_stopped", "receive"])
@@ -396,19 +391,18 @@ async def test_an_ask_at_the_end_of_the_stack_leaves_no_actor_stuck(monkeypatch:
             await system.stop(ref, timeout=None)
 
 
-async def test_an_actor_whose_coroutine_is_closed_from_outside_is_over() -> None:
+async def test_an_actor_whose_coroutine_is_closed_from_outside_is_over(system: ActorSystem) -> None:
     """[ACTOR-9] [ACTOR-29] Nothing in it may wait any more, so no hook runs; but its askers are told."""
     go = asyncio.Event()
-    async with ActorSystem() as system:
-        ref = await system.spawn(Noted, name="a", notes=[])
-        asked = [await until_it_waits(ref.ask(each, timeout=None)) for each in (go, "queued")]
-        (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "a"]
-        coroutine: Any = task.get_coro()
-        coroutine.close()
-        for each in asked:
-            with pytest.raises(ActorStoppedError):
-                await each
-        await is_over(system, ref)
-        task.cancel()
-        await asyncio.wait([task])
-        assert isinstance(task.exception(), RuntimeError)  # there is nothing left that it could run
+    ref = await system.spawn(Noted, name="a", notes=[])
+    asked = [await until_it_waits(ref.ask(each, timeout=None)) for each in (go, "queued")]
+    (task,) = [task for task in asyncio.all_tasks() if task.get_name() == "a"]
+    coroutine: Any = task.get_coro()
+    coroutine.close()
+    for each in asked:
+        with pytest.raises(ActorStoppedError):
+            await each
+    await is_over(system, ref)
+    task.cancel()
+    await asyncio.wait([task])
+    assert isinstance(task.exception(), RuntimeError)  # there is nothing left that it could run

@@ -15,9 +15,8 @@ from tests.support import UnspeakableError, settle
 from tests.support.actors import Noted, Sturdy
 
 
-async def test_on_error_can_keep_the_actor_and_its_state() -> None:
+async def test_on_error_can_keep_the_actor_and_its_state(notes: list[str]) -> None:
     """[ACTOR-20] For asked messages as for sent ones."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Sturdy, notes=notes)
         await ref.send(ValueError("sent"))
@@ -28,9 +27,8 @@ async def test_on_error_can_keep_the_actor_and_its_state() -> None:
     assert notes == ["starts", sent, asked, "handles a", "stops"]
 
 
-async def test_an_exception_without_a_text_is_an_ordinary_failure() -> None:
+async def test_an_exception_without_a_text_is_an_ordinary_failure(notes: list[str]) -> None:
     """[ACTOR-8] [ACTOR-16] [ACTOR-20] [ACTOR-23]"""
-    notes: list[str] = []
 
     class Living(Noted):
         def on_error(self, exc: Exception) -> bool:
@@ -53,7 +51,7 @@ async def test_an_exception_without_a_text_is_an_ordinary_failure() -> None:
 
 @pytest.mark.parametrize(("verdict", "goes_on"), [(True, True), (False, False), (1, True), (None, False)])
 @pytest.mark.parametrize("is_async", [False, True])
-async def test_on_error_may_be_async(verdict: Any, goes_on: bool, is_async: bool) -> None:
+async def test_on_error_may_be_async(system: ActorSystem, verdict: Any, goes_on: bool, is_async: bool) -> None:
     """[ACTOR-20] A coroutine is truthy, but one that was never awaited must not keep the actor alive."""
 
     class Deciding(Noted):
@@ -64,17 +62,15 @@ async def test_on_error_may_be_async(verdict: Any, goes_on: bool, is_async: bool
             await asyncio.sleep(0)
             return verdict
 
-    async with ActorSystem() as system:
-        ref = await system.spawn(Deciding, notes=[])
-        with pytest.raises(ActorFailedError):
-            await ref.ask(ValueError())
-        with contextlib.nullcontext() if goes_on else pytest.raises(ActorStoppedError):
-            assert await ref.ask("a") == "a"
+    ref = await system.spawn(Deciding, notes=[])
+    with pytest.raises(ActorFailedError):
+        await ref.ask(ValueError())
+    with contextlib.nullcontext() if goes_on else pytest.raises(ActorStoppedError):
+        assert await ref.ask("a") == "a"
 
 
-async def test_a_cancelled_inner_task_is_a_failure_of_the_actor() -> None:
+async def test_a_cancelled_inner_task_is_a_failure_of_the_actor(notes: list[str]) -> None:
     """[ACTOR-21]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Sturdy, notes=notes)
         inner = asyncio.get_running_loop().create_future()
@@ -89,9 +85,8 @@ async def test_a_cancelled_inner_task_is_a_failure_of_the_actor() -> None:
 
 
 @pytest.mark.parametrize("fatal", [KeyboardInterrupt, SystemExit])
-def test_the_interpreters_own_exceptions_pass_through(fatal: type[BaseException]) -> None:
+def test_the_interpreters_own_exceptions_pass_through(notes: list[str], fatal: type[BaseException]) -> None:
     """[ACTOR-21] [ACTOR-9] The program ends, and nothing hangs on the way out."""
-    notes: list[str] = []
     refs: list[ActorRef[Any]] = []
     loop = asyncio.new_event_loop()
     system = ActorSystem()

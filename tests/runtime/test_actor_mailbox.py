@@ -204,15 +204,14 @@ class Reminder(Actor[str]):
             self.is_reminded.set()
 
 
-async def test_an_actor_s_own_messages_and_timers_are_never_refused() -> None:
+async def test_an_actor_s_own_messages_and_timers_are_never_refused(system: ActorSystem) -> None:
     """[ACTOR-5]"""
-    async with ActorSystem() as system:
-        reminder = Reminder()
-        ref = await system.spawn(lambda: reminder)
-        await ref.send("start")
-        await reminder.is_reminded.wait()
-        assert reminder.seen == ["start", "a", "b", "timer"]
-        assert system.dead_letter_count == 0
+    reminder = Reminder()
+    ref = await system.spawn(lambda: reminder)
+    await ref.send("start")
+    await reminder.is_reminded.wait()
+    assert reminder.seen == ["start", "a", "b", "timer"]
+    assert system.dead_letter_count == 0
 
 
 class Pair(Actor[int]):
@@ -277,13 +276,12 @@ class Asking(Actor[str]):
                 ctx.reply("sent")
 
 
-async def test_an_actor_does_not_wait_for_room_at_the_actor_that_asks_it() -> None:
+async def test_an_actor_does_not_wait_for_room_at_the_actor_that_asks_it(system: ActorSystem) -> None:
     """[ACTOR-5]"""
-    async with ActorSystem() as system:
-        first, second = Asking(), Asking()
-        second.other = await system.spawn(lambda: first)
-        first.other = await system.spawn(lambda: second)
-        assert await second.other.ask("ask", timeout=30) == "sent"
+    first, second = Asking(), Asking()
+    second.other = await system.spawn(lambda: first)
+    first.other = await system.spawn(lambda: second)
+    assert await second.other.ask("ask", timeout=30) == "sent"
 
 
 @pytest.mark.parametrize(
@@ -299,15 +297,14 @@ def test_a_wrong_mailbox_is_refused(arguments: dict[str, Any], text: str) -> Non
         Mailbox(**arguments)
 
 
-async def test_a_number_is_no_mailbox() -> None:
+async def test_a_number_is_no_mailbox(system: ActorSystem) -> None:
     """[ACTOR-5]"""
 
     class Wrong(Recorder):
         mailbox = 100  # type: ignore[assignment]
 
-    async with ActorSystem() as system:
-        with pytest.raises(TypeError, match="the `mailbox` of an actor class must be a Mailbox, not 100"):
-            await system.spawn(Wrong)
+    with pytest.raises(TypeError, match="the `mailbox` of an actor class must be a Mailbox, not 100"):
+        await system.spawn(Wrong)
 
 
 @pytest.mark.parametrize("size", [0, -1])

@@ -166,15 +166,14 @@ def test_the_message_type_is_found_through_all_bases(actor_class: Any, expected:
     assert message_types(actor_class) == expected
 
 
-async def test_a_class_made_with_arguments_is_remembered_with_them() -> None:
+async def test_a_class_made_with_arguments_is_remembered_with_them(system: ActorSystem) -> None:
     """[ACTOR-6] Also where a function makes it."""
-    async with ActorSystem() as system:
-        refs: list[Any] = [await system.spawn(BoxOf[int]), await system.spawn(lambda: BoxOf[str]())]
-        cells = [system._registry.find(ref.address) for ref in refs]
-        assert [message_types(cell.generic_kind) for cell in cells if cell is not None] == [
-            (Box, int),
-            (Box, str),
-        ]
+    refs: list[Any] = [await system.spawn(BoxOf[int]), await system.spawn(lambda: BoxOf[str]())]
+    cells = [system._registry.find(ref.address) for ref in refs]
+    assert [message_types(cell.generic_kind) for cell in cells if cell is not None] == [
+        (Box, int),
+        (Box, str),
+    ]
 
 
 def test_a_class_whose_module_is_gone_accepts_any_message_for_unresolvable_names(

@@ -32,15 +32,14 @@ async def test_a_message_is_handled_after_the_one_before_it_has_been() -> None:
     assert steps == ["a begins", "a ends", "b begins", "b ends"]
 
 
-async def test_messages_of_many_senders_are_handled_in_the_order_of_the_calls() -> None:
+async def test_messages_of_many_senders_are_handled_in_the_order_of_the_calls(system: ActorSystem) -> None:
     """[ACTOR-2]"""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder)
-        await asyncio.gather(*(recorder.send(number) for number in range(3000)))
-        assert await recorder.ask("list") == list(range(3000))
+    recorder = await system.spawn(Recorder)
+    await asyncio.gather(*(recorder.send(number) for number in range(3000)))
+    assert await recorder.ask("list") == list(range(3000))
 
 
-async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply() -> None:
+async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply(system: ActorSystem) -> None:
     """[ACTOR-6]"""
 
     class Picky(Actor[int]):
@@ -49,10 +48,9 @@ async def test_an_unknown_message_is_delivered_and_its_ask_ends_without_a_reply(
                 case int():
                     ctx.reply(msg)
 
-    async with ActorSystem() as system:
-        picky: Any = await system.spawn(Picky)
-        with pytest.raises(AskTimeoutError, match="handled without a reply"):
-            await picky.ask("not an int", timeout=0.01)
+    picky: Any = await system.spawn(Picky)
+    with pytest.raises(AskTimeoutError, match="handled without a reply"):
+        await picky.ask("not an int", timeout=0.01)
 
 
 class Keeper(Actor[list[int]]):
@@ -66,12 +64,11 @@ class Keeper(Actor[list[int]]):
         ctx.reply(object() if msg == [0] else self.kept)
 
 
-async def test_messages_are_passed_by_reference() -> None:
+async def test_messages_are_passed_by_reference(system: ActorSystem) -> None:
     """[ACTOR-7]"""
-    async with ActorSystem() as system:
-        renewer = await system.spawn(Keeper)
-        numbers = [1]
-        assert await renewer.ask(numbers) is numbers
+    renewer = await system.spawn(Keeper)
+    numbers = [1]
+    assert await renewer.ask(numbers) is numbers
 
 
 async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None:

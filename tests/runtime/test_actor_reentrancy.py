@@ -30,26 +30,24 @@ class Selfish(Actor[str]):
         ctx.reply(await ctx.self_ref.ask("name"))
 
 
-async def test_an_actor_that_asks_itself_fails_at_once() -> None:
+async def test_an_actor_that_asks_itself_fails_at_once(system: ActorSystem) -> None:
     """[ACTOR-14] Whether it was idle before or busy."""
-    async with ActorSystem() as system:
-        selfish = await system.spawn(Selfish, name="selfish")
-        idle = await selfish.ask("own task", timeout=None)
-        await selfish.send("name")
-        busy = await selfish.ask("own task", timeout=None)
-        for error in (idle, busy):
-            text = "actor selfish asked itself from its own task, which would never answer"
-            assert (type(error), str(error)) == (ReentrancyError, text)
+    selfish = await system.spawn(Selfish, name="selfish")
+    idle = await selfish.ask("own task", timeout=None)
+    await selfish.send("name")
+    busy = await selfish.ask("own task", timeout=None)
+    for error in (idle, busy):
+        text = "actor selfish asked itself from its own task, which would never answer"
+        assert (type(error), str(error)) == (ReentrancyError, text)
 
 
-async def test_an_actor_may_ask_itself_from_another_task() -> None:
+async def test_an_actor_may_ask_itself_from_another_task(system: ActorSystem) -> None:
     """[ACTOR-14]"""
-    async with ActorSystem() as system:
-        selfish = await system.spawn(Selfish)
-        assert await selfish.ask("side task") == "selfish"
+    selfish = await system.spawn(Selfish)
+    assert await selfish.ask("side task") == "selfish"
 
 
-async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once() -> None:
+async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once(system: ActorSystem) -> None:
     """[ACTOR-14] Else `spawn` would wait for an answer that can come only after it."""
 
     class Hasty(Actor[str]):
@@ -59,8 +57,7 @@ async def test_an_actor_that_asks_itself_while_it_starts_fails_at_once() -> None
 
         async def receive(self, msg: str, ctx: Context[str]) -> None: ...
 
-    async with ActorSystem() as system:
-        await system.spawn(Hasty)
+    await system.spawn(Hasty)
 
 
 class Circle(Actor[str]):
@@ -75,12 +72,11 @@ class Circle(Actor[str]):
         ctx.reply(await self.next.ask(msg, timeout=self.timeout))
 
 
-async def test_a_circle_of_asks_ends_with_a_timeout_that_names_the_busy_actor() -> None:
+async def test_a_circle_of_asks_ends_with_a_timeout_that_names_the_busy_actor(system: ActorSystem) -> None:
     """[ACTOR-14]"""
-    async with ActorSystem() as system:
-        first, second = Circle(timeout=None), Circle(timeout=0.001)
-        second.next = await system.spawn(lambda: first, name="first")
-        first.next = await system.spawn(lambda: second, name="second")
-        text = "AskTimeoutError: actor first gave no answer to str in 0.001 s: still queued"
-        with pytest.raises(ActorFailedError, match=text):
-            await second.next.ask("round")
+    first, second = Circle(timeout=None), Circle(timeout=0.001)
+    second.next = await system.spawn(lambda: first, name="first")
+    first.next = await system.spawn(lambda: second, name="second")
+    text = "AskTimeoutError: actor first gave no answer to str in 0.001 s: still queued"
+    with pytest.raises(ActorFailedError, match=text):
+        await second.next.ask("round")

@@ -13,16 +13,15 @@ from tests.support import logged, until_it_waits
 from tests.support.actors import Keep, Say, make_busy, spawn_server
 
 
-async def test_none_is_a_reply() -> None:
+async def test_none_is_a_reply(system: ActorSystem) -> None:
     """[ACTOR-11]"""
 
     class Noner(Actor[str]):
         async def receive(self, msg: str, ctx: Context[str]) -> None:
             ctx.reply(None)
 
-    async with ActorSystem() as system:
-        ref = await system.spawn(Noner)
-        assert await ref.ask("anything", timeout=1) is None
+    ref = await system.spawn(Noner)
+    assert await ref.ask("anything", timeout=1) is None
 
 
 async def test_the_first_reply_counts_and_a_second_is_a_warning_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -44,38 +43,35 @@ async def test_the_first_reply_counts_and_a_second_is_a_warning_once(caplog: pyt
     assert line.endswith(".Twice")
 
 
-async def test_a_late_reply_is_dropped_and_counted() -> None:
+async def test_a_late_reply_is_dropped_and_counted(system: ActorSystem) -> None:
     """[ACTOR-11]"""
-    async with ActorSystem() as system:
-        server, ref = await spawn_server(system)
-        with pytest.raises(AskTimeoutError):
-            await ref.ask(Keep(), timeout=0)
-        server.kept[0].reply("too late")
-        assert system.late_reply_count == 1
+    server, ref = await spawn_server(system)
+    with pytest.raises(AskTimeoutError):
+        await ref.ask(Keep(), timeout=0)
+    server.kept[0].reply("too late")
+    assert system.late_reply_count == 1
 
 
-async def test_a_reply_without_an_ask_does_nothing() -> None:
+async def test_a_reply_without_an_ask_does_nothing(system: ActorSystem) -> None:
     """[ACTOR-11]"""
-    async with ActorSystem() as system:
-        server, ref = await spawn_server(system)
-        await ref.send(Say("sent"))
-        await ref.ask(Say("asked"))
-        server.context.reply("nobody")
-        assert server.said == ["sent", "asked"]
-        assert system.late_reply_count == 0
+    server, ref = await spawn_server(system)
+    await ref.send(Say("sent"))
+    await ref.ask(Say("asked"))
+    server.context.reply("nobody")
+    assert server.said == ["sent", "asked"]
+    assert system.late_reply_count == 0
 
 
-async def test_a_reply_finds_its_own_asker_however_late_it_comes() -> None:
+async def test_a_reply_finds_its_own_asker_however_late_it_comes(system: ActorSystem) -> None:
     """[ACTOR-12] [ACTOR-8] With one context for all messages, both would be answered to the last asker."""
-    async with ActorSystem() as system:
-        server, ref = await spawn_server(system)
-        first = await until_it_waits(ref.ask(Keep()))
-        second = await until_it_waits(ref.ask(Keep()))
-        assert await ref.ask(Say("meanwhile")) == "meanwhile"
-        server.kept[1].reply("second")
-        server.kept[0].reply("first")
-        assert await first == "first"
-        assert await second == "second"
+    server, ref = await spawn_server(system)
+    first = await until_it_waits(ref.ask(Keep()))
+    second = await until_it_waits(ref.ask(Keep()))
+    assert await ref.ask(Say("meanwhile")) == "meanwhile"
+    server.kept[1].reply("second")
+    server.kept[0].reply("first")
+    assert await first == "first"
+    assert await second == "second"
 
 
 async def test_an_actor_may_reply_from_another_task_while_it_handles_the_next_message() -> None:

@@ -11,31 +11,29 @@ from casty.system import ActorSystem
 from tests.support.actors import Recorder
 
 
-async def test_a_busy_actor_lets_others_run_after_128_messages() -> None:
+async def test_a_busy_actor_lets_others_run_after_128_messages(system: ActorSystem) -> None:
     """[ACTOR-4]"""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder)
-        for number in range(400):
-            await recorder.send(number)
-        await asyncio.sleep(0)
-        await asyncio.sleep(0)  # one loop iteration in which the actor starts, and one batch
-        cell = system._registry.find(recorder.address)
-        assert cell is not None
-        assert isinstance(cell.actor, Recorder)
-        assert len(list(cell.actor.seen)) in (128, 256)
+    recorder = await system.spawn(Recorder)
+    for number in range(400):
+        await recorder.send(number)
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # one loop iteration in which the actor starts, and one batch
+    cell = system._registry.find(recorder.address)
+    assert cell is not None
+    assert isinstance(cell.actor, Recorder)
+    assert len(list(cell.actor.seen)) in (128, 256)
 
 
-async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver() -> None:
+async def test_awaiting_sends_in_a_loop_does_not_starve_the_receiver(system: ActorSystem) -> None:
     """[ACTOR-4] With a plain queue, 10,000 awaited puts leave the consumer without a single loop iteration."""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder)
-        backlog_max = 0
-        cell = system._registry.find(recorder.address)
-        assert cell is not None
-        for number in range(10_000):
-            await recorder.send(number)
-            backlog_max = max(backlog_max, len(cell.inbox or ()))
-        assert backlog_max <= 1025 + 128
+    recorder = await system.spawn(Recorder)
+    backlog_max = 0
+    cell = system._registry.find(recorder.address)
+    assert cell is not None
+    for number in range(10_000):
+        await recorder.send(number)
+        backlog_max = max(backlog_max, len(cell.inbox or ()))
+    assert backlog_max <= 1025 + 128
 
 
 async def test_asking_in_a_loop_does_not_starve_the_others() -> None:
@@ -68,41 +66,38 @@ class Reader(Actor[str]):
         ctx.reply(request.get())
 
 
-async def test_an_actor_always_has_the_context_variables_of_its_spawner() -> None:
+async def test_an_actor_always_has_the_context_variables_of_its_spawner(system: ActorSystem) -> None:
     """[ACTOR-15] [ACTOR-2]"""
-    async with ActorSystem() as system:
-        request.set("the spawner's")
-        reader = await system.spawn(Reader)
-        request.set("the asker's")
-        assert await reader.ask("read") == "the spawner's"
-        await reader.send("its own")
-        assert await reader.ask("read") == "its own"
-        assert request.get() == "the asker's"
+    request.set("the spawner's")
+    reader = await system.spawn(Reader)
+    request.set("the asker's")
+    assert await reader.ask("read") == "the spawner's"
+    await reader.send("its own")
+    assert await reader.ask("read") == "its own"
+    assert request.get() == "the asker's"
 
 
-async def test_an_idle_actor_has_no_task() -> None:
+async def test_an_idle_actor_has_no_task(system: ActorSystem) -> None:
     """[ACTOR-15]"""
-    async with ActorSystem() as system:
-        recorders = [await system.spawn(Recorder) for _ in range(100)]
-        for recorder in recorders:
-            await recorder.send("work")
-            await recorder.ask("list")
-        assert asyncio.all_tasks() == {asyncio.current_task()}
+    recorders = [await system.spawn(Recorder) for _ in range(100)]
+    for recorder in recorders:
+        await recorder.send("work")
+        await recorder.ask("list")
+    assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-async def test_asking_an_idle_actor_takes_no_loop_iteration() -> None:
+async def test_asking_an_idle_actor_takes_no_loop_iteration(system: ActorSystem) -> None:
     """[ACTOR-15]"""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder)
-        turned = False
+    recorder = await system.spawn(Recorder)
+    turned = False
 
-        def count_iteration() -> None:
-            nonlocal turned
-            turned = True
+    def count_iteration() -> None:
+        nonlocal turned
+        turned = True
 
-        asyncio.get_running_loop().call_soon(count_iteration)
-        assert await recorder.ask("list") == []
-        assert not turned
+    asyncio.get_running_loop().call_soon(count_iteration)
+    assert await recorder.ask("list") == []
+    assert not turned
 
 
 class Link(Actor[str]):
@@ -115,13 +110,12 @@ class Link(Actor[str]):
         ctx.reply(1 if self.next_link is None else 1 + await self.next_link.ask(msg, timeout=None))
 
 
-async def test_a_long_chain_of_asks_does_not_overflow_the_stack() -> None:
+async def test_a_long_chain_of_asks_does_not_overflow_the_stack(system: ActorSystem) -> None:
     """[ACTOR-15] Three hundred actors, each asking the next from within its own receive."""
-    async with ActorSystem() as system:
-        link: Any = None
-        for _ in range(300):
-            link = await system.spawn(Link, next_link=link)
-        assert await link.ask("how long?", timeout=None) == 300
+    link: Any = None
+    for _ in range(300):
+        link = await system.spawn(Link, next_link=link)
+    assert await link.ask("how long?", timeout=None) == 300
 
 
 class Nested(Actor[int]):
@@ -137,8 +131,7 @@ class Nested(Actor[int]):
     async def receive(self, msg: int, ctx: Context[int]) -> None: ...
 
 
-async def test_starting_actors_inside_one_another_does_not_overflow_the_stack() -> None:
+async def test_starting_actors_inside_one_another_does_not_overflow_the_stack(system: ActorSystem) -> None:
     """[ACTOR-15]"""
-    async with ActorSystem() as system:
-        await system.spawn(Nested, depth=300)
-        await system.lookup("nested-1")
+    await system.spawn(Nested, depth=300)
+    await system.lookup("nested-1")

@@ -15,9 +15,8 @@ from tests.support import settle
 from tests.support.actors import Gated, Noted
 
 
-async def test_messages_sent_while_an_actor_starts_wait_for_it() -> None:
+async def test_messages_sent_while_an_actor_starts_wait_for_it(notes: list[str]) -> None:
     """[ACTOR-16] It is not found before it has started, but it may have handed out its ref."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         gate = asyncio.Event()
         actor = Gated(notes, gate)
@@ -45,9 +44,8 @@ class Unwilling(Noted):
         raise ValueError("no, thanks")
 
 
-async def test_a_failing_on_start_leaves_nothing_behind() -> None:
+async def test_a_failing_on_start_leaves_nothing_behind(notes: list[str]) -> None:
     """[ACTOR-16]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         with pytest.raises(ActorStartError, match="on_start of actor a raised ValueError") as caught:
             await system.spawn(Unwilling, name="a", notes=notes)
@@ -59,32 +57,29 @@ async def test_a_failing_on_start_leaves_nothing_behind() -> None:
     assert notes == ["starts", "child starts", "child stops"]
 
 
-async def test_asks_of_an_actor_that_does_not_start_fail_at_once() -> None:
+async def test_asks_of_an_actor_that_does_not_start_fail_at_once(system: ActorSystem) -> None:
     """[ACTOR-16]"""
-    async with ActorSystem() as system:
-        gate = asyncio.Event()
-        actor = Gated([], gate)
-        spawning = asyncio.create_task(system.spawn(lambda: actor))
-        await settle()
-        question = asyncio.create_task(actor.context.self_ref.ask("a", timeout=None))
-        await settle()
-        spawning.cancel()
-        with pytest.raises(ActorStoppedError):
-            await question
+    gate = asyncio.Event()
+    actor = Gated([], gate)
+    spawning = asyncio.create_task(system.spawn(lambda: actor))
+    await settle()
+    question = asyncio.create_task(actor.context.self_ref.ask("a", timeout=None))
+    await settle()
+    spawning.cancel()
+    with pytest.raises(ActorStoppedError):
+        await question
 
 
-async def test_a_failing_constructor_fails_spawn() -> None:
+async def test_a_failing_constructor_fails_spawn(system: ActorSystem) -> None:
     """[ACTOR-16]"""
-    async with ActorSystem() as system:
-        with pytest.raises(ActorStartError, match="TypeError") as caught:
-            await system.spawn(Noted, name="a", nonsense=1)
-        assert isinstance(caught.value.__cause__, TypeError)
-        await system.spawn(Noted, name="a", notes=[])
+    with pytest.raises(ActorStartError, match="TypeError") as caught:
+        await system.spawn(Noted, name="a", nonsense=1)
+    assert isinstance(caught.value.__cause__, TypeError)
+    await system.spawn(Noted, name="a", notes=[])
 
 
-async def test_a_cancelled_spawn_leaves_no_actor_behind() -> None:
+async def test_a_cancelled_spawn_leaves_no_actor_behind(notes: list[str]) -> None:
     """[ACTOR-17] Cancelled while on_start waits, which is cancelled with it."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         spawning = asyncio.create_task(system.spawn(Gated, name="a", notes=notes, gate=asyncio.Event()))
         await settle()
@@ -95,38 +90,36 @@ async def test_a_cancelled_spawn_leaves_no_actor_behind() -> None:
     assert notes == ["starts"]
 
 
-async def test_a_spawn_cancelled_as_the_actor_has_started_stops_it_again() -> None:
+async def test_a_spawn_cancelled_as_the_actor_has_started_stops_it_again(system: ActorSystem) -> None:
     """[ACTOR-17] on_start has returned, so on_stop is called."""
     notes: list[str] = []
-    async with ActorSystem() as system:
-        gate = asyncio.Event()
-        spawning = asyncio.create_task(system.spawn(Gated, name="a", notes=notes, gate=gate))
-        await settle()
-        gate.set()
-        await asyncio.sleep(0)
-        assert notes == ["starts", "has started"]
-        spawning.cancel()
-        await asyncio.wait([spawning])
-        assert spawning.cancelled()
-        await settle()
-        assert notes == ["starts", "has started", "stops"]
+    gate = asyncio.Event()
+    spawning = asyncio.create_task(system.spawn(Gated, name="a", notes=notes, gate=gate))
+    await settle()
+    gate.set()
+    await asyncio.sleep(0)
+    assert notes == ["starts", "has started"]
+    spawning.cancel()
+    await asyncio.wait([spawning])
+    assert spawning.cancelled()
+    await settle()
+    assert notes == ["starts", "has started", "stops"]
 
 
-async def test_any_keyword_but_name_goes_to_the_constructor() -> None:
+async def test_any_keyword_but_name_goes_to_the_constructor(notes: list[str]) -> None:
     """[ACTOR-18] One that is called as what `spawn` itself takes, too."""
 
     class Friend(Noted):
         def __init__(self, actor: list[str]) -> None:
             super().__init__(actor)
 
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Friend, actor=notes)
         await parent.ask(lambda ctx: ctx.spawn(Friend, actor=notes))
     assert notes == ["starts", "starts", "stops", "stops"]
 
 
-async def test_a_class_that_returns_the_same_object_is_spawned_once() -> None:
+async def test_a_class_that_returns_the_same_object_is_spawned_once(system: ActorSystem) -> None:
     """[ACTOR-18] The object is checked again, although its class is known."""
 
     only: list[Any] = []
@@ -144,16 +137,15 @@ async def test_a_class_that_returns_the_same_object_is_spawned_once() -> None:
             only.append(super().__new__(cls) if not only else only[0])
             return only[0]
 
-    async with ActorSystem() as system:
-        for kind in (One, Same):
-            only.clear()
-            await system.spawn(kind, notes=[])
-            for _ in range(2):
-                with pytest.raises(ValueError, match="has a `context` already"):
-                    await system.spawn(kind, notes=[])
+    for kind in (One, Same):
+        only.clear()
+        await system.spawn(kind, notes=[])
+        for _ in range(2):
+            with pytest.raises(ValueError, match="has a `context` already"):
+                await system.spawn(kind, notes=[])
 
 
-async def test_a_class_that_sets_its_own_context_never_starts() -> None:
+async def test_a_class_that_sets_its_own_context_never_starts(system: ActorSystem) -> None:
     """[ACTOR-18]"""
 
     class Own(Noted):
@@ -161,13 +153,12 @@ async def test_a_class_that_sets_its_own_context_never_starts() -> None:
             super().__init__([])
             setattr(self, "context", "mine")  # noqa: B010 (type checkers forbid the assignment)
 
-    async with ActorSystem() as system:
-        for _ in range(2):
-            with pytest.raises(ValueError, match="has a `context` already"):
-                await system.spawn(Own)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="has a `context` already"):
+            await system.spawn(Own)
 
 
-async def test_the_context_is_there_in_on_start_without_any_constructor() -> None:
+async def test_the_context_is_there_in_on_start_without_any_constructor(system: ActorSystem) -> None:
     """[ACTOR-19] `Early` does not call `super().__init__()`."""
 
     class Early(Actor[str]):
@@ -181,17 +172,14 @@ async def test_the_context_is_there_in_on_start_without_any_constructor() -> Non
         async def receive(self, msg: str, ctx: Context[str]) -> None:
             ctx.reply((self.ref == ctx.self_ref, self.system is ctx.system))
 
-    async with ActorSystem() as system:
-        early = await system.spawn(Early, name="early")
-        assert await early.ask("?") == (True, True)
-        actor = Early()
-        await system.spawn(lambda: actor)
-        assert actor.system is system
+    early = await system.spawn(Early, name="early")
+    assert await early.ask("?") == (True, True)
+    actor = Early()
+    await system.spawn(lambda: actor)
+    assert actor.system is system
 
 
-async def test_spawn_passes_positional_arguments_on() -> None:
+async def test_spawn_passes_positional_arguments_on(system: ActorSystem, notes: list[str]) -> None:
     """[ACTOR-18]"""
-    async with ActorSystem() as system:
-        notes: list[str] = []
-        await system.spawn(Noted, notes, label="a", name="noted")
-        assert notes == ["a starts"]
+    await system.spawn(Noted, notes, label="a", name="noted")
+    assert notes == ["a starts"]

@@ -15,9 +15,8 @@ from tests.support import logged, settle
 from tests.support.actors import Noted
 
 
-async def test_system_stop_drains_the_mailbox_first() -> None:
+async def test_system_stop_drains_the_mailbox_first(notes: list[str]) -> None:
     """[ACTOR-22]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
         for number in range(3):
@@ -31,9 +30,8 @@ async def test_system_stop_drains_the_mailbox_first() -> None:
     assert notes == ["starts", "handles 0", "handles 1", "handles 2", "stops", "stopped"]
 
 
-async def test_ctx_stop_ends_the_actor_after_the_current_message() -> None:
+async def test_ctx_stop_ends_the_actor_after_the_current_message(notes: list[str]) -> None:
     """[ACTOR-22]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
 
@@ -49,9 +47,8 @@ async def test_ctx_stop_ends_the_actor_after_the_current_message() -> None:
     assert notes == ["starts", "still in the current message", "stops"]
 
 
-async def test_ctx_stop_works_in_on_start_and_from_elsewhere() -> None:
+async def test_ctx_stop_works_in_on_start_and_from_elsewhere(notes: list[str]) -> None:
     """[ACTOR-22]"""
-    notes: list[str] = []
 
     class ShortLived(Noted):
         async def on_start(self) -> None:
@@ -69,9 +66,8 @@ async def test_ctx_stop_works_in_on_start_and_from_elsewhere() -> None:
     assert notes == ["first starts", "first stops", "second starts", "second stops"]
 
 
-async def test_stop_cancels_what_takes_too_long(caplog: pytest.LogCaptureFixture) -> None:
+async def test_stop_cancels_what_takes_too_long(notes: list[str], caplog: pytest.LogCaptureFixture) -> None:
     """[ACTOR-22] Messages behind it are refused, on_stop is called all the same."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, name="a", notes=notes)
         await ref.send(asyncio.Event())
@@ -83,9 +79,8 @@ async def test_stop_cancels_what_takes_too_long(caplog: pytest.LogCaptureFixture
     assert "actor a had not stopped in 0.001 s and is cancelled" in logged(caplog)
 
 
-async def test_stopping_twice_is_stopping_once() -> None:
+async def test_stopping_twice_is_stopping_once(notes: list[str]) -> None:
     """[ACTOR-22]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
         await asyncio.gather(system.stop(ref), system.stop(ref), system.stop(ref, timeout=None))
@@ -93,9 +88,8 @@ async def test_stopping_twice_is_stopping_once() -> None:
     assert notes == ["starts", "stops"]
 
 
-async def test_a_cancelled_stop_goes_on_without_its_caller() -> None:
+async def test_a_cancelled_stop_goes_on_without_its_caller(notes: list[str]) -> None:
     """[ACTOR-22] And without disturbing those who wait for the same."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         ref = await system.spawn(Noted, notes=notes)
         go = asyncio.Event()
@@ -144,32 +138,30 @@ def test_on_stop_may_take_five_seconds() -> None:
     assert Actor.stop_timeout == 5.0
 
 
-async def test_the_name_of_an_actor_is_taken_until_on_stop_has_returned() -> None:
+async def test_the_name_of_an_actor_is_taken_until_on_stop_has_returned(system: ActorSystem) -> None:
     """[ACTOR-30]"""
-    async with ActorSystem() as system:
-        go = asyncio.Event()
+    go = asyncio.Event()
 
-        class Slow(Noted):
-            async def on_stop(self) -> None:
-                await go.wait()
+    class Slow(Noted):
+        async def on_stop(self) -> None:
+            await go.wait()
 
-        ref = await system.spawn(Slow, name="a", notes=[])
-        stopping = asyncio.create_task(system.stop(ref))
-        await settle()
-        with pytest.raises(NameTakenError, match="an actor named 'a' lives on this node already"):
-            await system.spawn(Noted, name="a", notes=[])
-        with pytest.raises(ActorNotFoundError):
-            await system.lookup("a")
-        go.set()
-        await stopping
+    ref = await system.spawn(Slow, name="a", notes=[])
+    stopping = asyncio.create_task(system.stop(ref))
+    await settle()
+    with pytest.raises(NameTakenError, match="an actor named 'a' lives on this node already"):
         await system.spawn(Noted, name="a", notes=[])
+    with pytest.raises(ActorNotFoundError):
+        await system.lookup("a")
+    go.set()
+    await stopping
+    await system.spawn(Noted, name="a", notes=[])
 
 
-async def test_an_actor_that_has_stopped_keeps_no_state_alive() -> None:
+async def test_an_actor_that_has_stopped_keeps_no_state_alive(system: ActorSystem) -> None:
     """[ACTOR-33] Also while a ref to it still exists."""
-    async with ActorSystem() as system:
-        probe = Probe[str]()
-        ref = await system.spawn(lambda: probe)
-        await system.stop(ref)
-        cell = ref.cell  # type: ignore[attr-defined]  # what a local ref keeps alive
-        assert not hasattr(cell, "actor")
+    probe = Probe[str]()
+    ref = await system.spawn(lambda: probe)
+    await system.stop(ref)
+    cell = ref.cell  # type: ignore[attr-defined]  # what a local ref keeps alive
+    assert not hasattr(cell, "actor")

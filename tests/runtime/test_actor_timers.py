@@ -97,12 +97,11 @@ async def test_an_idle_actor_is_told_so_again_and_again(virtual_time: None) -> N
 
 
 @pytest.mark.parametrize("wrong", [0, 0.0, -1, float("nan")])
-async def test_an_interval_is_more_than_nothing(wrong: float) -> None:
+async def test_an_interval_is_more_than_nothing(system: ActorSystem, wrong: float) -> None:
     """[ACTOR-37]"""
-    async with ActorSystem() as system:
-        probe = Probe[str]()
-        await system.spawn(lambda: probe)
-        with pytest.raises(ValueError, match=r"seconds|0 or more"):
-            probe.context.send_every(wrong, "never")
-        with pytest.raises(ValueError, match=r"seconds|0 or more"):
-            probe.context.send_when_idle(wrong, "never")
+    probe = Probe[str]()
+    await system.spawn(lambda: probe)
+    with pytest.raises(ValueError, match=r"seconds|0 or more"):
+        probe.context.send_every(wrong, "never")
+    with pytest.raises(ValueError, match=r"seconds|0 or more"):
+        probe.context.send_when_idle(wrong, "never")

@@ -19,40 +19,38 @@ from tests.support import logged, run, until_it_waits
 from tests.support.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
 
 
-async def test_an_ask_waits_five_seconds_by_default() -> None:
+async def test_an_ask_waits_five_seconds_by_default(system: ActorSystem) -> None:
     """[ACTOR-10]"""
-    async with ActorSystem() as system:
-        _, ref = await spawn_server(system)
-        loop = asyncio.get_running_loop()
-        deadlines: list[float] = []
-        call_later = loop.call_later
+    _, ref = await spawn_server(system)
+    loop = asyncio.get_running_loop()
+    deadlines: list[float] = []
+    call_later = loop.call_later
 
-        def spy(delay: float, callback: Callable[..., Any], *args: Any) -> asyncio.TimerHandle:
-            deadlines.append(delay)
-            return call_later(0, callback, *args)
+    def spy(delay: float, callback: Callable[..., Any], *args: Any) -> asyncio.TimerHandle:
+        deadlines.append(delay)
+        return call_later(0, callback, *args)
 
-        loop.call_later = spy  # type: ignore[method-assign, assignment]  # the loop's clock, on a leash
-        with pytest.raises(AskTimeoutError, match=re.escape("in 5 s")):
-            await ref.ask(Keep())
-        loop.call_later = call_later  # type: ignore[method-assign]  # and off it again
-        assert deadlines == [5.0]
+    loop.call_later = spy  # type: ignore[method-assign, assignment]  # the loop's clock, on a leash
+    with pytest.raises(AskTimeoutError, match=re.escape("in 5 s")):
+        await ref.ask(Keep())
+    loop.call_later = call_later  # type: ignore[method-assign]  # and off it again
+    assert deadlines == [5.0]
 
 
-async def test_a_timeout_says_how_far_the_message_has_come() -> None:
+async def test_a_timeout_says_how_far_the_message_has_come(system: ActorSystem) -> None:
     """[ACTOR-10]"""
-    async with ActorSystem() as system:
-        _, ref = await spawn_server(system)
-        text = "actor server gave no answer to Keep in 0.001 s: handled without a reply"
-        with pytest.raises(AskTimeoutError, match=text):
-            await ref.ask(Keep(), timeout=0.001)
-        pause = Pause.new()
-        text = "actor server gave no answer to Pause in 0.001 s: still being handled"
-        with pytest.raises(AskTimeoutError, match=text):
-            await ref.ask(pause, timeout=0.001)
-        text = "actor server gave no answer to Say in 0.001 s: still queued"
-        with pytest.raises(AskTimeoutError, match=text):
-            await ref.ask(Say("hello"), timeout=0.001)
-        pause.go.set()
+    _, ref = await spawn_server(system)
+    text = "actor server gave no answer to Keep in 0.001 s: handled without a reply"
+    with pytest.raises(AskTimeoutError, match=text):
+        await ref.ask(Keep(), timeout=0.001)
+    pause = Pause.new()
+    text = "actor server gave no answer to Pause in 0.001 s: still being handled"
+    with pytest.raises(AskTimeoutError, match=text):
+        await ref.ask(pause, timeout=0.001)
+    text = "actor server gave no answer to Say in 0.001 s: still queued"
+    with pytest.raises(AskTimeoutError, match=text):
+        await ref.ask(Say("hello"), timeout=0.001)
+    pause.go.set()
 
 
 async def test_a_reply_just_before_the_timeout_is_the_answer(caplog: pytest.LogCaptureFixture) -> None:
@@ -67,39 +65,37 @@ async def test_a_reply_just_before_the_timeout_is_the_answer(caplog: pytest.LogC
     assert logged(caplog, by="asyncio", level=logging.ERROR) == []
 
 
-async def test_the_timer_of_an_answered_ask_is_cancelled() -> None:
+async def test_the_timer_of_an_answered_ask_is_cancelled(system: ActorSystem) -> None:
     """[ACTOR-10] A million answered asks must not leave a million timers."""
-    async with ActorSystem() as system:
-        server, ref = await spawn_server(system)
-        loop = asyncio.get_running_loop()
-        timers: list[asyncio.TimerHandle] = []
-        call_later = loop.call_later
+    server, ref = await spawn_server(system)
+    loop = asyncio.get_running_loop()
+    timers: list[asyncio.TimerHandle] = []
+    call_later = loop.call_later
 
-        def spy(*args: Any) -> asyncio.TimerHandle:
-            timers.append(call_later(*args))
-            return timers[-1]
+    def spy(*args: Any) -> asyncio.TimerHandle:
+        timers.append(call_later(*args))
+        return timers[-1]
 
-        loop.call_later = spy  # type: ignore[method-assign, assignment]  # to see the timers
-        question = await until_it_waits(ref.ask(Keep()))
-        server.kept[0].reply("done")
-        assert await question == "done"
-        loop.call_later = call_later  # type: ignore[method-assign]  # to leave the loop as it was
-        assert [timer.cancelled() for timer in timers] == [True]
+    loop.call_later = spy  # type: ignore[method-assign, assignment]  # to see the timers
+    question = await until_it_waits(ref.ask(Keep()))
+    server.kept[0].reply("done")
+    assert await question == "done"
+    loop.call_later = call_later  # type: ignore[method-assign]  # to leave the loop as it was
+    assert [timer.cancelled() for timer in timers] == [True]
 
 
-async def test_an_ask_given_up_before_it_was_started_is_skipped() -> None:
+async def test_an_ask_given_up_before_it_was_started_is_skipped(system: ActorSystem) -> None:
     """[ACTOR-13] Whether by timeout or by cancellation."""
-    async with ActorSystem() as system:
-        server, ref = await spawn_server(system)
-        pause = await make_busy(ref)
-        with pytest.raises(AskTimeoutError):
-            await ref.ask(Say("timed out"), timeout=0)
-        cancelled = await until_it_waits(ref.ask(Say("cancelled")))
-        cancelled.cancel()
-        await asyncio.wait([cancelled])
-        pause.go.set()
-        assert await ref.ask(Say("wanted")) == "wanted"
-        assert server.said == ["wanted"]
+    server, ref = await spawn_server(system)
+    pause = await make_busy(ref)
+    with pytest.raises(AskTimeoutError):
+        await ref.ask(Say("timed out"), timeout=0)
+    cancelled = await until_it_waits(ref.ask(Say("cancelled")))
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    pause.go.set()
+    assert await ref.ask(Say("wanted")) == "wanted"
+    assert server.said == ["wanted"]
 
 
 async def test_an_ask_given_up_after_it_was_started_is_not_interrupted() -> None:

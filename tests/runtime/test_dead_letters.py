@@ -47,11 +47,10 @@ async def test_a_dead_letter_hook_that_raises_does_no_harm(caplog: pytest.LogCap
     assert logged(caplog) == ["on_dead_letter raised ValueError('too late') for a str to @1"]
 
 
-async def test_an_ask_to_a_stopped_actor_is_no_dead_letter() -> None:
+async def test_an_ask_to_a_stopped_actor_is_no_dead_letter(system: ActorSystem) -> None:
     """[ACTOR-3] [ACTOR-9] Its asker knows."""
-    async with ActorSystem() as system:
-        recorder = await system.spawn(Recorder, name="recorder")
-        await system.stop(recorder)
-        with pytest.raises(ActorStoppedError, match="actor recorder has stopped"):
-            await recorder.ask("list", timeout=None)
-        assert system.dead_letter_count == 0
+    recorder = await system.spawn(Recorder, name="recorder")
+    await system.stop(recorder)
+    with pytest.raises(ActorStoppedError, match="actor recorder has stopped"):
+        await recorder.ask("list", timeout=None)
+    assert system.dead_letter_count == 0

@@ -28,28 +28,27 @@ class Worker(Actor[str]):
             ctx.stop()
 
 
-async def test_actors_join_and_leave_and_an_end_is_a_leave() -> None:
+async def test_actors_join_and_leave_and_an_end_is_a_leave(system: ActorSystem) -> None:
     """[ACTOR-55]: also one that fails. One that is restarted stays."""
-    async with ActorSystem() as system:
-        workers = system.group("workers", Worker)
-        assert workers is system.group("workers")
-        refs = [await system.spawn(Worker, name=f"w{number}") for number in range(5)]
-        lasting = await system.spawn(Worker, name="w5", supervision=Restart())
-        assert workers.refs == (*refs, lasting)
-        workers.join(refs[0])
-        workers.leave(refs[0])
-        workers.leave(refs[0])
-        await refs[1].send("fail")
-        await refs[2].send("stop")
-        await lasting.send("fail")
-        await system.stop(refs[3])
-        await settle()
-        assert workers.refs == (refs[4], lasting)
-        workers.join(refs[3])  # it has ended
-        assert workers.refs == (refs[4], lasting)
+    workers = system.group("workers", Worker)
+    assert workers is system.group("workers")
+    refs = [await system.spawn(Worker, name=f"w{number}") for number in range(5)]
+    lasting = await system.spawn(Worker, name="w5", supervision=Restart())
+    assert workers.refs == (*refs, lasting)
+    workers.join(refs[0])
+    workers.leave(refs[0])
+    workers.leave(refs[0])
+    await refs[1].send("fail")
+    await refs[2].send("stop")
+    await lasting.send("fail")
+    await system.stop(refs[3])
+    await settle()
+    assert workers.refs == (refs[4], lasting)
+    workers.join(refs[3])  # it has ended
+    assert workers.refs == (refs[4], lasting)
 
 
-async def test_an_actor_that_does_not_start_is_no_member() -> None:
+async def test_an_actor_that_does_not_start_is_no_member(system: ActorSystem) -> None:
     """[ACTOR-55]."""
 
     class Broken(Worker):
@@ -58,46 +57,42 @@ async def test_an_actor_that_does_not_start_is_no_member() -> None:
             assert len(self.context.system.group("workers").refs) == 1
             raise ValueError
 
-    async with ActorSystem() as system:
-        with pytest.raises(Exception, match="on_start"):
-            await system.spawn(Broken)
-        assert system.group("workers").refs == ()
+    with pytest.raises(Exception, match="on_start"):
+        await system.spawn(Broken)
+    assert system.group("workers").refs == ()
 
 
-async def test_members_get_messages_round_robin() -> None:
+async def test_members_get_messages_round_robin(system: ActorSystem) -> None:
     """[ACTOR-55]."""
-    async with ActorSystem() as system:
-        workers = system.group("workers")
-        with pytest.raises(ActorNotFoundError, match="group 'workers' has no members"):
-            workers.next()
-        refs = [await system.spawn(Worker) for _ in range(3)]
-        assert Counter(workers.next() for _ in range(9)) == dict.fromkeys(refs, 3)
-        assert workers.next() != workers.next()
+    workers = system.group("workers")
+    with pytest.raises(ActorNotFoundError, match="group 'workers' has no members"):
+        workers.next()
+    refs = [await system.spawn(Worker) for _ in range(3)]
+    assert Counter(workers.next() for _ in range(9)) == dict.fromkeys(refs, 3)
+    assert workers.next() != workers.next()
 
 
-async def test_a_key_moves_only_with_its_member() -> None:
+async def test_a_key_moves_only_with_its_member(system: ActorSystem) -> None:
     """[ACTOR-55]: the members get equal shares of the keys."""
-    async with ActorSystem() as system:
-        workers = system.group("workers")
-        with pytest.raises(ActorNotFoundError, match="has no members"):
-            workers.by_key("a")
-        refs = [await system.spawn(Worker, name=f"w{number}") for number in range(4)]
-        before = {key: workers.by_key(key) for key in range(1000)}
-        assert min(Counter(before.values()).values()) > 200
-        workers.leave(refs[2])
-        after = {key: workers.by_key(key) for key in before}
-        assert all(after[key] == before[key] for key in before if before[key] != refs[2])
-        assert set(after.values()) == {refs[0], refs[1], refs[3]}
+    workers = system.group("workers")
+    with pytest.raises(ActorNotFoundError, match="has no members"):
+        workers.by_key("a")
+    refs = [await system.spawn(Worker, name=f"w{number}") for number in range(4)]
+    before = {key: workers.by_key(key) for key in range(1000)}
+    assert min(Counter(before.values()).values()) > 200
+    workers.leave(refs[2])
+    after = {key: workers.by_key(key) for key in before}
+    assert all(after[key] == before[key] for key in before if before[key] != refs[2])
+    assert set(after.values()) == {refs[0], refs[1], refs[3]}
 
 
-async def test_a_key_has_the_same_member_in_every_process() -> None:
+async def test_a_key_has_the_same_member_in_every_process(system: ActorSystem) -> None:
     """GROUP-2: pinned, because nodes of different versions must agree."""
-    async with ActorSystem() as system:
-        workers = system.group("workers")
-        for number in range(4):
-            await system.spawn(Worker, name=f"w{number}")
-        keys: list[str | bytes | int] = ["a", "b", "größe", b"\0", 7, -1, True]
-        assert [workers.by_key(key).name for key in keys] == ["w1", "w2", "w0", "w1", "w1", "w1", "w1"]
+    workers = system.group("workers")
+    for number in range(4):
+        await system.spawn(Worker, name=f"w{number}")
+    keys: list[str | bytes | int] = ["a", "b", "größe", b"\0", 7, -1, True]
+    assert [workers.by_key(key).name for key in keys] == ["w1", "w2", "w0", "w1", "w1", "w1", "w1"]
 
 
 @for_each("key", [None, 1.5, ("a",)])
@@ -157,19 +152,18 @@ async def test_only_actors_of_this_system_join() -> None:
             system.group("workers", wrong)
 
 
-async def test_a_group_has_a_limited_size(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_group_has_a_limited_size(system: ActorSystem, monkeypatch: pytest.MonkeyPatch) -> None:
     """GROUP-1: because each node keeps the members of all others."""
     monkeypatch.setattr(groups, "MEMBERS_MAX", 2)
-    async with ActorSystem() as system:
-        probes = [await system.spawn(Probe[str]) for _ in range(3)]
-        listeners = system.group("listeners")
-        listeners.join(probes[0])
-        listeners.join(probes[1])
-        with pytest.raises(ValueError, match="has 2 members on this node, and takes no more"):
-            listeners.join(probes[2])
-        listeners.leave(probes[0])
+    probes = [await system.spawn(Probe[str]) for _ in range(3)]
+    listeners = system.group("listeners")
+    listeners.join(probes[0])
+    listeners.join(probes[1])
+    with pytest.raises(ValueError, match="has 2 members on this node, and takes no more"):
         listeners.join(probes[2])
-        assert len(listeners.refs) == 2
+    listeners.leave(probes[0])
+    listeners.join(probes[2])
+    assert len(listeners.refs) == 2
 
 
 async def test_a_slow_receiver_does_not_delay_the_others(virtual_time: None) -> None:
@@ -213,11 +207,10 @@ async def test_a_member_sends_to_all_without_waiting_for_itself() -> None:
             await done.wait()
 
 
-async def test_a_group_is_freed_after_its_last_member() -> None:
+async def test_a_group_is_freed_after_its_last_member(system: ActorSystem) -> None:
     """[ACTOR-55]"""
-    async with ActorSystem() as system:
-        worker = await system.spawn(Worker)
-        group = weakref.ref(system.group("workers"))
-        assert system.group("workers").refs == (worker,)
-        await system.stop(worker)
-        assert group() is None
+    worker = await system.spawn(Worker)
+    group = weakref.ref(system.group("workers"))
+    assert system.group("workers").refs == (worker,)
+    await system.stop(worker)
+    assert group() is None

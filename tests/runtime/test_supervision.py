@@ -96,20 +96,19 @@ async def test_the_strategy_is_that_of_the_spawn_the_class_or_the_system(where: 
         assert await server.ask("a") == 1
 
 
-async def test_too_many_failures_stop_the_actor() -> None:
+async def test_too_many_failures_stop_the_actor(system: ActorSystem) -> None:
     """[ACTOR-46]: `times` within `within` seconds."""
-    async with ActorSystem() as system:
-        log: list[str] = []
-        server = await system.spawn(Server, log=log, supervision=Restart(times=2, pause=0.0))
-        for _ in range(3):
-            await failed(server)
-        with pytest.raises(ActorStoppedError):
-            await server.ask("a")
-        assert log.count("start") == log.count("stop") == 3
-        forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, pause=0.0))
-        for _ in range(9):
-            await failed(forgiving)
-        assert await forgiving.ask("a") == 1
+    log: list[str] = []
+    server = await system.spawn(Server, log=log, supervision=Restart(times=2, pause=0.0))
+    for _ in range(3):
+        await failed(server)
+    with pytest.raises(ActorStoppedError):
+        await server.ask("a")
+    assert log.count("start") == log.count("stop") == 3
+    forgiving = await system.spawn(Server, log=[], supervision=Restart(times=1, within=0.0, pause=0.0))
+    for _ in range(9):
+        await failed(forgiving)
+    assert await forgiving.ask("a") == 1
 
 
 @pytest.mark.parametrize("pause", [0.0, 60.0])
@@ -131,43 +130,40 @@ async def test_the_end_after_restarts_is_like_any_other(
     assert end == "actor @1 ended: ValueError('fail') in receive of str; messages discarded: 0, asks refused: 0"
 
 
-async def test_a_start_that_fails_is_tried_again() -> None:
+async def test_a_start_that_fails_is_tried_again(system: ActorSystem) -> None:
     """[ACTOR-46]: it counts as a failure. An object that did not start has no `on_stop`."""
     log: list[str] = []
-    async with ActorSystem() as system:
-        starts = [True, False, False, True]
-        server = await system.spawn(Server, log=log, starts=starts, supervision=Restart(times=3, pause=0.001))
-        await failed(server)
-        assert await server.ask("a") == 1
-        assert log == ["start", "fail", "stop", "start", "start", "start", "a"]
-        with pytest.raises(ActorStartError):
-            await system.spawn(Server, log=[], starts=[False], supervision=AT_ONCE)
+    starts = [True, False, False, True]
+    server = await system.spawn(Server, log=log, starts=starts, supervision=Restart(times=3, pause=0.001))
+    await failed(server)
+    assert await server.ask("a") == 1
+    assert log == ["start", "fail", "stop", "start", "start", "start", "a"]
+    with pytest.raises(ActorStartError):
+        await system.spawn(Server, log=[], starts=[False], supervision=AT_ONCE)
 
 
-async def test_everything_of_the_old_object_ends_with_it() -> None:
+async def test_everything_of_the_old_object_ends_with_it(system: ActorSystem) -> None:
     """[ACTOR-46]: its children, its timers, and the asks that it has not answered."""
     log: list[str] = []
-    async with ActorSystem() as system:
-        server = await system.spawn(Server, log=log, supervision=AT_ONCE)
-        await server.ask("child")
-        await server.ask("timer")
-        later = asyncio.create_task(server.ask("later"))
-        await asyncio.sleep(0)
-        await failed(server)
-        with pytest.raises(ActorStoppedError, match="was restarted before it replied to str"):
-            await later
-        assert await server.ask("child") == 1  # the name is free again
-        await asyncio.sleep(0.01)
-        assert "from the timer" not in log
-        assert log[-5:] == ["stop", "stop", "start", "child", "start"]
+    server = await system.spawn(Server, log=log, supervision=AT_ONCE)
+    await server.ask("child")
+    await server.ask("timer")
+    later = asyncio.create_task(server.ask("later"))
+    await asyncio.sleep(0)
+    await failed(server)
+    with pytest.raises(ActorStoppedError, match="was restarted before it replied to str"):
+        await later
+    assert await server.ask("child") == 1  # the name is free again
+    await asyncio.sleep(0.01)
+    assert "from the timer" not in log
+    assert log[-5:] == ["stop", "stop", "start", "child", "start"]
 
 
-async def test_resume_keeps_the_object() -> None:
+async def test_resume_keeps_the_object(system: ActorSystem) -> None:
     """[ACTOR-46]."""
-    async with ActorSystem() as system:
-        server = await system.spawn(Server, log=[], supervision=Resume())
-        await failed(server)
-        assert await server.ask("a") == 2
+    server = await system.spawn(Server, log=[], supervision=Resume())
+    await failed(server)
+    assert await server.ask("a") == 2
 
 
 class Parent(Actor[str]):
@@ -188,32 +184,30 @@ class Parent(Actor[str]):
         ctx.reply(self.children)
 
 
-async def test_siblings_are_restarted_together() -> None:
+async def test_siblings_are_restarted_together(system: ActorSystem) -> None:
     """[ACTOR-46]: each after its current message."""
     log: list[str] = []
-    async with ActorSystem() as system:
-        parent = await system.spawn(Parent, log=log, strategy=Restart(siblings=True, pause=0.0))
-        one, two = await parent.ask("children")
-        assert [await one.ask("a"), await two.ask("a")] == [1, 1]
-        await failed(one)
-        assert [await one.ask("b"), await two.ask("b")] == [1, 1]
-        assert log.count("start") == 4
+    parent = await system.spawn(Parent, log=log, strategy=Restart(siblings=True, pause=0.0))
+    one, two = await parent.ask("children")
+    assert [await one.ask("a"), await two.ask("a")] == [1, 1]
+    await failed(one)
+    assert [await one.ask("b"), await two.ask("b")] == [1, 1]
+    assert log.count("start") == 4
 
 
-async def test_an_escalated_failure_is_one_of_the_parent() -> None:
+async def test_an_escalated_failure_is_one_of_the_parent(system: ActorSystem) -> None:
     """[ACTOR-46]: the parent's strategy decides, and its restart makes new children."""
     log: list[str] = []
-    async with ActorSystem() as system:
-        parent = await system.spawn(Parent, log=log, strategy=Escalate(), supervision=AT_ONCE)
-        one, _ = await parent.ask("children")
-        await failed(one)
-        new, _ = await parent.ask("children")
-        assert await new.ask("a") == 1
-        assert log.count("parent") == 2
-        root = await system.spawn(Server, log=[], supervision=Escalate())
-        await failed(root)
-        with pytest.raises(ActorStoppedError):
-            await root.ask("a")
+    parent = await system.spawn(Parent, log=log, strategy=Escalate(), supervision=AT_ONCE)
+    one, _ = await parent.ask("children")
+    await failed(one)
+    new, _ = await parent.ask("children")
+    assert await new.ask("a") == 1
+    assert log.count("parent") == 2
+    root = await system.spawn(Server, log=[], supervision=Escalate())
+    await failed(root)
+    with pytest.raises(ActorStoppedError):
+        await root.ask("a")
 
 
 async def test_an_actor_can_be_stopped_during_the_pause() -> None:
@@ -230,7 +224,7 @@ async def test_an_actor_can_be_stopped_during_the_pause() -> None:
         assert log[-3:] == ["start", "queued", "stop"]
 
 
-async def test_a_cancelled_actor_is_not_restarted() -> None:
+async def test_a_cancelled_actor_is_not_restarted(system: ActorSystem) -> None:
     """[ACTOR-29]."""
 
     class Cancelled(Server):
@@ -240,15 +234,14 @@ async def test_a_cancelled_actor_is_not_restarted() -> None:
             task.cancel()
             await asyncio.sleep(1)
 
-    async with ActorSystem() as system:
-        log: list[str] = []
-        server = await system.spawn(Cancelled, log=log, supervision=AT_ONCE)
-        with pytest.raises(ActorStoppedError):
-            await server.ask("a")
-        assert log == ["start", "stop"]
+    log: list[str] = []
+    server = await system.spawn(Cancelled, log=log, supervision=AT_ONCE)
+    with pytest.raises(ActorStoppedError):
+        await server.ask("a")
+    assert log == ["start", "stop"]
 
 
-async def test_the_failure_of_another_actor_is_no_reason_to_stop() -> None:
+async def test_the_failure_of_another_actor_is_no_reason_to_stop(system: ActorSystem) -> None:
     """[ACTOR-20]: unless `on_error` says so."""
 
     class Asker(Actor[ActorRef[str]]):
@@ -259,13 +252,12 @@ async def test_the_failure_of_another_actor_is_no_reason_to_stop() -> None:
         def on_error(self, exc: Exception) -> bool:
             return False
 
-    async with ActorSystem() as system:
-        for kind, is_kept in ((Asker, True), (Strict, False)):
-            asker = await system.spawn(kind)
-            for expected in (ActorFailedError, ActorFailedError if is_kept else ActorStoppedError):
-                server = await system.spawn(Server, log=[], supervision=Resume())
-                with pytest.raises(expected):
-                    await asker.ask(server)
+    for kind, is_kept in ((Asker, True), (Strict, False)):
+        asker = await system.spawn(kind)
+        for expected in (ActorFailedError, ActorFailedError if is_kept else ActorStoppedError):
+            server = await system.spawn(Server, log=[], supervision=Resume())
+            with pytest.raises(expected):
+                await asker.ask(server)
 
 
 @pytest.mark.parametrize("wrong", [Restart, "restart", 1])
@@ -345,7 +337,7 @@ async def test_a_restart_cancels_a_child_that_waits_for_its_parent(
 
 @pytest.mark.parametrize("size", [None, 2])
 async def test_no_tick_of_the_old_object_reaches_the_new_one(
-    size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
+    notes: list[str], size: int | None, virtual_time: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     """[ACTOR-28], [ACTOR-23]: neither a queued one nor one of `on_stop`, whose failure is logged."""
 
@@ -360,7 +352,6 @@ async def test_no_tick_of_the_old_object_reaches_the_new_one(
         await asyncio.sleep(5)
         raise ValueError
 
-    notes: list[str] = []
     async with ActorSystem(mailbox_size=size) as system:
         ref = await system.spawn(Ticking, notes, supervision=AT_ONCE)
         await ref.send(fail_later)

@@ -56,37 +56,32 @@ async def test_a_name_is_given_once() -> None:
     assert issubclass(NameTakenError, ValueError)
 
 
-async def test_two_spawns_at_once_cannot_share_a_name() -> None:
+async def test_two_spawns_at_once_cannot_share_a_name(system: ActorSystem) -> None:
     """[ACTOR-30]"""
 
     class Slow(Echo):
         async def on_start(self) -> None:
             await asyncio.sleep(0)
 
-    async with ActorSystem() as system:
-        outcomes = await asyncio.gather(
-            *(system.spawn(Slow, name="a") for _ in range(3)), return_exceptions=True
-        )
-        assert [type(outcome) for outcome in outcomes[1:]] == [NameTakenError, NameTakenError]
+    outcomes = await asyncio.gather(*(system.spawn(Slow, name="a") for _ in range(3)), return_exceptions=True)
+    assert [type(outcome) for outcome in outcomes[1:]] == [NameTakenError, NameTakenError]
 
 
-async def test_children_share_the_names_of_their_node() -> None:
+async def test_children_share_the_names_of_their_node(system: ActorSystem) -> None:
     """[ACTOR-30]"""
-    async with ActorSystem() as system:
-        parent = await system.spawn(Echo, name="parent")
-        child = await parent.ask(spawn("child"))
-        assert await system.lookup("child") == child
-        with pytest.raises(NameTakenError):
-            await system.spawn(Echo, name="child")
+    parent = await system.spawn(Echo, name="parent")
+    child = await parent.ask(spawn("child"))
+    assert await system.lookup("child") == child
+    with pytest.raises(NameTakenError):
+        await system.spawn(Echo, name="child")
 
 
 @pytest.mark.parametrize("name", ["a", "worker-1", "Größe 3", "演员", "x" * 255, "é" * 127, "a@b", " "])
-async def test_a_valid_name_is_accepted(name: str) -> None:
+async def test_a_valid_name_is_accepted(system: ActorSystem, name: str) -> None:
     """[ACTOR-31]"""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Echo, name=name)
-        assert ref.name == ref.address == name
-        assert await system.lookup(name) == ref
+    ref = await system.spawn(Echo, name=name)
+    assert ref.name == ref.address == name
+    assert await system.lookup(name) == ref
 
 
 @pytest.mark.parametrize(
@@ -101,11 +96,10 @@ async def test_a_valid_name_is_accepted(name: str) -> None:
         ("\ud800", "half a surrogate pair"),
     ],
 )
-async def test_an_invalid_name_is_refused(name: str, text: str) -> None:
+async def test_an_invalid_name_is_refused(system: ActorSystem, name: str, text: str) -> None:
     """[ACTOR-31]"""
-    async with ActorSystem() as system:
-        with pytest.raises(ValueError, match=text):
-            await system.spawn(Echo, name=name)
+    with pytest.raises(ValueError, match=text):
+        await system.spawn(Echo, name=name)
 
 
 def test_the_limit_is_that_of_the_wire() -> None:
@@ -113,39 +107,36 @@ def test_the_limit_is_that_of_the_wire() -> None:
     assert NAME_BYTES_MAX == _protocol.NAME_BYTES_MAX
 
 
-async def test_an_actor_without_a_name_has_an_address() -> None:
+async def test_an_actor_without_a_name_has_an_address(system: ActorSystem) -> None:
     """[ACTOR-31] The address is not a name, so `lookup` does not find it."""
-    async with ActorSystem() as system:
-        first, second = await system.spawn(Echo), await system.spawn(Echo)
-        assert [first.name, second.name] == [None, None]
-        assert [first.address, second.address] == ["@1", "@2"]
-        assert repr(first) == "<ActorRef @1>"
-        with pytest.raises(ActorNotFoundError):
-            await system.lookup("@1")
+    first, second = await system.spawn(Echo), await system.spawn(Echo)
+    assert [first.name, second.name] == [None, None]
+    assert [first.address, second.address] == ["@1", "@2"]
+    assert repr(first) == "<ActorRef @1>"
+    with pytest.raises(ActorNotFoundError):
+        await system.lookup("@1")
 
 
-async def test_lookup_finds_an_actor_by_name() -> None:
+async def test_lookup_finds_an_actor_by_name(system: ActorSystem) -> None:
     """[ACTOR-32]"""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Echo, name="a")
-        assert await (await system.lookup("a")).ask("hello") == "hello"
-        assert await system.lookup("a", Echo) == ref
-        with pytest.raises(ActorNotFoundError, match="there is no actor named 'b'"):
-            await system.lookup("b")
-        await system.stop(ref)
-        with pytest.raises(LookupError):
-            await system.lookup("a")
+    ref = await system.spawn(Echo, name="a")
+    assert await (await system.lookup("a")).ask("hello") == "hello"
+    assert await system.lookup("a", Echo) == ref
+    with pytest.raises(ActorNotFoundError, match="there is no actor named 'b'"):
+        await system.lookup("b")
+    await system.stop(ref)
+    with pytest.raises(LookupError):
+        await system.lookup("a")
 
 
-async def test_lookup_with_a_class_wants_just_that_class() -> None:
+async def test_lookup_with_a_class_wants_just_that_class(system: ActorSystem) -> None:
     """[ACTOR-32]"""
-    async with ActorSystem() as system:
-        await system.spawn(Special, name="a")
-        await system.lookup("a", Special)
-        for wrong in (Other, Echo):
-            text = f"actor 'a' is a {__name__}:Special, not a {__name__}:{wrong.__qualname__}"
-            with pytest.raises(TypeError, match=text):
-                await system.lookup("a", wrong)
+    await system.spawn(Special, name="a")
+    await system.lookup("a", Special)
+    for wrong in (Other, Echo):
+        text = f"actor 'a' is a {__name__}:Special, not a {__name__}:{wrong.__qualname__}"
+        with pytest.raises(TypeError, match=text):
+            await system.lookup("a", wrong)
 
 
 def test_the_class_of_a_script_is_another_one_where_it_is_imported() -> None:
@@ -210,43 +201,40 @@ async def test_a_ref_of_another_kind_is_equal_too() -> None:
         assert await far.ask("hello") == ("hello", 5.0)
 
 
-async def test_what_holds_a_ref_can_be_copied() -> None:
+async def test_what_holds_a_ref_can_be_copied(system: ActorSystem) -> None:
     """[ACTOR-33] The address is; the actor, its system and the event loop are not."""
 
     @dataclass
     class Question:
         reply_to: ActorRef[Any]
 
-    async with ActorSystem() as system:
-        ref = await system.spawn(Echo)
-        assert asdict(Question(ref)) == {"reply_to": ref}
-        assert deepcopy([ref])[0] is ref
+    ref = await system.spawn(Echo)
+    assert asdict(Question(ref)) == {"reply_to": ref}
+    assert deepcopy([ref])[0] is ref
 
 
-async def test_a_ref_reaches_the_next_holder_of_its_name() -> None:
+async def test_a_ref_reaches_the_next_holder_of_its_name(system: ActorSystem) -> None:
     """[ACTOR-33]"""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Echo, name="a")
-        await system.stop(ref)
-        with pytest.raises(ActorStoppedError):
-            await ref.ask("anybody?")
-        successor = await system.spawn(Echo, name="a")
-        assert await ref.ask("hello") == "hello"
-        await ref.send("hello")
-        assert ref == successor
-        await system.stop(ref)
-        with pytest.raises(ActorNotFoundError):
-            await system.lookup("a")
+    ref = await system.spawn(Echo, name="a")
+    await system.stop(ref)
+    with pytest.raises(ActorStoppedError):
+        await ref.ask("anybody?")
+    successor = await system.spawn(Echo, name="a")
+    assert await ref.ask("hello") == "hello"
+    await ref.send("hello")
+    assert ref == successor
+    await system.stop(ref)
+    with pytest.raises(ActorNotFoundError):
+        await system.lookup("a")
 
 
-async def test_a_ref_without_a_name_reaches_one_actor_only() -> None:
+async def test_a_ref_without_a_name_reaches_one_actor_only(system: ActorSystem) -> None:
     """[ACTOR-33]"""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Echo)
-        await system.stop(ref)
-        await system.spawn(Echo)
-        with pytest.raises(ActorStoppedError):
-            await ref.ask("hello")
+    ref = await system.spawn(Echo)
+    await system.stop(ref)
+    await system.spawn(Echo)
+    with pytest.raises(ActorStoppedError):
+        await ref.ask("hello")
 
 
 def test_a_system_belongs_to_one_loop() -> None:

@@ -33,9 +33,8 @@ class Worker(Actor[Any]):
                 self.notes.append(f"{self.label} handles {msg}")
 
 
-async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first() -> None:
+async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first(notes: list[str]) -> None:
     """[ACTOR-26] So an actor outlives those that were handed its ref when they were spawned."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         older = await system.spawn(Worker, notes=notes, label="older")
         younger = await system.spawn(Worker, notes=notes, label="younger")
@@ -47,9 +46,8 @@ async def test_leaving_the_block_drains_and_stops_the_actors_the_youngest_first(
     assert notes == ["younger stops", "older handles work", "older stops"]
 
 
-def test_an_exception_in_the_block_stops_the_actors_too() -> None:
+def test_an_exception_in_the_block_stops_the_actors_too(notes: list[str]) -> None:
     """[ACTOR-26]"""
-    notes: list[str] = []
 
     async def main() -> None:
         async with ActorSystem() as system:
@@ -61,9 +59,8 @@ def test_an_exception_in_the_block_stops_the_actors_too() -> None:
     assert notes == ["worker stops"]
 
 
-async def test_a_cancelled_block_stops_the_actors_too() -> None:
+async def test_a_cancelled_block_stops_the_actors_too(notes: list[str]) -> None:
     """[ACTOR-26]"""
-    notes: list[str] = []
 
     async def block() -> None:
         async with ActorSystem() as system:
@@ -95,9 +92,8 @@ async def test_actors_that_take_too_long_are_cancelled_all_at_once(caplog: pytes
     ]
 
 
-async def test_a_shutdown_without_a_timeout_waits_for_the_actors() -> None:
+async def test_a_shutdown_without_a_timeout_waits_for_the_actors(notes: list[str]) -> None:
     """[ACTOR-26]"""
-    notes: list[str] = []
     async with ActorSystem(shutdown_timeout=None) as system:
         worker = await system.spawn(Worker, notes=notes)
         go = asyncio.Event()
@@ -138,9 +134,8 @@ async def test_no_actor_is_spawned_while_the_system_shuts_down() -> None:
     assert [type(error) for error in outcomes] == [SystemStoppedError]
 
 
-async def test_shutting_down_twice_is_shutting_down_once() -> None:
+async def test_shutting_down_twice_is_shutting_down_once(notes: list[str]) -> None:
     """[ACTOR-26] Both calls return at the end."""
-    notes: list[str] = []
     system = ActorSystem()
     await system.spawn(Worker, notes=notes)
     await asyncio.gather(system.shutdown(), system.shutdown())
@@ -154,9 +149,8 @@ def test_a_system_that_was_never_used_shuts_down_too() -> None:
     run(ActorSystem().shutdown())
 
 
-async def test_a_cancelled_shutdown_goes_on_without_its_caller() -> None:
+async def test_a_cancelled_shutdown_goes_on_without_its_caller(notes: list[str]) -> None:
     """[ACTOR-26]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=notes)
         go = asyncio.Event()
@@ -170,9 +164,8 @@ async def test_a_cancelled_shutdown_goes_on_without_its_caller() -> None:
     assert notes == ["worker stops"]
 
 
-async def test_an_actor_may_shut_its_system_down() -> None:
+async def test_an_actor_may_shut_its_system_down(notes: list[str]) -> None:
     """[ACTOR-26] [ACTOR-27] It finishes its message, handles what it has, and is stopped."""
-    notes: list[str] = []
     async with ActorSystem() as system:
         worker = await system.spawn(Worker, notes=notes)
 
@@ -186,9 +179,8 @@ async def test_an_actor_may_shut_its_system_down() -> None:
     assert notes == ["goes on", "worker handles queued", "worker stops"]
 
 
-async def test_an_actor_may_stop_itself_or_its_parent_through_the_system() -> None:
+async def test_an_actor_may_stop_itself_or_its_parent_through_the_system(notes: list[str]) -> None:
     """[ACTOR-27]"""
-    notes: list[str] = []
     async with ActorSystem() as system:
         parent = await system.spawn(Worker, notes=notes, label="parent")
 
@@ -242,18 +234,17 @@ def test_the_phases_of_a_shutdown_come_in_order_whatever_fails() -> None:
     assert phases == ["refuse", "announce", "stop", "worker stops", "disconnect"]
 
 
-async def test_a_hundred_thousand_idle_actors_stop_in_no_time() -> None:
+async def test_a_hundred_thousand_idle_actors_stop_in_no_time(system: ActorSystem) -> None:
     """[ACTOR-26] [ACTOR-15] Without a task each; a tenth of that number is enough to see it."""
 
     class Idle(Actor[Any]):
         async def receive(self, msg: Any, ctx: Context[Any]) -> None: ...
 
-    async with ActorSystem() as system:
-        for _ in range(10_000):
-            await system.spawn(Idle)
-        shutdown = asyncio.create_task(system.shutdown())
-        iterations = 0
-        while not shutdown.done():
-            iterations += 1
-            await asyncio.sleep(0)
-        assert iterations < 10
+    for _ in range(10_000):
+        await system.spawn(Idle)
+    shutdown = asyncio.create_task(system.shutdown())
+    iterations = 0
+    while not shutdown.done():
+        iterations += 1
+        await asyncio.sleep(0)
+    assert iterations < 10

@@ -145,22 +145,21 @@ async def test_none_is_no_bound_wherever_a_timeout_is_given() -> None:
 
 
 @pytest.mark.parametrize("wrong", NO_TIMES.values(), ids=NO_TIMES)
-async def test_an_actor_has_no_such_times(wrong: Any) -> None:
+async def test_an_actor_has_no_such_times(system: ActorSystem, wrong: Any) -> None:
     """[ACTOR-37], [ACTOR-23], [ACTOR-28]: its delays, and the time it has for `on_stop`."""
 
     class Odd(Counting):
         stop_timeout = wrong
 
-    async with ActorSystem() as system:
-        probe = Probe[str]()
-        ref = await system.spawn(lambda: probe)
-        with pytest.raises(kind_of(wrong), match="delay must be"):
-            probe.context.send_after(wrong, "never")
-        with pytest.raises(kind_of(wrong), match=r"Odd\.stop_timeout must be"):
-            await system.spawn(Odd, name="odd")
-        with pytest.raises(kind_of(wrong)):
-            await ref.ask("x", timeout=wrong)
-        assert probe.unread == 0
+    probe = Probe[str]()
+    ref = await system.spawn(lambda: probe)
+    with pytest.raises(kind_of(wrong), match="delay must be"):
+        probe.context.send_after(wrong, "never")
+    with pytest.raises(kind_of(wrong), match=r"Odd\.stop_timeout must be"):
+        await system.spawn(Odd, name="odd")
+    with pytest.raises(kind_of(wrong)):
+        await ref.ask("x", timeout=wrong)
+    assert probe.unread == 0
 
 
 async def test_an_actor_may_take_its_time_to_stop() -> None:

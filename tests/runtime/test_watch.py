@@ -36,67 +36,63 @@ class Fragile(Actor[str]):
         ctx.stop()
 
 
-async def test_each_end_is_reported_once() -> None:
+async def test_each_end_is_reported_once(system: ActorSystem) -> None:
     """[ACTOR-47]: how the actor has ended, also if it is watched twice."""
-    async with ActorSystem() as system:
-        watcher = Watcher()
-        ref = await system.spawn(lambda: watcher)
-        for message, reason, text in (("fail", "failed", "ValueError('fail')"), ("stop", "stopped", "")):
-            fragile = await system.spawn(Fragile)
-            await ref.ask(fragile)
-            await ref.ask(fragile)
-            await fragile.send(message)
-            assert await within(watcher.events.get()) == Terminated(fragile, reason, text)  # type: ignore[arg-type]
-            await ref.ask(fragile)
-            assert (await within(watcher.events.get())).reason == "unknown"
-        await settle()
-        assert watcher.events.empty()
+    watcher = Watcher()
+    ref = await system.spawn(lambda: watcher)
+    for message, reason, text in (("fail", "failed", "ValueError('fail')"), ("stop", "stopped", "")):
+        fragile = await system.spawn(Fragile)
+        await ref.ask(fragile)
+        await ref.ask(fragile)
+        await fragile.send(message)
+        assert await within(watcher.events.get()) == Terminated(fragile, reason, text)  # type: ignore[arg-type]
+        await ref.ask(fragile)
+        assert (await within(watcher.events.get())).reason == "unknown"
+    await settle()
+    assert watcher.events.empty()
 
 
-async def test_only_refs_are_watched() -> None:
+async def test_only_refs_are_watched(system: ActorSystem) -> None:
     """[ACTOR-47]: a name would be watched in vain."""
-    async with ActorSystem() as system:
-        ref = await system.spawn(Watcher)
-        name: Any = "fragile"
-        with pytest.raises(ActorFailedError, match="TypeError: watch takes the ref of an actor, not 'fragile'"):
-            await ref.ask(name)
+    ref = await system.spawn(Watcher)
+    name: Any = "fragile"
+    with pytest.raises(ActorFailedError, match="TypeError: watch takes the ref of an actor, not 'fragile'"):
+        await ref.ask(name)
 
 
-async def test_a_restart_is_no_end() -> None:
+async def test_a_restart_is_no_end(system: ActorSystem) -> None:
     """[ACTOR-47]."""
-    async with ActorSystem() as system:
-        fragile = await system.spawn(Fragile, supervision=Restart())
-        end = asyncio.create_task(fragile.terminated())
-        await fragile.send("fail")
-        await settle()
-        assert not end.done()
-        await fragile.send("stop")
-        assert (await within(end)).reason == "stopped"
+    fragile = await system.spawn(Fragile, supervision=Restart())
+    end = asyncio.create_task(fragile.terminated())
+    await fragile.send("fail")
+    await settle()
+    assert not end.done()
+    await fragile.send("stop")
+    assert (await within(end)).reason == "stopped"
 
 
-async def test_an_actor_that_no_longer_watches_learns_nothing() -> None:
+async def test_an_actor_that_no_longer_watches_learns_nothing(system: ActorSystem) -> None:
     """[ACTOR-47]: also if the other one has just ended, and if the watcher has stopped."""
-    async with ActorSystem() as system:
-        watcher = Watcher()
-        ref = await system.spawn(lambda: watcher)
-        for count in range(4):
-            fragile = await system.spawn(Fragile)
-            await ref.ask(fragile)
-            if count % 2:
-                await fragile.send("stop")
-                for _ in range(count):
-                    await asyncio.sleep(0)
-            watcher.context.unwatch(fragile)
+    watcher = Watcher()
+    ref = await system.spawn(lambda: watcher)
+    for count in range(4):
+        fragile = await system.spawn(Fragile)
+        await ref.ask(fragile)
+        if count % 2:
             await fragile.send("stop")
-        await settle()
-        assert watcher.events.empty()
-        last = await system.spawn(Probe[str])
-        await ref.ask(last)
-        await system.stop(ref)
-        await system.stop(last)
-        watcher.context.watch(last)
-        await settle()
-        assert watcher.events.empty()
+            for _ in range(count):
+                await asyncio.sleep(0)
+        watcher.context.unwatch(fragile)
+        await fragile.send("stop")
+    await settle()
+    assert watcher.events.empty()
+    last = await system.spawn(Probe[str])
+    await ref.ask(last)
+    await system.stop(ref)
+    await system.stop(last)
+    watcher.context.watch(last)
+    await settle()
+    assert watcher.events.empty()
 
 
 async def test_an_actor_on_another_node_is_watched_like_one_here(virtual_time: None) -> None:
