@@ -12,6 +12,7 @@ from casty.actor import Actor, Context
 from casty.errors import AskTimeoutError, ResultLostError, SerializationError
 from casty.system import ActorSystem
 from casty.testing import CopyingActorSystem
+from tests.cluster.actors import Echo, Introduce
 from tests.support import logged
 from tests.support.actors import Recorder
 
@@ -87,8 +88,10 @@ async def test_messages_and_replies_are_copied_where_that_is_asked_for() -> None
 async def test_refs_in_copied_messages_stay_the_refs_they_are() -> None:
     """VALUE-5: a ref is local again at home."""
     async with CopyingActorSystem() as system:
-        renewer: Any = await system.spawn(Keeper)
-        assert (await renewer.ask([renewer]))[0] is renewer
+        echo = await system.spawn(Echo)
+        message = Introduce(echo)
+        reply = await echo.ask(message)
+        assert (reply is message, reply.to is echo) == (False, True)
 
 
 async def test_a_message_that_cannot_be_copied_raises_in_its_sender_and_is_not_sent() -> None:
