@@ -72,9 +72,10 @@ async def test_before_the_start_actors_can_be_spawned_asked_and_found_and_callba
     system = node(size=1, node_id="n1")
     for setter in SETTERS.values():
         await setter(system)
-    await system.spawn(Echo, name="here")
+    here = await system.spawn(Echo, name="here")
+    assert (str(here), here.node_id) == ("here on node n1", "n1")
     assert await system.ref("here", node="n1").ask("hi") == "hi"
-    assert (await system.lookup("here")).name == "here"
+    assert await system.lookup("here") is here
     with pytest.raises(ActorNotFoundError, match="has not started"):
         await system.lookup("there", timeout=None)
     with pytest.raises(NodeUnreachableError, match="other is not connected"):
@@ -129,13 +130,13 @@ async def test_after_the_end_actors_are_gone() -> None:
         here = await system.spawn(Echo, name="here")
     with pytest.raises(SystemStoppedError):
         await system.spawn(Echo)
-    with pytest.raises(SystemStoppedError, match="no node was asked"):
+    with pytest.raises(SystemStoppedError, match=r"has shut down.*no node was asked"):
         await system.lookup("here")
     with pytest.raises(ActorStoppedError):
         await here.ask("x")
     with pytest.raises(ActorNotFoundError):
         await system.ref("here", node="n1").ask("x")
-    with pytest.raises(SystemStoppedError):
+    with pytest.raises(SystemStoppedError, match="has shut down"):
         await system.ref("there", node="other").ask("x")
     await here.send("x")
     await system.ref("there", node="other").send("x")

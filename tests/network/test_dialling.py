@@ -17,7 +17,7 @@ from casty.network import mesh as mesh_module
 from casty.network.address import Address
 from casty.network.dialler import PLACES_MAX, Dialler, first_of, hand_over, interleaved
 from tests.cluster.harness import client, meshed, until, within
-from tests.network.test_tls import authority
+from tests.network.test_tls import authority, fails_to_dial
 
 pytestmark = pytest.mark.event_loops
 
@@ -138,9 +138,7 @@ async def test_a_slow_dns_lookup_is_used_by_the_next_attempt(
     monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
     try:
         async with client(node_id="a") as a, client(f"slow.test:{a.listen.port}", node_id="b") as b:
-            await until(
-                lambda: any(tried.failures > 2 for tried in b._parts.mesh.address_book._attempts.values())
-            )
+            await fails_to_dial(b, 3)
             assert len(asked) == 1
             answer.set()
             await meshed(a, b)

@@ -71,8 +71,7 @@ def refused(system: DistributedActorSystem) -> dict[str, int]:
 async def request(peer: Peer, kind: str, *items: object) -> list[str]:
     """The statuses of the next responses."""
     peer.say(p.REQUESTS, "", {"requests": msgpack.packb([kind, b"", 0, items])})
-    while (said := await peer.next()).type != p.RESPONSES:
-        pass
+    said = await peer.next_of(p.RESPONSES)
     return [status for _, status, _ in msgpack.unpackb(said.payload["responses"])]
 
 
@@ -318,8 +317,7 @@ async def test_no_heavy_value_of_a_client_is_decoded(monkeypatch: pytest.MonkeyP
         assert await peer.error() == ("BAD_PAYLOAD", "CLIENT-6")
         await until(lambda: n1._parts.remote.reaches(NodeId("peer")))
         asking = asyncio.create_task(n1.ref("it", node="peer").ask(1))
-        while (said := await peer.next()).type != p.ASK_REQ:
-            pass
+        said = await peer.next_of(p.ASK_REQ)
         peer.say(p.ASK_RES, "", {"id": said.payload["id"], "value": HEAVY})
         with pytest.raises(casty.ResultLostError, match="too many parts"):
             await within(asking)

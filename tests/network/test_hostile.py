@@ -37,30 +37,19 @@ async def served(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, 
             assert system._parts.raft_host.raft.status().term == term
 
 
-def _replay(seed: int) -> str:
-    """The command that runs this seed again."""
-    return f"python -m pytest 'tests/network/test_hostile.py::test_random_bytes_do_no_harm[{seed}]'"
-
-
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_bytes_do_no_harm(seed: int) -> None:
     """ERROR-3 (conformance X-01): before the hello and after it, as noise and as damaged frames."""
     rng = random.Random(seed)
-    try:
-        async with served() as (system, _):
-            for _ in range(8):
-                greeted = rng.random() < 0.7
-                async with peer_of(
-                    system, "hostile", greet=greeted, lane=rng.choice(["actor", "raft"])
-                ) as peer:
-                    for _ in range(rng.randrange(1, 20)):
-                        peer.send(_noise(rng))
-                    await asyncio.sleep(0)
-                    with contextlib.suppress(ConnectionError):
-                        await within(peer.writer.drain())
-    except BaseException as error:
-        error.add_note(f"replay: {_replay(seed)}")
-        raise
+    async with served() as (system, _):
+        for _ in range(8):
+            greeted = rng.random() < 0.7
+            async with peer_of(system, "hostile", greet=greeted, lane=rng.choice(["actor", "raft"])) as peer:
+                for _ in range(rng.randrange(1, 20)):
+                    peer.send(_noise(rng))
+                await asyncio.sleep(0)
+                with contextlib.suppress(ConnectionError):
+                    await within(peer.writer.drain())
 
 
 def _noise(rng: random.Random) -> bytes:

@@ -67,16 +67,6 @@ async def test_a_node_that_comes_back_on_another_port_is_found_there() -> None:
         assert boots[0] != boots[1]
 
 
-async def test_a_lost_connection_is_replaced() -> None:
-    """PEER-2."""
-    async with client(node_id="a") as a, client(a, node_id="b") as b:
-        await meshed(a, b)
-        for connection in a._parts.mesh.routes.all():
-            connection.abort()
-        await until(lambda: not a._parts.mesh.routes.dialled)
-        await meshed(a, b)
-
-
 def said_of_itself(caplog: pytest.LogCaptureFixture) -> list[str]:
     """The log lines of a node that has dialled itself. This is normal, because all nodes may have the same
     seeds."""

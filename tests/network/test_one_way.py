@@ -28,7 +28,7 @@ from tests.cluster.harness import (
     within,
 )
 from tests.network.test_dialling import dropping
-from tests.support.peers import Listener, Peer, frame, peer_of
+from tests.support.peers import Listener, frame, peer_of
 
 
 def nowhere() -> str:
@@ -196,18 +196,11 @@ async def test_a_connection_of_lane_all_carries_both_kinds_of_requests() -> None
     """PEER-13, PEER-7: a minimal node dials only one connection."""
     hello: dict[str, Any] = {"lane": "all", "member": True, "expected_size": 2, "address": nowhere()}
     async with node(size=2, node_id="a") as a, peer_of(a, **hello) as peer:
-        request = await of_type(peer, p.PRE_VOTE_REQUEST)
+        request = (await peer.next_of(p.PRE_VOTE_REQUEST)).payload
         peer.send(frame(p.PRE_VOTE_RESPONSE, "peer", answer(request)))
-        await of_type(peer, p.VOTE_REQUEST)
+        await peer.next_of(p.VOTE_REQUEST)
         await a.ref("x", node="peer").send(7)
-        assert await of_type(peer, p.ACTOR_MSG) == 7
-
-
-async def of_type(peer: Peer, kind: int) -> Any:
-    """The payload of the next frame of that type; others are read over."""
-    while (said := await peer.next()).type != kind:
-        pass
-    return said.payload
+        assert (await peer.next_of(p.ACTOR_MSG)).payload == 7
 
 
 def answer(request: dict[str, int]) -> dict[str, object]:

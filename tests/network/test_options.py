@@ -54,9 +54,3 @@ def test_invalid_options_are_refused_in_the_constructor() -> None:
         given: dict[str, Any] = {"host": "127.0.0.1", "port": 0, **options}
         with pytest.raises(ValueError, match=words):
             system_module.DistributedActorSystem(**given)
-
-
-def test_a_single_string_is_refused_as_seeds() -> None:
-    """Each of its letters would be taken as an address."""
-    with pytest.raises(TypeError, match=r"not '10\.0\.0\.1:8001'"):
-        system_module.DistributedActorSystem("127.0.0.1", 0, "10.0.0.1:8001")

@@ -211,8 +211,7 @@ async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
             assert (await peer.ask("$replicas", {"op": "outbox"}))["code"] == "NOT_PERMITTED"
             requests = ["forward", b"", 0, [[1, "notes", b"\xc0", None]]]
             peer.say(p.REQUESTS, "", {"requests": msgpack.packb(requests)})
-            while (said := await peer.next()).type != p.RESPONSES:
-                pass
+            said = await peer.next_of(p.RESPONSES)
             [(_, code, text)] = msgpack.unpackb(said.payload["responses"])
             assert (code, b"needs the role member" in text) == ("invalid", True)
 

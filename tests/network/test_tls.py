@@ -106,6 +106,20 @@ def authority(directory: Path, name: str = "authority", until: datetime.datetime
     return Authority(_name(name), key, directory)
 
 
+def trusting(tls: TLS) -> ssl.SSLContext:
+    """For a dialler that shows this certificate, and accepts any."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.load_cert_chain(tls.cert, tls.key)
+    return context
+
+
+async def fails_to_dial(system: DistributedActorSystem, times: int = 1) -> None:
+    """Waits until the attempts to dial one address have failed so often."""
+    book = system._parts.mesh.address_book
+    await until(lambda: any(tried.failures >= times for tried in book._attempts.values()))
+
+
 async def test_nodes_with_certificates_of_one_authority_talk(tmp_path: Path) -> None:
     """PEER-2 under TLS, in both directions; large messages, too."""
     ca = authority(tmp_path)
@@ -134,18 +148,14 @@ async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path
         case _:
             theirs = ca.issue("x", until=NOW - DAY)
     if theirs is not None:
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        context.load_cert_chain(theirs.cert, theirs.key)
+        context = trusting(theirs)
     async with client(node_id="a", tls=mine) as a:
         with pytest.raises((ssl.SSLError, ConnectionError, AssertionError)):
             async with peer_of(a, tls=context):
                 raise RuntimeError("it was let in")
         if theirs is not None:
             async with client(a, node_id="x", tls=theirs) as x:
-                await until(
-                    lambda: any(tried.failures for tried in x._parts.mesh.address_book._attempts.values())
-                )
+                await fails_to_dial(x)
                 assert not x.peers
         assert not a.peers
         async with client(a, node_id="b", tls=ca.issue("b")) as b:
@@ -163,7 +173,7 @@ async def test_plaintext_on_a_tls_port_is_not_read(tmp_path: Path, monkeypatch: 
         async with peer_of(a, greet=False) as silent:
             assert await silent.refused() is None
         async with client(a, node_id="b") as b:
-            await until(lambda: any(tried.failures for tried in b._parts.mesh.address_book._attempts.values()))
+            await fails_to_dial(b)
             assert not a.peers
             assert not b.peers
 
@@ -178,11 +188,7 @@ async def test_a_certificate_can_be_asked_to_name_the_node(tmp_path: Path) -> No
             async with client(a, node_id="b", tls=theirs) as b:
                 await meshed(a, b)
             await until(lambda: not a.peers)
-        liar = ca.issue("x")
-        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        context.load_cert_chain(liar.cert, liar.key)
-        async with peer_of(a, "b", greet=False, tls=context) as peer:
+        async with peer_of(a, "b", greet=False, tls=trusting(ca.issue("x"))) as peer:
             peer.send(peer.hello())
             assert await peer.refused() == "CERTIFICATE_MISMATCH"
         assert not a.peers
@@ -199,9 +205,7 @@ async def test_a_seed_that_is_not_trusted_is_named_once(
     ):
         with pytest.raises(HandshakeError, match=r"its certificate is not trusted: .*certificate"):
             await within(here.wait_ready())
-        await until(
-            lambda: any(tried.failures > 1 for tried in here._parts.mesh.address_book._attempts.values())
-        )
+        await fails_to_dial(here, 2)
     said = [record.message for record in caplog.records if "is not trusted" in record.message]
     assert len(said) == 1
     assert said[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
@@ -214,7 +218,7 @@ async def test_the_name_of_the_host_can_be_checked(tmp_path: Path) -> None:
         mine = ca.issue("b")
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
         async with client(a, node_id="b", tls=strict) as b:
-            await until(lambda: any(tried.failures for tried in b._parts.mesh.address_book._attempts.values()))
+            await fails_to_dial(b)
             assert not b._parts.mesh.routes.dialled
 
 
@@ -258,11 +262,12 @@ async def test_certificates_that_become_unusable_are_tried_again(
         b = client(a, node_id="b", tls=mine)
         async with b:
             await meshed(a, b)
-            good = damage(mine)
+            good = Path(mine.cert).read_bytes()
+            Path(mine.cert).write_text("nonsense")
             for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)  # by the last good one
-            restore(mine, good)
+            Path(mine.cert).write_bytes(good)
             for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)
@@ -305,7 +310,7 @@ async def test_the_last_good_certificate_is_shown_while_the_files_cannot_be_used
         assert "keeps its current TLS certificate" in said
         assert str(mine.cert) in said
         if step == "directory":
-            remove(mine.cert)
+            Path(mine.cert).rmdir()
         rewrite(mine, renewed)
         for _ in range(3):
             assert await shown(a, other) == der(renewed)
@@ -362,10 +367,6 @@ def begin_to_renew(step: str, mine: TLS, renewed: TLS) -> None:
             cert.mkdir()
 
 
-def remove(directory: str | os.PathLike[str]) -> None:
-    Path(directory).rmdir()
-
-
 def replace(tls: TLS, renewed: TLS) -> None:
     """As certbot does, and Kubernetes: a new file takes the old one's name. The key comes first."""
     for old, new in ((tls.key, renewed.key), (tls.cert, renewed.cert)):
@@ -385,24 +386,10 @@ def der(tls: TLS) -> bytes:
 
 async def shown(system: DistributedActorSystem, to: TLS) -> bytes:
     """The certificate that the node shows to who dials it."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    context.load_cert_chain(to.cert, to.key)
-    async with peer_of(system, "peer", tls=context) as peer:
+    async with peer_of(system, "peer", tls=trusting(to)) as peer:
         found = peer.writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         assert isinstance(found, bytes)
         return found
-
-
-def damage(tls: TLS) -> bytes:
-    """Makes the certificate's file unusable; returns what it held."""
-    good = Path(tls.cert).read_bytes()
-    Path(tls.cert).write_text("nonsense")
-    return good
-
-
-def restore(tls: TLS, good: bytes) -> None:
-    Path(tls.cert).write_bytes(good)
 
 
 def test_a_connection_without_a_certificate_has_no_names() -> None:

@@ -17,8 +17,7 @@ MEMBER_OF_0_2 = {"peers": [], "commands": msgpack.packb([["$leases", "$replicas"
 
 
 async def refusal_of(peer: Peer) -> tuple[str, str, str]:
-    while (said := await peer.next()).type != p.ERROR:
-        pass
+    said = await peer.next_of(p.ERROR)
     return said.payload["code"], said.payload["rule"], said.payload["text"]
 
 

@@ -124,8 +124,12 @@ async def test_asks_fail_with_their_connection_and_are_not_repeated() -> None:
         await until(lambda: len(mute.asked) == 3)
         dialled(b, "a").abort()
         for ask in asking:
-            with pytest.raises(NodeUnreachableError, match="may have been handled"):
+            with pytest.raises(NodeUnreachableError, match="may have been handled") as lost:
                 await within(ask)
+            assert str(lost.value) == (
+                "the connection with node a was lost; the message may have been handled "
+                "(actor mute on node a, message int)"
+            )
         await meshed(a, b)
         assert (await b.lookup("mute")).name == "mute"
         assert len(mute.asked) == 3

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
@@ -13,68 +12,52 @@ from casty.errors import AskTimeoutError
 from casty.values.packing import pack
 from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo, Mute
-from tests.cluster.harness import client
-from tests.support import run
+from tests.cluster.harness import client, pair
 from tests.support.peers import peer_of
 
 
-def test_each_ask_ends_at_its_own_deadline() -> None:
+async def test_each_ask_ends_at_its_own_deadline() -> None:
     """MSG-3: one timer serves many asks."""
+    async with pair() as (a, b):
+        await a.spawn(Mute, name="mute")
+        await a.spawn(Echo, name="echo")
+        mute, echo = [await b.lookup(name, timeout=10) for name in ("mute", "echo")]
+        ended: list[float] = []
 
-    async def main() -> None:
-        async with client(node_id="a") as a:
-            await a.spawn(Mute, name="mute")
-            await a.spawn(Echo, name="echo")
-            async with client(a.listen, node_id="b") as b:
-                mute, echo = [await b.lookup(name, timeout=10) for name in ("mute", "echo")]
-                ended: list[float] = []
+        async def ask(timeout: float) -> None:
+            text = f"^actor mute on node a gave no answer to int in {timeout:g} s: "
+            with pytest.raises(AskTimeoutError, match=text):
+                await mute.ask(1, timeout=timeout)
+            ended.append(timeout)
 
-                async def ask(timeout: float) -> None:
-                    text = f"^actor mute on node a gave no answer to int in {timeout:g} s: "
-                    with pytest.raises(AskTimeoutError, match=text):
-                        await mute.ask(1, timeout=timeout)
-                    ended.append(timeout)
-
-                long = asyncio.create_task(mute.ask(1, timeout=1000))
-                # In this order: on a busy machine much may pass between the start of one and of the next.
-                await asyncio.gather(ask(0.0), ask(0.02), ask(0.1), ask(0.2))
-                assert ended == [0.0, 0.02, 0.1, 0.2]
-                assert await echo.ask(5, timeout=SECONDS_MAX) == 5
-                assert await echo.ask(6, timeout=None) == 6
-                assert len(b._parts.remote.asks) == 1
-                long.cancel()
-                await asyncio.wait([long])
-                assert len(b._parts.remote.asks) == 0
-
-    run(main())
+        long = asyncio.create_task(mute.ask(1, timeout=1000))
+        # In this order: on a busy machine much may pass between the start of one and of the next.
+        await asyncio.gather(ask(0.0), ask(0.02), ask(0.1), ask(0.2))
+        assert ended == [0.0, 0.02, 0.1, 0.2]
+        assert await echo.ask(5, timeout=SECONDS_MAX) == 5
+        assert await echo.ask(6, timeout=None) == 6
+        assert len(b._parts.remote.asks) == 1
+        long.cancel()
+        await asyncio.wait([long])
+        assert len(b._parts.remote.asks) == 0
 
 
-def test_asks_that_arrive_together_are_answered_in_order() -> None:
+async def test_asks_that_arrive_together_are_answered_in_order() -> None:
     """MSG-2, MSG-3: by each actor, also if one read has asks for several."""
-
-    async def main() -> None:
-        async with client(node_id="a") as a:
-            await a.spawn(Echo, name="one")
-            await a.spawn(Echo, name="two")
-            async with peer_of(a) as speaker:
-                names = ["one", "two", "nobody"]
-                asks = [
-                    encode_frame(p.ASK_REQ, names[n % 3], pack({"id": n, "message": n * 10})) for n in range(31)
-                ]
-                speaker.send(b"".join(asks))
-                answers: list[dict[str, Any]] = []
-                while len(answers) < 31:
-                    said = await speaker.next()
-                    if said.type == p.ASK_RES:
-                        answers.append(said.payload)
-                for which in range(3):
-                    of_one = [answer for answer in answers if answer["id"] % 3 == which]
-                    assert [answer["id"] for answer in of_one] == list(range(which, 31, 3))
-                    if names[which] == "nobody":
-                        assert {answer["code"] for answer in of_one} == {"ACTOR_NOT_FOUND"}
-                    else:
-                        assert [answer["value"] for answer in of_one] == [
-                            answer["id"] * 10 for answer in of_one
-                        ]
-
-    run(main())
+    async with client(node_id="a") as a:
+        await a.spawn(Echo, name="one")
+        await a.spawn(Echo, name="two")
+        async with peer_of(a) as speaker:
+            names = ["one", "two", "nobody"]
+            asks = [
+                encode_frame(p.ASK_REQ, names[n % 3], pack({"id": n, "message": n * 10})) for n in range(31)
+            ]
+            speaker.send(b"".join(asks))
+            answers = [(await speaker.next_of(p.ASK_RES)).payload for _ in asks]
+            for which in range(3):
+                of_one = [answer for answer in answers if answer["id"] % 3 == which]
+                assert [answer["id"] for answer in of_one] == list(range(which, 31, 3))
+                if names[which] == "nobody":
+                    assert {answer["code"] for answer in of_one} == {"ACTOR_NOT_FOUND"}
+                else:
+                    assert [answer["value"] for answer in of_one] == [answer["id"] * 10 for answer in of_one]

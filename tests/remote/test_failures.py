@@ -16,7 +16,6 @@ from casty import (
     ActorStoppedError,
     AskTimeoutError,
     Context,
-    NodeUnreachableError,
     ResultLostError,
 )
 from tests.cluster.actors import Mute, spawned
@@ -117,24 +116,6 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)
         with pytest.raises(AskTimeoutError, match="peer"):
             await ref.ask(1, timeout=0.02)
-
-
-async def test_an_error_names_actor_message_and_node_exactly_once() -> None:
-    """MSG-9 and the table of ask errors."""
-    async with pair() as (a, b):
-        await spawned(a, Mute(), "mute")
-        with pytest.raises(ActorNotFoundError) as absent:
-            await b.ref("x", node="a").ask(1, timeout=None)
-        asking = asyncio.create_task(b.ref("mute", node="a").ask(1, timeout=None))
-        await until(lambda: len(b._parts.remote.asks) == 1)
-        dialled(b, "a").abort()
-        with pytest.raises(NodeUnreachableError) as lost:
-            await within(asking)
-    assert str(absent.value) == "there is no actor x on node a (message int)"
-    assert str(lost.value) == (
-        "the connection with node a was lost; the message may have been handled "
-        "(actor mute on node a, message int)"
-    )
 
 
 async def test_a_lookup_without_other_nodes_says_so() -> None:

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from casty import ActorNotFoundError, NodeUnreachableError, SystemStoppedError
+from casty import ActorNotFoundError
 from casty.base import _protocol as p
 from casty.remote.lookup import GRACE
 from tests.cluster.actors import Counter, Echo
@@ -88,8 +88,11 @@ async def test_lookup_finds_an_actor_that_is_spawned_while_it_waits() -> None:
             assert len(b._parts.remote.lookups.requests) == 0
 
 
-async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered() -> None:
-    """Rule 31: a node that never answers costs GRACE seconds, not the whole timeout."""
+async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Rule 31: a node that never answers costs GRACE seconds, not the whole timeout. A shorter timeout finds
+    the actor, too."""
     async with Listener() as listener, client(listener.address, node_id="b") as b:
         peer = await listener.greeted("slow")
         async with client(b, node_id="a") as a:
@@ -100,21 +103,9 @@ async def test_a_lookup_hardly_waits_for_a_slow_node_after_another_has_answered(
             assert GRACE * 0.9 <= asyncio.get_running_loop().time() - begun < 10
             assert len(b._parts.remote.lookups.requests) == 0
             assert (await peer.next()).type == p.LOOKUP_REQ
-
-
-async def test_an_actor_is_found_although_another_node_never_answers(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Rule 31: for any timeout. A node that is asked twice counts once."""
-    async with Listener() as listener, client(listener.address, node_id="b") as b:
-        await listener.greeted("slow")
-        async with client(b, node_id="a") as a:
-            await meshed(a, b)
-            await a.spawn(Counter, name="x")
-            assert (await b.lookup("x", timeout=20)).node_id == "a"
             monkeypatch.setattr("casty.remote.lookup.GRACE", 20.0)
             assert (await b.lookup("x", timeout=1.0)).node_id == "a"
-    assert "several nodes" not in caplog.text
+    assert "several nodes" not in caplog.text, "a node that is asked twice counts once"
 
 
 async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
@@ -131,24 +122,6 @@ async def test_a_node_lost_in_the_middle_of_a_lookup_counts_as_a_no() -> None:
             await a.spawn(Counter, name="x")
             assert (await within(looking)).node_id == "a"
             assert len(b._parts.remote.lookups.requests) == 0
-
-
-async def test_before_the_start_and_after_the_end_only_this_node_is_searched() -> None:
-    """Rule 27b."""
-    system = client(node_id="a")
-    ref = await system.spawn(Counter, name="x")
-    assert (str(ref), ref.node_id) == ("x on node a", "a")
-    assert await system.lookup("x") is ref
-    with pytest.raises(ActorNotFoundError, match="has not started"):
-        await system.lookup("y")
-    with pytest.raises(NodeUnreachableError):
-        await system.ref("y", node="b").ask(1)
-    async with system:
-        pass
-    with pytest.raises(SystemStoppedError, match="has shut down"):
-        await system.lookup("y")
-    with pytest.raises(SystemStoppedError, match="has shut down"):
-        await system.ref("y", node="b").ask(1)
 
 
 async def test_a_node_has_no_default_id_before_its_start() -> None:

@@ -10,7 +10,6 @@ from casty.errors import SerializationError
 from casty.wire.frames import Frame, encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import client
-from tests.support import run
 from tests.support.peers import peer_of
 from tests.wire.nodes import new_node
 
@@ -25,20 +24,16 @@ def nested(levels: int) -> object:
 @pytest.mark.parametrize(
     "message", [msgpack.packb(nested(256)), b"\x91" * 5000 + b"\xc0", b"\xdd\xff\xff\xff\xff"]
 )
-def test_an_ask_nested_too_deep_gets_an_error_and_an_answer(message: bytes) -> None:
+async def test_an_ask_nested_too_deep_gets_an_error_and_an_answer(message: bytes) -> None:
     """MSG-3, PAYLOAD-6: ERROR for the operator, ASK_RES for the asker; the connection stays open."""
-
-    async def main() -> None:
-        async with client(node_id="a") as a:
-            await a.spawn(Echo, name="echo")
-            async with peer_of(a) as speaker:
-                speaker.send(encode_frame(p.ASK_REQ, "echo", b"\x82\xa2id\x07\xa7message" + message))
-                assert (await speaker.error())[1] == "PAYLOAD-6"
-                answer = (await speaker.answer(7)).payload
-                assert (answer["code"], answer["error_type"]) == ("BAD_MESSAGE", "SerializationError")
-                assert (await speaker.ask("echo", 1, 8))["value"] == 1
-
-    run(main())
+    async with client(node_id="a") as a:
+        await a.spawn(Echo, name="echo")
+        async with peer_of(a) as speaker:
+            speaker.send(encode_frame(p.ASK_REQ, "echo", b"\x82\xa2id\x07\xa7message" + message))
+            assert (await speaker.error())[1] == "PAYLOAD-6"
+            answer = (await speaker.answer(7)).payload
+            assert (answer["code"], answer["error_type"]) == ("BAD_MESSAGE", "SerializationError")
+            assert (await speaker.ask("echo", 1, 8))["value"] == 1
 
 
 @pytest.mark.parametrize(
@@ -65,17 +60,13 @@ def test_only_an_ask_has_an_id_to_answer() -> None:
     assert new_node().messages.ask_id(Frame(p.LOOKUP_REQ, "echo", b"\x81\xa2id\x05")) is None
 
 
-def test_an_ask_nested_too_deep_is_not_sent() -> None:
+async def test_an_ask_nested_too_deep_is_not_sent() -> None:
     """PAYLOAD-6: the asker gets the error at once."""
-
-    async def main() -> None:
-        async with client(node_id="a") as a:
-            await a.spawn(Echo, name="echo")
-            async with client(a, node_id="b") as b:
-                echo = await b.lookup("echo", timeout=10)
-                assert await echo.ask(nested(255)) == nested(255)
-                with pytest.raises(SerializationError, match="nested deeper than 256 levels"):
-                    await echo.ask(nested(256))
-                assert len(b._parts.remote.asks) == 0
-
-    run(main())
+    async with client(node_id="a") as a:
+        await a.spawn(Echo, name="echo")
+        async with client(a, node_id="b") as b:
+            echo = await b.lookup("echo", timeout=10)
+            assert await echo.ask(nested(255)) == nested(255)
+            with pytest.raises(SerializationError, match="nested deeper than 256 levels"):
+                await echo.ask(nested(256))
+            assert len(b._parts.remote.asks) == 0

@@ -15,7 +15,6 @@ import msgpack
 import pytest
 
 from casty import Actor, Context, ResultLostError, SerializationError, UnknownTypeError
-from casty.base import _protocol as p
 from tests.cluster.actors import Add, Color, Counter, Echo, Keeper, Nested, Point, Total, spawned
 from tests.cluster.harness import client, pair
 from tests.support.peers import peer_of
@@ -145,16 +144,9 @@ async def test_a_name_in_a_message_never_imports_a_module() -> None:
         sys.modules.pop("xml.dom.pulldom", None)
         async with peer_of(a) as peer:
             for name in ("xml.dom.pulldom:PullDOM", "subprocess:Popen", "os:system", "a", ":", "a:b:c"):
-                body = b"\xc7" + bytes([len(_packed([name, {}])), 1]) + _packed([name, {}])
-                payload = b"\x82\xa2id\x01\xa7message" + body
-                peer.send(bytes([p.ASK_REQ, 0, 4]) + b"echo" + len(payload).to_bytes(4, "big") + payload)
-                answer = await peer.answer(1)
-                assert answer.payload["code"] == "UNKNOWN_TYPE", name
+                answer = await peer.ask("echo", msgpack.ExtType(1, msgpack.packb([name, {}])))
+                assert answer["code"] == "UNKNOWN_TYPE", name
         assert "xml.dom.pulldom" not in sys.modules
-
-
-def _packed(value: object) -> bytes:
-    return msgpack.packb(value)
 
 
 async def test_a_type_can_be_called_otherwise_on_the_wire() -> None:

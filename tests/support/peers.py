@@ -98,6 +98,12 @@ class Peer:
                 continue
             return Said(said.type, said.name, unpacked)
 
+    async def next_of(self, kind: int) -> Said:
+        """The next frame of that type; others are read over."""
+        while (said := await self.next()).type != kind:
+            pass
+        return said
+
     async def _frame(self) -> Frame | None:
         async with asyncio.timeout(BOUND):
             while (found := self._decoder.next_frame()) is None:
@@ -115,17 +121,14 @@ class Peer:
 
     async def answer(self, number: int) -> Said:
         """The ASK_RES of that number; other frames in between are read over."""
-        while True:
-            said = await self.next()
-            if said.type == p.ASK_RES and said.payload["id"] == number:
-                return said
+        while (said := await self.next_of(p.ASK_RES)).payload["id"] != number:
+            pass
+        return said
 
     async def error(self) -> tuple[str, str]:
         """The next ERROR frame's code and rule; other frames in between are read over."""
-        while True:
-            said = await self.next()
-            if said.type == p.ERROR:
-                return said.payload["code"], said.payload["rule"]
+        said = await self.next_of(p.ERROR)
+        return said.payload["code"], said.payload["rule"]
 
     async def refused(self) -> str | None:
         """Reads to the end of the connection; the code of the ERROR that came last, if any did."""
