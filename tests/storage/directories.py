@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ import pytest
 from casty.base.disk import Disk
 from casty.errors import UnusableStorageError
 from casty.raft.types import Recovered, Write
+from casty.storage.files import FileStorage
 from casty.storage.refusals import REMEDY
 from tests.storage.histories import append, commands
 from tests.storage.stores import file_store
@@ -23,22 +25,25 @@ ROLLED = tuple(append(1 + 2 * n, *commands(2, 900)) for n in range(6))
 """Enough for three segments."""
 
 
+@contextmanager
+def opened(path: Path, disk: Disk | None = None) -> Generator[FileStorage]:
+    """The store of this directory, loaded. It is closed at the end."""
+    with closing(file_store(disk or Disk(), path)) as store:
+        store.load()
+        yield store
+
+
 def store_with(path: Path, *writes: Write) -> Path:
     """A directory to which these writes were made, one by one."""
-    store = file_store(Disk(), path)
-    store.load()
-    for write in writes:
-        store.write([write])
-    store.close()
+    with opened(path) as store:
+        for write in writes:
+            store.write([write])
     return path
 
 
 def recovered_from(path: Path) -> Recovered:
-    store = file_store(Disk(), path)
-    try:
+    with closing(file_store(Disk(), path)) as store:
         return store.load()
-    finally:
-        store.close()
 
 
 def contents_of(path: Path) -> dict[str, bytes]:

@@ -22,7 +22,7 @@ from casty.raft.types import HardState, NodeId, StoreId, Term, Write
 from casty.storage.directory import PIECE_BYTES, SYNC_BYTES, Directory
 from casty.storage.files import FileStorage
 from casty.storage.records import Chain, RecordType
-from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, recovered_from, store_with
+from tests.storage.directories import FIRST, ROLLED, SNAPSHOT, contents_of, opened, recovered_from, store_with
 from tests.storage.histories import KNOWN, ME, append, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
 from tests.support.snapshots import save
@@ -197,12 +197,10 @@ def test_two_stores_have_different_ids(tmp_path: Path) -> None:
 def test_a_log_that_was_removed_promises_nothing(tmp_path: Path) -> None:
     """STORE-8: the kernel goes on taking what is written, and forgets it with the process."""
     path = store_with(tmp_path / "store")
-    store = file_store(Disk(), path)
-    store.load()
-    shutil.rmtree(path)
-    with pytest.raises(StorageError, match=r"0000000001\.open: writing .*: the file has been removed"):
-        store.write([hard_state(9)])
-    store.close()
+    with opened(path) as store:
+        shutil.rmtree(path)
+        with pytest.raises(StorageError, match=r"0000000001\.open: writing .*: the file has been removed"):
+            store.write([hard_state(9)])
 
 
 def test_a_file_is_not_a_directory(tmp_path: Path) -> None:
@@ -251,10 +249,8 @@ def test_a_segment_larger_than_the_limit_holds_one_record(tmp_path: Path) -> Non
 def test_what_crashes_have_left_is_removed(tmp_path: Path) -> None:
     """STORE-13: unfinished files, and snapshots the log does not refer to."""
     path = store_with(tmp_path / "store", append(1, *commands(5)), compact(3))
-    store = file_store(Disk(), path)
-    store.load()
-    save(store, snapshot(5))
-    store.close()
+    with opened(path) as store:
+        save(store, snapshot(5))
     (path / "0000000002.open.tmp").write_bytes(b"half a he")
     assert len(contents_of(path)) == 4
     assert recovered_from(path).snapshot == snapshot(3)
@@ -281,15 +277,13 @@ def test_superseded_files_are_removed(tmp_path: Path) -> None:
 def test_a_snapshot_that_is_newer_stays(tmp_path: Path) -> None:
     """STORE-13: it may have been saved for the write after this one."""
     path = tmp_path / "store"
-    store = file_store(Disk(), path)
-    store.load()
-    store.write([append(1, *commands(9))])
-    save(store, snapshot(8))
-    store.write([compact(4)])
-    assert len([name for name in contents_of(path) if SNAPSHOT.fullmatch(name)]) == 2
-    store.write([compact(8)])
-    assert len([name for name in contents_of(path) if SNAPSHOT.fullmatch(name)]) == 1
-    store.close()
+    with opened(path) as store:
+        store.write([append(1, *commands(9))])
+        save(store, snapshot(8))
+        store.write([compact(4)])
+        assert len([name for name in contents_of(path) if SNAPSHOT.fullmatch(name)]) == 2
+        store.write([compact(8)])
+        assert len([name for name in contents_of(path) if SNAPSHOT.fullmatch(name)]) == 1
     assert recovered_from(path).snapshot == snapshot(8)
 
 
@@ -321,25 +315,21 @@ def test_the_default_sizes_work(tmp_path: Path) -> None:
 def test_a_term_that_is_no_number_never_reaches_the_disk(tmp_path: Path) -> None:
     """STORE-11: a write that fails ends the store, because its effect is unknown."""
     path = tmp_path / "store"
-    store = file_store(Disk(), path)
-    store.load()
-    with pytest.raises(TypeError, match="18446744073709551616 cannot be stored"):
-        store.write([hard_state(2**64)])
-    with pytest.raises(StorageError, match="nothing was done"):
-        store.write([hard_state(1)])
-    store.close()
+    with opened(path) as store:
+        with pytest.raises(TypeError, match="18446744073709551616 cannot be stored"):
+            store.write([hard_state(2**64)])
+        with pytest.raises(StorageError, match="nothing was done"):
+            store.write([hard_state(1)])
     assert recovered_from(path).hard_state == HardState(Term(0))
 
 
 def test_a_store_without_promises_replaces_its_segments(tmp_path: Path) -> None:
     """FORM-14, STORE-20: by one segment with the new id, also if there were several."""
     path = tmp_path / "store"
-    store = file_store(Disk(), path)
-    store.load()
-    for _ in range(5):
-        store.write([Write(0, peers=KNOWN)])
-    save(store, snapshot(5))
-    store.close()
+    with opened(path) as store:
+        for _ in range(5):
+            store.write([Write(0, peers=KNOWN)])
+        save(store, snapshot(5))
     snapshot_name, *segments = sorted(contents_of(path))
     assert SNAPSHOT.fullmatch(snapshot_name)
     assert len(segments) > 2

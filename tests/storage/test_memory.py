@@ -22,16 +22,6 @@ def memory_store() -> MemoryStorage:
 STAGED = [append(1, *commands(2)), hard_state(3), append(2)]
 
 
-@pytest.mark.parametrize("kept", range(4))
-def test_a_power_cut_keeps_a_first_part_of_what_was_staged(kept: int) -> None:
-    """STORE-15: as much of it as the simulation says."""
-    store = memory_store()
-    store.stage(STAGED)
-    store.crash(kept)
-    recovered = store.load()
-    assert recovered == account(*STAGED[:kept]).recovered(recovered.store_id)
-
-
 def test_the_end_of_the_process_loses_nothing_that_was_staged() -> None:
     """STORE-15: the next process finds it, and then it is durable."""
     store = memory_store()
@@ -40,17 +30,6 @@ def test_the_end_of_the_process_loses_nothing_that_was_staged() -> None:
     assert recovered == account(*STAGED).recovered(recovered.store_id)
     store.crash()
     assert store.load() == recovered
-
-
-def test_one_sync_makes_all_that_was_staged_durable() -> None:
-    """STORE-15."""
-    store = memory_store()
-    for write in STAGED:
-        store.stage([write])
-    store.sync()
-    store.crash()
-    recovered = store.load()
-    assert recovered == account(*STAGED).recovered(recovered.store_id)
 
 
 @pytest.mark.parametrize("kept", [0, 2])

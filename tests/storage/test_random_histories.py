@@ -68,7 +68,8 @@ def test_a_store_reads_every_entry_again(machine: Machine, seed: int) -> None:
 
 @seeds(5)
 def test_a_store_remembers_what_a_naive_account_does(machine: Machine, seed: int) -> None:
-    """STORE-2: the id in the name of a failing test is its seed; naming the test runs that history again."""
+    """STORE-2, STORE-13: the id in the name of a failing test is its seed; naming the test runs that history
+    again."""
     random = Random(seed)
     so_far = Account()
     store = loaded(machine)

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 import threading
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ import pytest
 from casty.base.disk import Disk, sync_calls
 from casty.errors import StorageError
 from casty.storage.files import FileStorage
-from tests.storage.directories import contents_of, output_of
+from tests.storage.directories import contents_of, opened, output_of, recovered_from, store_with
 from tests.storage.histories import ME, append, command, commands, compact, hard_state, snapshot
 from tests.storage.stores import file_store
 from tests.support.snapshots import save
@@ -100,19 +101,13 @@ def test_a_snapshot_that_a_write_needs_and_that_cannot_be_saved_ends_the_store(
     """STORE-11: it is named, and the log still refers to the one before."""
     path = tmp_path / "store"
     failing = FailingDisk(call)
-    store = file_store(failing, path)
-    store.load()
-    store.write([append(1, *commands(5)), compact(2)])
-    failing.armed = True
-    named = r"store: \d{20}\.snap\.\d+\.tmp: writing a new file: .* no space"
-    with pytest.raises(StorageError, match=named):
-        store.write([compact(4)])
-    store.close()
-    store = file_store(Disk(), path)
-    recovered = store.load()
-    assert recovered.snapshot is not None
-    assert recovered.snapshot.last_included_index == 2
-    store.close()
+    with opened(path, failing) as store:
+        store.write([append(1, *commands(5)), compact(2)])
+        failing.armed = True
+        named = r"store: \d{20}\.snap\.\d+\.tmp: writing a new file: .* no space"
+        with pytest.raises(StorageError, match=named):
+            store.write([compact(4)])
+    assert recovered_from(path).snapshot == snapshot(2)
 
 
 @pytest.mark.parametrize("call", ["write", "sync", "create"])
@@ -120,20 +115,18 @@ def test_an_own_snapshot_that_cannot_be_saved_leaves_nothing_behind(tmp_path: Pa
     """STORE-11, STORE-13: nothing rests on it, so the store goes on, and saves the next one."""
     path = tmp_path / "store"
     failing = FailingDisk(call)
-    store = file_store(failing, path)
-    store.load()
-    store.write([append(1, *commands(5)), compact(2)])
-    before = contents_of(path)
-    failing.armed = True
-    with pytest.raises(OSError, match="no space left on device"):
-        save(store, snapshot(4))
-    failing.armed = False
-    assert contents_of(path) == before
-    store.write([append(6, *commands(1))])
-    save(store, snapshot(5))
-    store.write([compact(5)])
-    store.close()
-    assert file_store(Disk(), path).load().snapshot == snapshot(5)
+    with opened(path, failing) as store:
+        store.write([append(1, *commands(5)), compact(2)])
+        before = contents_of(path)
+        failing.armed = True
+        with pytest.raises(OSError, match="no space left on device"):
+            save(store, snapshot(4))
+        failing.armed = False
+        assert contents_of(path) == before
+        store.write([append(6, *commands(1))])
+        save(store, snapshot(5))
+        store.write([compact(5)])
+    assert recovered_from(path).snapshot == snapshot(5)
 
 
 def test_a_file_that_cannot_be_removed_is_named_and_removed_at_the_next_start(
@@ -142,19 +135,15 @@ def test_a_file_that_cannot_be_removed_is_named_and_removed_at_the_next_start(
     """STORE-13: nothing rests on that it is gone."""
     path = tmp_path / "store"
     failing = FailingDisk("unlink")
-    store = file_store(failing, path)
-    store.load()
-    store.write([append(1, *commands(5)), compact(2)])
-    failing.armed = True
-    store.write([compact(4)])
-    assert [record.levelname for record in caplog.records] == ["WARNING"]
-    assert "1 old files are left: 00000000000000000002-" in caplog.text
-    store.write([hard_state(1)])
-    store.close()
+    with opened(path, failing) as store:
+        store.write([append(1, *commands(5)), compact(2)])
+        failing.armed = True
+        store.write([compact(4)])
+        assert [record.levelname for record in caplog.records] == ["WARNING"]
+        assert "1 old files are left: 00000000000000000002-" in caplog.text
+        store.write([hard_state(1)])
     assert len(snapshots_in(path)) == 2
-    store = file_store(Disk(), path)
-    store.load()
-    store.close()
+    recovered_from(path)
     assert len(snapshots_in(path)) == 1
 
 
@@ -218,22 +207,16 @@ def test_a_save_that_takes_long_holds_up_no_write(tmp_path: Path) -> None:
     saving.join()
     store.write([compact(6)])
     store.close()
-    assert file_store(Disk(), path).load().snapshot == snapshot(6)
+    assert recovered_from(path).snapshot == snapshot(6)
 
 
 def test_a_disk_that_cannot_be_synced_again_ends_the_load(tmp_path: Path) -> None:
     """STORE-12: data that was read must be durable before it is used."""
-    path = tmp_path / "store"
     failing = FailingDisk("sync")
-    for armed in (False, True):
-        store = file_store(failing, path)
-        failing.armed = armed
-        if armed:
-            with pytest.raises(StorageError, match="no space left on device"):
-                store.load()
-        else:
+    with closing(file_store(failing, store_with(tmp_path / "store"))) as store:
+        failing.armed = True
+        with pytest.raises(StorageError, match="no space left on device"):
             store.load()
-        store.close()
 
 
 def test_a_lock_that_cannot_be_taken_leaves_no_file_open(
@@ -270,9 +253,7 @@ def test_large_files_go_out_in_pieces(tmp_path: Path) -> None:
             sizes.append(len(data))
             super().write(fd, data, offset)
 
-    store = file_store(Watching(), tmp_path / "store")
-    store.load()
-    store.write([append(1, command()), compact(1, bytes(3_000_000))])
-    store.close()
+    with opened(tmp_path / "store", Watching()) as store:
+        store.write([append(1, command()), compact(1, bytes(3_000_000))])
     assert max(sizes) == 1 << 20
     assert sum(sizes) > 3_000_000

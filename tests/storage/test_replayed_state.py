@@ -2,36 +2,28 @@
 
 from __future__ import annotations
 
-from casty.raft.types import HardState, Index, base_after
+import pytest
+
+from casty.raft.types import Entry, HardState, Index, base_after
 from casty.storage.replayed_state import Change, Metadata, ReplayedState
 from tests.storage.histories import commands, snapshot
 
 
-def in_the_middle(*, covered: int, last_index: int, seen: int) -> ReplayedState:
-    """A log that ends at `last_index`, behind a snapshot, of which the last entries were seen."""
-    replayed = ReplayedState(
-        Metadata(HardState(), snapshot(covered), base_after(snapshot(covered)), Index(last_index - seen))
-    )
-    replayed.apply(Change(None, None, Index(last_index - seen + 1), commands(seen)))
-    return replayed
-
-
-def test_a_snapshot_of_what_was_not_seen_changes_no_entry_that_was() -> None:
-    replayed = in_the_middle(covered=10, last_index=60, seen=20)
-    replayed.apply(Change(None, snapshot(30), None, ()))
-    assert replayed.log.in_memory == commands(20)
-    assert (replayed.metadata.first_index, replayed.seen_from, replayed.metadata.last_index) == (31, 41, 60)
-
-
-def test_a_snapshot_of_what_was_seen_leaves_the_rest() -> None:
-    replayed = in_the_middle(covered=10, last_index=60, seen=20)
-    replayed.apply(Change(None, snapshot(45), None, ()))
-    assert replayed.log.in_memory == commands(20)[5:]
-    assert (replayed.metadata.first_index, replayed.seen_from, replayed.metadata.last_index) == (46, 46, 60)
-
-
-def test_entries_below_those_that_were_seen_replace_them_all() -> None:
-    replayed = in_the_middle(covered=10, last_index=60, seen=20)
-    replayed.apply(Change(None, None, Index(30), commands(3)))
-    assert replayed.log.in_memory == commands(3)
-    assert (replayed.metadata.first_index, replayed.seen_from, replayed.metadata.last_index) == (11, 30, 32)
+@pytest.mark.parametrize(
+    ("change", "in_memory", "first_seen_last"),
+    [
+        (Change(None, snapshot(30), None, ()), commands(20), (31, 41, 60)),
+        (Change(None, snapshot(45), None, ()), commands(20)[5:], (46, 46, 60)),
+        (Change(None, None, Index(30), commands(3)), commands(3), (11, 30, 32)),
+    ],
+    ids=["a snapshot of what was not seen", "a snapshot of what was seen", "entries below those seen"],
+)
+def test_a_change_applies_to_the_entries_that_were_seen(
+    change: Change, in_memory: tuple[Entry, ...], first_seen_last: tuple[int, int, int]
+) -> None:
+    """The log has the entries 11 to 60, of which the last 20 were seen."""
+    replayed = ReplayedState(Metadata(HardState(), snapshot(10), base_after(snapshot(10)), Index(40)))
+    replayed.apply(Change(None, None, Index(41), commands(20)))
+    replayed.apply(change)
+    assert replayed.log.in_memory == in_memory
+    assert (replayed.metadata.first_index, replayed.seen_from, replayed.metadata.last_index) == first_seen_last

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from contextlib import closing
 from inspect import signature
 
 import pytest
@@ -29,10 +30,9 @@ from tests.support.snapshots import save
 
 def after(machine: Machine, *writes: Write) -> Recovered:
     """What is found when each write was one call and the process then ended."""
-    store = loaded(machine)
-    for write in writes:
-        store.write([write])
-    store.close()
+    with closing(loaded(machine)) as store:
+        for write in writes:
+            store.write([write])
     return found(machine)
 
 
@@ -100,13 +100,6 @@ def test_hard_state_is_remembered_whole(machine: Machine) -> None:
     assert after(machine, old).hard_state == old.hard_state
 
 
-def test_entries_are_remembered_in_order(machine: Machine) -> None:
-    """STORE-2."""
-    writes = append(1, *commands(3)), append(4, *commands(2, 0)), append(6, command(bytes(2000)))
-    assert after(machine, *writes) == expected(machine, *writes)
-    assert len(found(machine).entries) == 6
-
-
 def test_the_log_from_first_index_on_becomes_the_entries(machine: Machine) -> None:
     """STORE-2: an old suffix does not come back, were the new one shorter or empty."""
     writes = append(1, *commands(5)), append(3, command(b"new", 2))
@@ -114,13 +107,6 @@ def test_the_log_from_first_index_on_becomes_the_entries(machine: Machine) -> No
     assert after(machine, append(2)).entries == commands(1)
     assert after(machine, append(1)).entries == ()
     assert after(machine, append(1, command(b"again", 3))).entries == (command(b"again", 3),)
-
-
-def test_a_snapshot_replaces_what_it_covers_and_keeps_the_rest(machine: Machine) -> None:
-    """STORE-2."""
-    recovered = after(machine, append(1, *commands(5)), compact(3))
-    assert recovered.snapshot == snapshot(3)
-    assert recovered.entries == commands(5)[3:]
 
 
 def test_a_snapshot_can_keep_a_part_of_what_it_covers(machine: Machine) -> None:
@@ -135,13 +121,6 @@ def test_a_snapshot_can_keep_a_part_of_what_it_covers(machine: Machine) -> None:
     )
 
 
-def test_a_snapshot_beyond_the_log_leaves_it_empty(machine: Machine) -> None:
-    """STORE-2: and it goes on after the snapshot."""
-    recovered = after(machine, append(1, *commands(5)), compact(9), append(10, command(b"tenth")))
-    assert recovered.snapshot == snapshot(9)
-    assert recovered.entries == (command(b"tenth"),)
-
-
 def test_a_snapshot_can_replace_the_whole_log(machine: Machine) -> None:
     """STORE-2: where the log conflicts with it, the same write says that nothing stays."""
     recovered = after(machine, append(1, *commands(9)), compact(3)._replace(first_index=Index(4)))
@@ -152,111 +131,86 @@ def test_a_snapshot_can_replace_the_whole_log(machine: Machine) -> None:
 def test_a_call_makes_all_its_writes_durable(machine: Machine) -> None:
     """STORE-2: in their order."""
     writes = [hard_state(1), append(1, *commands(3)), compact(2), append(3, command(b"y", 7)), hard_state(7)]
-    store = loaded(machine)
-    store.write([])
-    store.write(writes)
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write([])
+        store.write(writes)
     assert found(machine) == expected(machine, *writes)
-
-
-def test_snapshots_supersede_each_other(machine: Machine) -> None:
-    """STORE-13: the newest counts, of one call or of several."""
-    store = loaded(machine)
-    store.write([append(1, *commands(9)), compact(1, b"a"), compact(2, b"b")])
-    store.write([compact(3, b"c")])
-    store.write([compact(4, b"d", term=3)])
-    store.close()
-    assert found(machine).snapshot == snapshot(4, b"d", term=3)
 
 
 def test_a_snapshot_that_was_saved_counts_only_once_it_is_written(machine: Machine) -> None:
     """STORE-13."""
-    store = loaded(machine)
-    store.write([append(1, *commands(5))])
-    save(store, snapshot(4, b"saved"))
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write([append(1, *commands(5))])
+        save(store, snapshot(4, b"saved"))
     assert found(machine).snapshot is None
-    store = loaded(machine)
-    save(store, snapshot(4, b"saved"))
-    store.write([compact(4, b"saved")])
-    store.close()
+    with closing(loaded(machine)) as store:
+        save(store, snapshot(4, b"saved"))
+        store.write([compact(4, b"saved")])
     assert found(machine).snapshot == snapshot(4, b"saved")
 
 
 def test_a_snapshot_that_was_saved_never_replaces_the_one_in_use(machine: Machine) -> None:
     """STORE-13: were it of the same index and the same bytes."""
-    store = loaded(machine)
-    store.write([append(1, *commands(5)), compact(3, b"same")])
-    save(store, snapshot(3, b"same", term=2))
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write([append(1, *commands(5)), compact(3, b"same")])
+        save(store, snapshot(3, b"same", term=2))
     assert found(machine).snapshot == snapshot(3, b"same")
 
 
 def test_an_older_snapshot_stays_while_it_is_needed(machine: Machine) -> None:
     """STORE-26: the write of a newer one says so. The next one replaces both."""
-    store = loaded(machine)
-    old, newer = snapshot(2, b"old"), snapshot(4, b"newer")
-    store.write([append(1, *commands(9)), compact(2, b"old")])
-    store.write([compact(4, b"newer")._replace(kept=(old,))])
-    assert [store.read_chunk(old, 1, 9), store.read_chunk(newer, 0, 3)] == [b"ld", b"new"]
-    store.write([compact(6)])
-    store.close()
-    store = loaded(machine)
-    for gone in (old, newer):
-        with pytest.raises(FileNotFoundError):
-            store.read_chunk(gone, 0, 1)
-    store.close()
+    with closing(loaded(machine)) as store:
+        old, newer = snapshot(2, b"old"), snapshot(4, b"newer")
+        store.write([append(1, *commands(9)), compact(2, b"old")])
+        store.write([compact(4, b"newer")._replace(kept=(old,))])
+        assert [store.read_chunk(old, 1, 9), store.read_chunk(newer, 0, 3)] == [b"ld", b"new"]
+        store.write([compact(6)])
+    with closing(loaded(machine)) as store:
+        for gone in (old, newer):
+            with pytest.raises(FileNotFoundError):
+                store.read_chunk(gone, 0, 1)
 
 
 def test_a_snapshot_arrives_in_the_chunks_of_several_writes(machine: Machine) -> None:
     """STORE-27: those of another one, even in the same write, do not harm it, and none of them is recorded."""
-    store = loaded(machine)
-    whole = snapshot(9, b"0123456789")
-    first, second, third = arrived(whole, chunk_bytes=4)
-    (other,) = arrived(snapshot(20, b"other"))
-    revision = store.revision
-    store.write([Write(1, chunks=(other, first)), Write(2, chunks=(second,))])
-    assert store.revision == revision
-    store.write([Write(3, snapshot=whole, chunks=(third, other))])
-    assert store.read_chunk(whole, 0, 10) == b"0123456789"
-    with pytest.raises(ValueError, match="a chunk at offset 4; expected 5"):
-        store.write([Write(4, chunks=(second,))])
-    store.close()
+    with closing(loaded(machine)) as store:
+        whole = snapshot(9, b"0123456789")
+        first, second, third = arrived(whole, chunk_bytes=4)
+        (other,) = arrived(snapshot(20, b"other"))
+        revision = store.revision
+        store.write([Write(1, chunks=(other, first)), Write(2, chunks=(second,))])
+        assert store.revision == revision
+        store.write([Write(3, snapshot=whole, chunks=(third, other))])
+        assert store.read_chunk(whole, 0, 10) == b"0123456789"
+        with pytest.raises(ValueError, match="a chunk at offset 4; expected 5"):
+            store.write([Write(4, chunks=(second,))])
     assert found(machine).snapshot == whole
 
 
 def test_a_snapshot_can_be_saved_while_the_log_is_written(machine: Machine) -> None:
     """STORE-13: from another thread."""
-    store = loaded(machine)
-    store.write([append(1, *commands(50))])
-    large = snapshot(20, b"large" * 500_000)
-    saving = threading.Thread(
-        target=save,
-        args=(
-            store,
-            large,
-        ),
-    )
-    saving.start()
-    writes = [append(index, command(b"%d" % index)) for index in range(51, 80)]
-    for write in writes:
-        store.write([write])
-    saving.join()
-    store.write([Write(0, snapshot=large)])
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write([append(1, *commands(50))])
+        large = snapshot(20, b"large" * 500_000)
+        saving = threading.Thread(target=save, args=(store, large))
+        saving.start()
+        writes = [append(index, command(b"%d" % index)) for index in range(51, 80)]
+        for write in writes:
+            store.write([write])
+        saving.join()
+        store.write([Write(0, snapshot=large)])
     assert found(machine) == expected(machine, append(1, *commands(50)), *writes, Write(0, snapshot=large))
 
 
 def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) -> None:
     """STORE-28: the second is saved before the log refers to the first."""
-    store = loaded(machine)
-    store.write([append(1, *commands(5))])
-    damaged, intact = snapshot(3, b"damaged"), snapshot(3, b"intact, and longer")
-    for each in (damaged, intact):
-        save(store, each)
-    store.write([Write(0, snapshot=damaged)])
-    store.write([Write(0, snapshot=intact)])
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write([append(1, *commands(5))])
+        damaged, intact = snapshot(3, b"damaged"), snapshot(3, b"intact, and longer")
+        for each in (damaged, intact):
+            save(store, each)
+        store.write([Write(0, snapshot=damaged)])
+        store.write([Write(0, snapshot=intact)])
     assert found(machine).snapshot == intact
 
 
@@ -278,28 +232,26 @@ def test_a_snapshot_can_replace_one_of_the_same_state_at_once(machine: Machine) 
 def test_a_write_that_does_not_fit_is_refused(machine: Machine, write: Write, text: str) -> None:
     """STORE-2: with all the others of its call; the store goes on as if nothing had been asked of it."""
     before = [append(1, *commands(5)), compact(2)]
-    store = loaded(machine)
-    store.write(before)
-    with pytest.raises(ValueError, match=f"^{text}$"):
-        store.write([hard_state(5), write])
-    store.write([append(6, command(b"sixth"))])
-    store.close()
+    with closing(loaded(machine)) as store:
+        store.write(before)
+        with pytest.raises(ValueError, match=f"^{text}$"):
+            store.write([hard_state(5), write])
+        store.write([append(6, command(b"sixth"))])
     assert found(machine) == expected(machine, *before, append(6, command(b"sixth")))
 
 
 def test_a_failed_sync_is_final(machine: Machine) -> None:
     """STORE-11: nothing is tried again, and every later call says why it did nothing."""
-    store = loaded(machine)
-    store.write([append(1, *commands(2))])
-    machine.fail_next_sync()
-    with pytest.raises(StorageError):
-        store.write([append(3, *commands(1))])
-    for _ in range(2):
-        with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+    with closing(loaded(machine)) as store:
+        store.write([append(1, *commands(2))])
+        machine.fail_next_sync()
+        with pytest.raises(StorageError):
             store.write([append(3, *commands(1))])
-        with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
-            save(store, snapshot(1))
-    store.close()
+        for _ in range(2):
+            with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+                store.write([append(3, *commands(1))])
+            with pytest.raises(StorageError, match="nothing was done; the store has stopped"):
+                save(store, snapshot(1))
     assert found(machine).entries[:2] == commands(2)
 
 
