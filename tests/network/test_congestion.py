@@ -13,7 +13,7 @@ from casty.network import send_queue
 from casty.types import DeadLetter
 from tests.cluster.actors import Echo, Keeper, Mute, spawned
 from tests.cluster.harness import accepted, client, cluster, dialled, others, pair, until, within
-from tests.support.peers import Listener, clogged, peer_of
+from tests.support.peers import Listener, clogged, dialling, peer_of
 from tests.support.steady_loop import block
 
 pytestmark = pytest.mark.event_loops
@@ -58,13 +58,8 @@ async def test_messages_and_asks_wait_in_one_queue() -> None:
 async def test_senders_wait_until_a_node_that_does_not_read_is_gone() -> None:
     """MSG-10: the backlog is bounded; the waiting messages then become dead letters."""
     letters: list[DeadLetter] = []
-    async with (
-        Listener() as listener,
-        client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
-    ):
-        peer = await listener.greeted()
+    async with dialling(on_dead_letter=letters.append) as (a, peer, listener):
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection = dialled(a, "peer")
         ref = a.ref("x", node="peer")
         sending = [asyncio.create_task(ref.send(bytes(1 << 20))) for _ in range(40)]
@@ -93,12 +88,7 @@ async def test_senders_stop_waiting_for_a_node_that_sends_but_never_reads(
     monkeypatch.setattr(mesh_module, "PING_SECONDS", 0.05)
     monkeypatch.setattr(mesh_module, "DEAD_SECONDS", 60.0)
     letters: list[DeadLetter] = []
-    async with (
-        Listener() as listener,
-        client(listener.address, node_id="a", on_dead_letter=letters.append) as a,
-    ):
-        peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+    async with dialling(on_dead_letter=letters.append) as (a, peer, _):
         peer.stop_reading()
         ref = a.ref("x", node="peer")
         await within(asyncio.gather(*(ref.send(bytes(15 << 20)) for _ in range(3))))

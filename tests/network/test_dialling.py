@@ -17,7 +17,7 @@ from casty.network import mesh as mesh_module
 from casty.network.address import Address
 from casty.network.dialler import PLACES_MAX, Dialler, first_of, hand_over, interleaved
 from tests.cluster.harness import client, meshed, until, within
-from tests.network.test_tls import authority, fails_to_dial
+from tests.network.test_tls import Authority, authority, fails_to_dial
 
 pytestmark = pytest.mark.event_loops
 
@@ -75,10 +75,9 @@ async def test_an_address_that_drops_packets_does_not_delay_the_next(
 
 @on_linux
 async def test_an_address_where_tls_hangs_does_not_delay_the_next(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    monkeypatch: pytest.MonkeyPatch, ca: Authority
 ) -> None:
     """PEER-12: its connection is closed."""
-    ca = authority(tmp_path)
     resolve(monkeypatch, "two.test", "127.0.0.2", "127.0.0.1")
     async with client(node_id="a", tls=ca.issue("a")) as a:
         with listening("127.0.0.2", a.listen.port) as hanging:

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import tracemalloc
 from contextlib import AsyncExitStack, closing
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -29,7 +28,7 @@ from casty.wire.frames import encode_frame
 from tests.cluster.actors import Echo
 from tests.cluster.harness import BOUND, CLUSTER, client, meshed, node, until, within
 from tests.network.test_roles import context, leader
-from tests.network.test_tls import authority
+from tests.network.test_tls import Authority
 from tests.replicated.inside import RawClient
 from tests.support.peers import Peer, frame, peer_of
 
@@ -102,9 +101,8 @@ def test_a_pool_is_bounded_and_has_room_for_a_modest_party(takes: list[tuple[int
 
 
 @pytest.mark.event_loops
-async def test_idle_sockets_of_one_host_replace_only_each_other(tmp_path: Path) -> None:
+async def test_idle_sockets_of_one_host_replace_only_each_other(ca: Authority) -> None:
     """CLIENT-5, [ACTOR-87]: the oldest handshake of all is that of another host, and it stays."""
-    ca = authority(tmp_path)
     async with leader(ca) as n1, AsyncExitStack() as stack:
         reader, writer = await asyncio.open_connection(*n1.listen)
         stack.enter_context(closing(writer))
@@ -118,9 +116,8 @@ async def test_idle_sockets_of_one_host_replace_only_each_other(tmp_path: Path) 
 
 @pytest.mark.event_loops
 @pytest.mark.needs("loopback")
-async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(tmp_path: Path) -> None:
+async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(ca: Authority) -> None:
     """CLIENT-5, [ACTOR-87]: each host has one, and the oldest of all stays."""
-    ca = authority(tmp_path)
     tls = context(ca.issue("web", role="client"))
     async with leader(ca) as n1, peer_of(n1, greet=False, tls=tls) as peer, AsyncExitStack() as stack:
         for host in range(2, 102):
@@ -131,11 +128,10 @@ async def test_idle_sockets_of_many_hosts_replace_no_handshake_that_has_begun(tm
 
 
 async def test_the_party_with_the_most_connections_loses_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: members and administrators need no place."""
     monkeypatch.setattr(gate, "CONNECTIONS_MAX", 4)
-    ca = authority(tmp_path)
     async with leader(ca) as n1, AsyncExitStack() as stack:
 
         async def connect(name: str, role: str) -> Peer:
@@ -154,10 +150,9 @@ async def test_the_party_with_the_most_connections_loses_one(
         assert refused(n1) == {"connections": 2}
 
 
-async def test_open_asks_and_watches_have_shares(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_asks_and_watches_have_shares(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """CLIENT-5, [ACTOR-87]: an answer, a timeout and the end of the connection give the bytes back."""
     monkeypatch.setattr(gate, "POOL_BYTES", 11 * gate.ASK_BYTES)
-    ca = authority(tmp_path)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, peer_of(n1, "web", tls=other) as web:
         await n1.spawn(Silent, name="silent")
@@ -216,11 +211,10 @@ async def test_observers_do_not_use_the_share_of_requests(monkeypatch: pytest.Mo
 
 @pytest.mark.parametrize("is_reply", [False, True])
 async def test_the_party_with_the_largest_buffers_loses_a_connection(
-    is_reply: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    is_reply: bool, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """CLIENT-5, [ACTOR-87]: incomplete frames and unread replies. Another party keeps the largest one."""
     monkeypatch.setattr(gate, "BUFFER_BYTES", 24 << 20)
-    ca = authority(tmp_path)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     largest, large = (frame(p.ASK_REQ, "echo", {"id": 1, "message": bytes(size << 20)}) for size in (11, 10))
     async with leader(ca) as n1, peer_of(n1, tls=other, **LIGHT) as web, AsyncExitStack() as stack:
@@ -366,10 +360,9 @@ async def test_heavy_frames_of_many_connections_leave_time_for_others(monkeypatc
 
 
 async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """[ACTOR-87]: the parties take turns, and each connection keeps its order."""
-    ca = authority(tmp_path)
     greedy, other = (context(ca.issue(name, role="client")) for name in ("greedy", "web"))
     async with leader(ca) as n1, AsyncExitStack() as stack:
         loop, events = asyncio.get_running_loop(), list[object]()
@@ -393,9 +386,8 @@ async def test_small_frames_of_many_connections_share_the_time_of_an_iteration(
         assert events[::2].index(16) < 5
 
 
-async def test_the_role_is_checked_before_the_payload_is_decoded(tmp_path: Path) -> None:
+async def test_the_role_is_checked_before_the_payload_is_decoded(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88]"""
-    ca = authority(tmp_path)
     payload = msgpack.packb({"id": 1, "message": {"op": "status", "more": [[]] * 100_000}})
     async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role="client"))) as peer:
         tracemalloc.start()
@@ -435,9 +427,8 @@ async def test_no_text_of_a_client_begins_a_line_of_the_log(caplog: pytest.LogCa
     assert not [line for line in caplog.text.splitlines() if line.startswith("INFO forged")]
 
 
-async def test_a_client_does_not_answer_for_the_actors_of_members(tmp_path: Path) -> None:
+async def test_a_client_does_not_answer_for_the_actors_of_members(ca: Authority) -> None:
     """HELLO-15, [ACTOR-88]: not with a smaller node id, and not while the member is away."""
-    ca = authority(tmp_path)
     tls = ca.issue("a", role="client")
     async with AsyncExitStack() as stack:
         n1 = await stack.enter_async_context(leader(ca))

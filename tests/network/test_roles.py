@@ -154,10 +154,9 @@ def test_the_manual_says_what_each_role_may_send() -> None:
 @pytest.mark.event_loops
 @pytest.mark.parametrize("role", ["client", "worker", ""])
 async def test_a_client_is_refused_each_administrative_call_and_each_raft_frame(
-    role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """HELLO-15: as an ask and as a message, and so is a worker. None of it reaches an actor or the core."""
-    ca = authority(tmp_path)
     async with leader(ca) as n1, peer_of(n1, tls=context(ca.issue("web", role=role))) as peer:
         assert (await peer.ask("$cluster", {"op": "status"}))["value"]["role"] == "leader"
         reached: list[object] = []
@@ -200,9 +199,8 @@ def test_a_caller_has_its_own_role_and_ends_with_the_first_of_its_chain() -> Non
     assert Caller.of([own, signer]).expires == signer.expires < own.expires
 
 
-async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
+async def test_a_light_client_has_no_side_door(ca: Authority) -> None:
     """It sends no request that is for members, and asks no service that is."""
-    ca = authority(tmp_path)
     web = ca.issue("web", role="client")
     async with leader(ca) as n1:
         async with casty.connect([str(n1.listen)], cluster=CLUSTER, tls=web) as light:
@@ -220,9 +218,8 @@ async def test_a_light_client_has_no_side_door(tmp_path: Path) -> None:
     ("role", "may_work"),
     [("", False), ("client", False), ("worker", True), ("administrator", False), ("member", True)],
 )
-async def test_only_workers_and_members_take_and_report(role: str, may_work: bool, tmp_path: Path) -> None:
+async def test_only_workers_and_members_take_and_report(role: str, may_work: bool, ca: Authority) -> None:
     """JOB-1, [ACTOR-80]: every role reads the status, and no role sends what only the queue's actors do."""
-    ca = authority(tmp_path)
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         await light.ref("order", Order).ask("pay", timeout=BOUND)
@@ -244,11 +241,10 @@ async def test_only_workers_and_members_take_and_report(role: str, may_work: boo
         assert msgpack.unpackb(status.data)[:2] == ([0, 1] if may_work else [1, 0])
 
 
-async def test_a_light_client_with_the_role_worker_does_a_job(tmp_path: Path) -> None:
+async def test_a_light_client_with_the_role_worker_does_a_job(ca: Authority) -> None:
     async def charge(job: Charge, ctx: JobContext) -> str:
         return "paid"
 
-    ca = authority(tmp_path)
     tls = ca.issue("x", role="worker")
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         light.register_type(Charge, "shop:Charge")
@@ -262,9 +258,8 @@ async def test_a_light_client_with_the_role_worker_does_a_job(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator", "member"])
-async def test_no_role_sends_an_internal_message(role: str, tmp_path: Path) -> None:
+async def test_no_role_sends_an_internal_message(role: str, ca: Authority) -> None:
     """REPLICA-1, JOB-5, [ACTOR-79]: not in a session, and not through the session of a member."""
-    ca = authority(tmp_path)
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1, casty.connect([str(n1.listen)], cluster=CLUSTER, tls=tls) as light:
         light.register_type(Charge, "shop:Charge")
@@ -283,10 +278,9 @@ class Replier(Actor[Any]):
         ctx.reply(await msg[0].ask(msg[1]))
 
 
-async def test_calls_by_role_and_their_log(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_calls_by_role_and_their_log(ca: Authority, caplog: pytest.LogCaptureFixture) -> None:
     """A client node works, and gets an error for the rest. The log names each caller."""
     caplog.set_level("INFO")
-    ca = authority(tmp_path)
     ops = ca.issue("ops", role="administrator")
     async with (
         leader(ca, check_node_id=True) as n1,
@@ -326,9 +320,8 @@ async def refusal(n1: DistributedActorSystem, tls: TLS, node_id: str, **hello: A
 
 
 @pytest.mark.parametrize("role", ["client", "worker", "administrator"])
-async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_a_member_speaks_as_one(role: str, ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """HELLO-14: it cannot take a member's ids, and its gossip is not read."""
-    ca = authority(tmp_path)
     tls = ca.issue("x", role=role)
     async with leader(ca) as n1:
         mesh = n1._parts.mesh
@@ -354,9 +347,8 @@ async def test_only_a_member_speaks_as_one(role: str, tmp_path: Path, monkeypatc
                 assert n1._parts.node.refused == {"role": len(hellos)}
 
 
-async def test_a_client_cannot_take_the_id_of_another_certificate(tmp_path: Path) -> None:
+async def test_a_client_cannot_take_the_id_of_another_certificate(ca: Authority) -> None:
     """HELLO-14, HELLO-7: neither with the boot id of that node, nor with another one."""
-    ca = authority(tmp_path)
     own, evil = (ca.issue(name, role="client") for name in ("web", "evil"))
     async with leader(ca) as n1, client(n1, node_id="web1", tls=own) as web:
         await meshed(n1, web)
@@ -367,9 +359,8 @@ async def test_a_client_cannot_take_the_id_of_another_certificate(tmp_path: Path
 
 
 @pytest.mark.parametrize("role", ["client", "member"])
-async def test_only_a_member_can_call_the_data_stale(role: str, tmp_path: Path) -> None:
+async def test_only_a_member_can_call_the_data_stale(role: str, ca: Authority) -> None:
     """HELLO-11: a node dials its clients, and a refusal comes before any hello."""
-    ca = authority(tmp_path)
 
     async def refuse(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(frame(p.ERROR, "", {"code": "STALE_DATA", "rule": "HELLO-11", "text": "delete it"}))
@@ -384,8 +375,7 @@ async def test_only_a_member_can_call_the_data_stale(role: str, tmp_path: Path) 
         assert mesh.refusals.stale == ("delete it" if role == "member" else None)
 
 
-async def test_a_member_without_the_role_is_told_how_to_get_it(tmp_path: Path) -> None:
-    ca = authority(tmp_path)
+async def test_a_member_without_the_role_is_told_how_to_get_it(ca: Authority) -> None:
     async with leader(ca) as n1, node(n1, node_id="n2", tls=ca.issue("n2", role="")) as n2:
         with pytest.raises(casty.HandshakeError, match=r"has no role: .*--member NAME.*OU=casty-member"):
             await within(n2.wait_ready())

@@ -120,9 +120,8 @@ async def fails_to_dial(system: DistributedActorSystem, times: int = 1) -> None:
     await until(lambda: any(tried.failures >= times for tried in book._attempts.values()))
 
 
-async def test_nodes_with_certificates_of_one_authority_talk(tmp_path: Path) -> None:
+async def test_nodes_with_certificates_of_one_authority_talk(ca: Authority) -> None:
     """PEER-2 under TLS, in both directions; large messages, too."""
-    ca = authority(tmp_path)
     async with (
         client(node_id="a", tls=ca.issue("a")) as a,
         client(a, node_id="b", tls=ca.issue("b")) as b,
@@ -162,10 +161,9 @@ async def test_a_peer_without_a_valid_certificate_is_refused(case: str, tmp_path
             await meshed(a, b)
 
 
-async def test_plaintext_on_a_tls_port_is_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_plaintext_on_a_tls_port_is_not_read(ca: Authority, monkeypatch: pytest.MonkeyPatch) -> None:
     """Conformance T-04, HELLO-3: and a connection that never finishes its handshake does not stay."""
     monkeypatch.setattr("casty.network.mesh.HELLO_SECONDS", 0.1)
-    ca = authority(tmp_path)
     async with client(node_id="a", tls=ca.issue("a")) as a:
         async with peer_of(a, greet=False) as peer:
             peer.send(peer.hello())
@@ -178,9 +176,8 @@ async def test_plaintext_on_a_tls_port_is_not_read(tmp_path: Path, monkeypatch: 
             assert not b.peers
 
 
-async def test_a_certificate_can_be_asked_to_name_the_node(tmp_path: Path) -> None:
+async def test_a_certificate_can_be_asked_to_name_the_node(ca: Authority) -> None:
     """HELLO-9 (conformance T-06): by its common name or an alternative name."""
-    ca = authority(tmp_path)
     strict = ca.issue("a")
     strict = TLS(strict.cert, strict.key, strict.ca, check_node_id=True)
     async with client(node_id="a", tls=strict) as a:
@@ -211,9 +208,8 @@ async def test_a_seed_that_is_not_trusted_is_named_once(
     assert said[0].startswith(f"{stranger.listen} cannot be a peer: its certificate is not trusted: ")
 
 
-async def test_the_name_of_the_host_can_be_checked(tmp_path: Path) -> None:
+async def test_the_name_of_the_host_can_be_checked(ca: Authority) -> None:
     """Off by default, for nodes are often known by address only."""
-    ca = authority(tmp_path)
     async with client(node_id="a", tls=ca.issue("elsewhere.example")) as a:
         mine = ca.issue("b")
         strict = TLS(mine.cert, mine.key, mine.ca, check_hostname=True)
@@ -252,30 +248,27 @@ def locked(tls: TLS) -> Path:
 
 
 async def test_certificates_that_become_unusable_are_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ca: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """PEER-2: files are looked at for each attempt, so that they can be replaced while the node runs."""
     monkeypatch.setattr(mesh_module, "REDIAL_SECONDS", 0.01)
-    ca = authority(tmp_path)
     mine = ca.issue("b")
     async with client(node_id="a", tls=ca.issue("a")) as a:
         b = client(a, node_id="b", tls=mine)
         async with b:
             await meshed(a, b)
-            good = Path(mine.cert).read_bytes()
-            Path(mine.cert).write_text("nonsense")
+            rewrite(mine, TLS(mine.key, mine.key, mine.ca))  # a key is no certificate
             for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)  # by the last good one
-            Path(mine.cert).write_bytes(good)
+            rewrite(mine, ca.issue("b"))
             for connection in b._parts.mesh.routes.all():
                 connection.abort()
             await meshed(a, b)
 
 
-async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) -> None:
+async def test_a_renewed_certificate_is_shown_without_a_restart(ca: Authority) -> None:
     """To those who dial the node as to those it dials; whether files are replaced or rewritten."""
-    ca = authority(tmp_path)
     mine, other = ca.issue("a"), ca.issue("b")
     async with client(node_id="a", tls=mine) as a, client(a, node_id="b", tls=other) as b:
         await meshed(a, b)
@@ -295,11 +288,10 @@ async def test_a_renewed_certificate_is_shown_without_a_restart(tmp_path: Path) 
 
 @pytest.mark.parametrize("step", ["key only", "nothing", "half", "no file", "directory"])
 async def test_the_last_good_certificate_is_shown_while_the_files_cannot_be_used(
-    step: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    step: str, ca: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     """One line tells of it, however many connections come; and one when the files are good again."""
     caplog.set_level("INFO")
-    ca = authority(tmp_path)
     mine, other, renewed = ca.issue("a"), ca.issue("b"), ca.issue("a")
     before = der(mine)
     async with client(node_id="a", tls=mine) as a:
@@ -310,7 +302,7 @@ async def test_the_last_good_certificate_is_shown_while_the_files_cannot_be_used
         assert "keeps its current TLS certificate" in said
         assert str(mine.cert) in said
         if step == "directory":
-            Path(mine.cert).rmdir()
+            os.rmdir(mine.cert)
         rewrite(mine, renewed)
         for _ in range(3):
             assert await shown(a, other) == der(renewed)

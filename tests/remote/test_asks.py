@@ -21,7 +21,7 @@ from casty import (
 from casty.base import _protocol as p
 from tests.cluster.actors import Clumsy, Counter, Echo, Mute, Odd, Quitter, spawned
 from tests.cluster.harness import client, dialled, meshed, pair, until, within
-from tests.support.peers import Listener, peer_of
+from tests.support.peers import dialling, peer_of
 
 pytestmark = pytest.mark.event_loops
 
@@ -137,9 +137,7 @@ async def test_asks_fail_with_their_connection_and_are_not_repeated() -> None:
 
 async def test_answers_without_a_request_are_ignored() -> None:
     """MSG-5: unknown, second and foreign ids; unasked lookups and pongs (PEER-8)."""
-    async with Listener() as listener, client(listener.address, node_id="a") as a:
-        peer = await listener.greeted()
-        await until(lambda: "peer" in a.peers)
+    async with dialling() as (a, peer, _):
         asking = asyncio.create_task(a.ref("x", node="peer").ask(1))
         request = await peer.next()
         number = request.payload["id"]

@@ -19,9 +19,9 @@ from casty import (
     ResultLostError,
 )
 from tests.cluster.actors import Mute, spawned
-from tests.cluster.harness import client, dialled, pair, until, within
+from tests.cluster.harness import client, dialled, pair, within
 from tests.support import logged
-from tests.support.peers import Listener
+from tests.support.peers import dialling
 from tests.support.raising import EXCEPTIONS, WAYS, OutcomeError, Raising
 
 
@@ -107,10 +107,8 @@ async def test_a_timeout_says_whether_the_ask_was_sent() -> None:
         text = r"in 0\.02 s: sent; node a was last heard from 0\.\d s ago$"
         with pytest.raises(AskTimeoutError, match=text):
             await b.ref("mute", node="a").ask(1, timeout=0.02)
-    async with Listener() as listener, client(listener.address, node_id="a") as a:
-        peer = await listener.greeted()
+    async with dialling() as (a, peer, _):
         peer.stop_reading()
-        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
         connection, ref = dialled(a, "peer"), a.ref("x", node="peer")
         while connection.out.backlog == 0:
             await asyncio.wait([asyncio.create_task(ref.send(bytes(1 << 16)))], timeout=0.001)

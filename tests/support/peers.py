@@ -241,6 +241,15 @@ class Listener:
             await gone(peer)
 
 
+@contextlib.asynccontextmanager
+async def dialling(**options: Any) -> AsyncIterator[tuple[DistributedActorSystem, Peer, Listener]]:
+    """Node "a" with these options, which has dialled "peer" at the listener."""
+    async with Listener() as listener, client(listener.address, node_id="a", **options) as a:
+        peer = await listener.greeted()
+        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+        yield a, peer, listener
+
+
 @dataclass(frozen=True)
 class Clog:
     """A node in the middle of 15 MiB to a peer that does not read."""
@@ -254,9 +263,7 @@ class Clog:
 @contextlib.asynccontextmanager
 async def clogged() -> AsyncIterator[Clog]:
     """Node "a", dialled to "peer", with a sender that has to wait."""
-    async with Listener() as listener, client(listener.address, node_id="a") as a:
-        peer = await listener.greeted()
-        await until(lambda: ("peer", "actor") in a._parts.mesh.routes.dialled)
+    async with dialling() as (a, peer, _):
         peer.stop_reading()
         sending = asyncio.create_task(a.ref("x", node="peer").send(bytes(15 << 20)))
         connection = dialled(a, "peer")

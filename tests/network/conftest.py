@@ -1,0 +1,15 @@
+"""What the tests with TLS begin with."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.network.test_tls import Authority, authority
+
+
+@pytest.fixture
+def ca(tmp_path: Path) -> Authority:
+    """An authority whose files are in `tmp_path`."""
+    return authority(tmp_path)
