@@ -6,8 +6,6 @@ import asyncio
 import contextlib
 import gc
 import logging
-import re
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -19,22 +17,15 @@ from tests.support import logged, run, until_it_waits
 from tests.support.actors import Fail, Keep, Pause, Say, make_busy, spawn_server
 
 
-async def test_an_ask_waits_five_seconds_by_default(system: ActorSystem) -> None:
+async def test_an_ask_waits_five_seconds_by_default(virtual_time: None) -> None:
     """[ACTOR-10]"""
-    _, ref = await spawn_server(system)
-    loop = asyncio.get_running_loop()
-    deadlines: list[float] = []
-    call_later = loop.call_later
-
-    def spy(delay: float, callback: Callable[..., Any], *args: Any) -> asyncio.TimerHandle:
-        deadlines.append(delay)
-        return call_later(0, callback, *args)
-
-    loop.call_later = spy  # type: ignore[method-assign, assignment]  # the loop's clock, on a leash
-    with pytest.raises(AskTimeoutError, match=re.escape("in 5 s")):
-        await ref.ask(Keep())
-    loop.call_later = call_later  # type: ignore[method-assign]  # and off it again
-    assert deadlines == [5.0]
+    async with ActorSystem() as system:
+        _, ref = await spawn_server(system)
+        clock = asyncio.get_running_loop().time
+        begun = clock()
+        with pytest.raises(AskTimeoutError, match="in 5 s"):
+            await ref.ask(Keep())
+        assert clock() - begun == pytest.approx(5, abs=0.01)
 
 
 async def test_a_timeout_says_how_far_the_message_has_come(system: ActorSystem) -> None:
