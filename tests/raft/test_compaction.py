@@ -262,8 +262,7 @@ NO_ANSWERS: dict[str, Callable[[int], Message]] = {
 
 @pytest.mark.parametrize("answer", NO_ANSWERS.values(), ids=NO_ANSWERS)
 def test_an_answer_that_does_not_fit_the_chunk_is_ignored(answer: Callable[[int], Message]) -> None:
-    """TERM-3, LEADER-6, SNAP-8: "A response whose request_term is not the receiver's current term, or whose seq
-    it is not waiting for, changes nothing"; neither does one that cannot be true."""
+    """TERM-3, LEADER-6, SNAP-8: it answers no request that is open, or it cannot be true."""
     n1 = compacted()
     (first,) = chunks(n1)
     n1.hears(N2, answer(first.seq))

@@ -93,8 +93,8 @@ def test_a_late_vote_is_not_counted() -> None:
 
 
 def test_a_vote_for_another_request_or_term_is_not_counted() -> None:
-    """TERM-3: "A response whose request_term is not the receiver's current term, or whose seq it is not waiting
-    for, changes nothing"."""
+    """TERM-3: "A response changes nothing beyond TERM-1 if its request_term is not the receiver's current term,
+    or if the receiver is not waiting for its seq"."""
     n1, request = candidate(1)
     n1.hears(N2, granted(request.term, seq=request.seq + 1), granted(1, seq=request.seq))
     assert n1.role is Role.CANDIDATE
