@@ -185,6 +185,7 @@ SHAPES: Final[Mapping[str, tuple[Field, ...]]] = MappingProxyType(
             Field("margin", "u63", optional=True),
             Field("max_store_size", "u63", optional=True),
             Field("unready", "bool", optional=True),
+            Field("code", "u63", optional=True),
         ),
         "ASK_REQ": (
             Field("id", "u64"),

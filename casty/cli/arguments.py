@@ -188,6 +188,8 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     setting.add_argument("attribute", metavar="ATTRIBUTE")
     setting.add_argument("value", metavar="VALUE", help="as in Python: 7, None, [1, 2], 'a', Decimal('1.5')")
     setting.add_argument("--force", action="store_true", help="also if the old value has another type")
+    migrate = actions.add_parser("migrate", help="store all actors of a name again, as the present code does")
+    migrate.add_argument("name", metavar="NAME", help="the name that `replicate` got")
     pause = actions.add_parser("pause", help="hold timers, sent messages and jobs; clients are still served")
     resume = actions.add_parser("resume", help="end a pause")
     for parser in (pause, resume):
@@ -198,7 +200,7 @@ def _add_actors(actors: argparse.ArgumentParser) -> None:
     broken.add_argument("--break-singleton", metavar="NAME", help="the same for the lease of this singleton")
     for parser in (outbox, jobs, delete, leases):
         parser.add_argument("--yes", action="store_true", help="do not ask before a deletion or a break")
-    for parser in (listing, show, top, outbox, jobs, delete, setting, pause, resume, leases):
+    for parser in (listing, show, top, outbox, jobs, delete, setting, migrate, pause, resume, leases):
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.add_argument("--timeout", type=float, default=10.0, help="seconds to wait for a leader (10)")
         _add_connection(parser)

@@ -215,6 +215,8 @@ class ElectionMixin(ClusterSystem):
         off from the majority, it continues to lead for about two election timeouts. If that matters, use
         `read_barrier`.
 
+        It does not wait for the check of the store, which may take minutes or fail. `health` includes that.
+
         If the node is still starting, the call waits for the start. `timeout` is in seconds; None means no
         limit. Raises:
 

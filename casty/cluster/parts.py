@@ -103,7 +103,7 @@ class Parts:
         self.singletons = Singletons(node, self.remote, self.leases, self.replicas.leases)
         self.leader_calls = LeaderCalls(node, self.remote, self.raft_host, self.leader)
         self.cluster_events = Events(self.mesh, self.raft_host)
-        self.probe = Probe(self.raft_host)
+        self.probe = Probe(self.raft_host, self.replicas.check)
         self.loop_lag = Histogram()
         self._watchdog: LoopWatchdog | None = None
 
@@ -146,6 +146,8 @@ class Parts:
         require_open()
         node.note_address(bound)
         self.replicas.executor.adopt_context()
+        if options.member and options.directory is not None:
+            self.replicas.reader.open(options.directory)
         self.raft_host.start()
         node.tick()
         await self._spawn(ACTORS_ACTOR, ActorService, node.registry)

@@ -8,6 +8,7 @@ from typing import Final
 
 from casty.log.host import RaftHost
 from casty.raft.types import Index
+from casty.replicated.store_check import StoreCheck
 from casty.runtime.host import running_loop
 
 BEHIND_TICKS: Final = 3
@@ -29,7 +30,8 @@ class NodeHealth:
 class Probe:
     """Compares what this member has applied with the latest commit indexes of the leader."""
 
-    def __init__(self, host: RaftHost) -> None:
+    def __init__(self, host: RaftHost, check: StoreCheck) -> None:
+        self._check = check
         self._host = host
         self._commits: deque[Index] = deque(maxlen=BEHIND_TICKS)
         """One for each tick with a leader. Empty until this member has committed an entry of a leader's
@@ -70,4 +72,4 @@ class Probe:
         applied = host.applier.last_applied if host.applier.is_active else host.applier.in_store.value
         if applied < self._commits[0]:
             return f"it catches up: {raft.leader_commit - applied:,} entries are not applied yet"
-        return ""
+        return self._check.obstacle

@@ -89,6 +89,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
       `casty erase` does. None means never. Give all members the same value.
     - `replace_lost_disks` lets a leader by itself replace a member that comes back with an empty directory.
       Otherwise `change_members` does that. Without directories the cluster always does it.
+    - `accept_unreadable` makes a member ready although its code cannot read all replicated actors (ACTOR-96).
+      It is for an urgent rollback.
     - `scrub_rate` is how many bytes a second of the stored data are verified; None means never.
     - `skip_entries` names log entries that no member can read and that are not applied. The StorageError of
       each entry gives its name, such as `"4711:3:9a0b1c2d"`. Give all members the same names.
@@ -130,6 +132,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         max_store_size: int | None = None,
         erase_every: float | None = None,
         replace_lost_disks: bool = False,
+        accept_unreadable: bool = False,
         scrub_rate: int | None = 1 << 20,
         skip_entries: Iterable[str] = (),
         **local_options: Any,
@@ -156,6 +159,7 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
             max_store_size=default_store_size() if max_store_size is None else max_store_size,
             erase_every=erase_every,
             replace_lost_disks=replace_lost_disks,
+            accept_unreadable=accept_unreadable,
             scrub_rate=scrub_rate,
             random_seed=platform.current().seed,
             skip_entries=tuple(checked_texts("skip_entries", skip_entries, "names")),
@@ -257,7 +261,8 @@ class DistributedActorSystem(  # pyright: ignore[reportIncompatibleMethodOverrid
         time.
 
         A member is not ready until it has caught up with a leader, while it is some seconds behind, while it is
-        impaired, and from the start of its shutdown. It stays ready if other nodes, or the leader, are lost.
+        impaired, and from the start of its shutdown. With new code, it is not ready until it has checked that
+        it can read the store (ACTOR-96). It stays ready if other nodes, or the leader, are lost.
         """
         return self._parts.probe.health()
 

@@ -66,6 +66,9 @@ class Health(MeshObserver):
         """How many ticks Raft has run."""
         self.is_ready = True
         """False while this member does not know that its code can read the store."""
+        self._code: int | None = None
+        self._space: tuple[int | None, int | None] | None = None
+        """The arguments of the last `report`."""
         self._applied_at_tick: Index | None = None
         self._node = node
         self._mesh = mesh
@@ -88,8 +91,11 @@ class Health(MeshObserver):
         """
         return (self._applier.is_active and self._applier.missing) or ""
 
-    def note_ready(self, *, is_ready: bool) -> None:
-        self.is_ready = is_ready
+    def note_check(self, code: int | None, *, is_ready: bool) -> None:
+        """The others learn a change at once, because they choose the leader by it."""
+        is_changed, self.is_ready, self._code = is_ready != self.is_ready, is_ready, code
+        if is_changed and self._space is not None:
+            self.report(*self._space)
 
     def _tick(self) -> None:
         if (raft := self._loop.raft) is None:
@@ -113,6 +119,7 @@ class Health(MeshObserver):
         if self._loop.raft is None:
             return
         self._is_full = room is not None and room <= 0
+        self._space = room, margin
         message = Peers(
             self._node.identity.node_id,
             (),
@@ -123,6 +130,7 @@ class Health(MeshObserver):
             margin=margin,
             max_store_size=self._node.options.max_store_size,
             unready=not self.is_ready or None,
+            code=self._code,
         )
         for connection in self._mesh.routes.to_all("raft"):
             if connection.hello is not None and connection.hello.clock is not None:
@@ -132,6 +140,8 @@ class Health(MeshObserver):
         hello, server = connection.hello, connection.server
         if hello is not None and hello.member and server is not None and server not in self._reports:
             self._reports[server] = None if hello.clock is None else Report(self._offset(hello.clock))
+        if hello is not None and hello.member and not self.is_ready and self._space is not None:
+            self.report(*self._space)
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
         server = connection.server

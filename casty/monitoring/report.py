@@ -13,6 +13,7 @@ from casty.base.text import in_units, printable
 from casty.log.disk_watch import SLOW_SECONDS
 from casty.raft.quorum import majority
 from casty.replicated.pauses import BY_RESTORE
+from casty.replicated.store_check import finding_text
 
 type Status = dict[str, Any]
 """The answer of one node (`casty.cluster.admin.status`)."""
@@ -47,6 +48,8 @@ class State(StrEnum):
     IMPAIRED = "is impaired"
     MISSING_CODE = "lacks code"
     STUCK = "is stuck"
+    UNREADABLE = "cannot read the store"
+    CHECKING = "checks the store"
     DAMAGED = "has a damaged log"
     UNSAVED = "fails to take snapshots"
     LOW = "is low on disk space"
@@ -198,11 +201,14 @@ class Report:
         is_late = self.lag(member.node_id) and not any(causes.values())
         space: dict[str, Any] = status.get("space") or {}
         memory: dict[str, Any] = status.get("memory") or {}
+        check: dict[str, Any] = status.get("check") or {}
         found = (
             {State.FULL: space.get("is_full"), State.STORE_FULL: memory.get("is_full")}
             | causes
             | {
                 State.STUCK if status.get("stuck", 0) >= STUCK_SECONDS else State.BEHIND: is_late,
+                State.UNREADABLE: check.get("findings"),
+                State.CHECKING: check and not check["is_done"] and status["leader"],
                 State.DAMAGED: status.get("damage"),
                 State.UNSAVED: status.get("snapshot_failure"),
                 State.LOW: space.get("is_low") and not space.get("is_full"),
@@ -243,7 +249,9 @@ class Report:
         writing = max((status.get("writing", 0) for status in self.nodes.values() if status), default=0)
         if writing > WRITE_SECONDS / 10 or any(map(self.lag, self.members)):
             return True
-        return self.spare >= 0 if self.leader is None else State.CUT_OFF in self.troubles.values()
+        if self.leader is None:
+            return self.spare >= 0
+        return not {State.CUT_OFF, State.CHECKING}.isdisjoint(self.troubles.values())
 
     @property
     def troubles(self) -> dict[str, State]:
@@ -281,15 +289,18 @@ class Report:
         if self.leader is None:
             is_silent = self.troubles.get(self.known_leader or "") is State.AWAY
             return "its leader does not answer" if is_silent else "they are electing a leader"
-        if refusing := (self.nodes[self.leader] or {}).get("refusing"):
+        status = self.nodes[self.leader] or {}
+        if refusing := status.get("refusing"):
             return f"it accepts no commands, because {refusing}"
+        if refusing := status.get("memory", {}).get("refusing"):
+            return f"it refuses messages that add data, because {refusing}"
         leader = self.members.get(self.leader)
         return "its leader applies no commands" if leader and State.STUCK in self.flaws(leader) else None
 
     @property
     def exit_status(self) -> int:
         """0 if all is well, 1 if something is wrong with a member or the members are being changed, 2 if the
-        cluster accepts no commands, or if there are several."""
+        cluster refuses commands, or if there are several."""
         if self.obstacle is not None or len(self.clusters) > 1:
             return 2
         return int(self.is_changing or bool(self.troubles))
@@ -548,6 +559,10 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return (
                 f"It has applied nothing for {status['stuck']:,.0f} s. Check what its apply callback waits for."
             )
+        case State.CHECKING:
+            return f"It has read {status['check']['read']:,} things so far. Wait until it has finished."
+        case State.UNREADABLE:
+            return _unreadable(status["check"])
         case State.DAMAGED:
             return f"{status['damage']}. It cannot restart with it. Give it an empty directory, and replace it."
         case State.UNSAVED:
@@ -560,6 +575,17 @@ def _finding(report: Report, node_id: str, state: State) -> str | None:
             return f"It {status['expiring']}. Replace the files; it needs no restart: casty certificates --help"
         case _:
             return None
+
+
+def _unreadable(check: Mapping[str, Any]) -> str:
+    """The findings of a member, and the remedy."""
+    lines = ["Its code fails for:", *(printable(finding_text(each)) for each in check["findings"])]
+    lines.append("Start a version that reads them, or repair or delete them with `casty actors`.")
+    if not check["is_ready"]:
+        lines.append(
+            "It is not ready, so stop the deploy. For an urgent rollback, give it --accept-unreadable."
+        )
+    return "\n  ".join(lines)
 
 
 def _advice(report: Report, node_id: str, state: State, others: Iterator[str], options: str) -> str:

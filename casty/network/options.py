@@ -78,6 +78,7 @@ class NodeOptions:
     max_store_size: int
     erase_every: float | None
     replace_lost_disks: bool
+    accept_unreadable: bool
     scrub_rate: int | None
     random_seed: int | None
     skip_entries: tuple[str, ...]
@@ -86,7 +87,7 @@ class NodeOptions:
         if self.node_id is not None:
             checked_node_id(checked_text("node_id", self.node_id))
         checked_cluster_name(checked_text("cluster", self.cluster))
-        for name in ("member", "join_only", "replace_lost_disks"):
+        for name in ("member", "join_only", "replace_lost_disks", "accept_unreadable"):
             checked_flag(name, getattr(self, name))
         for name in ("heartbeat_interval", "election_timeout"):
             checked_seconds(name, getattr(self, name), least=INTERVAL_SECONDS_MIN, most=INTERVAL_SECONDS_MAX)

@@ -144,6 +144,7 @@ class Deploys:
 
 def _delete_actors(name: str, pending: PendingState) -> None:
     pending.set(layout.actor_key(name), None)
+    pending.set(layout.MIGRATIONS + name.encode(), None)
     pending.set(index.switch_key(name), None)
     pending.set(index.last_change_key(name), None)
     pending.indexed.discard(name.encode())

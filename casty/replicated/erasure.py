@@ -163,7 +163,7 @@ class Erasure:
     def _erase_job(self, address: str, key: bytes, value: bytes) -> Writes | None:
         """A job that has ended no longer waits for a late report."""
         pending = self._leader.pending
-        queue = StoredQueue(pending.data, address, pending.data.get(layout.actor_key(address)) or b"")
+        queue = StoredQueue.at(pending.data, address)
         stamp = queue.stamp_in(value)
         if (job := queue.find(stamp)) is not None:
             self._left["jobs"] += self._is_deleted(job.entry.actor)

@@ -12,13 +12,11 @@ from typing import Any, Final, NamedTuple, cast
 from casty.base.exceptions import for_log, line_of, safe_exception, text_of
 from casty.base.limited_logger import LimitedLogger
 from casty.base.logs import logger_of
-from casty.base.sorted_map import SortedMap
 from casty.base.text import packable, shown
 from casty.errors import ApplicationError, NotPermittedError, SerializationError
 from casty.log.crashes import CRASH_SECONDS, Crashes, id_of
 from casty.log.proposals import COMMAND_OVERHEAD
 from casty.network.node import Node
-from casty.raft.types import Millis
 from casty.replicated import layout
 from casty.replicated.actor import ReplicatedActor, is_query
 from casty.replicated.actor_class import ActorClass
@@ -91,6 +89,10 @@ def _kind_in(message: bytes) -> str:
         return f"a message of the type {shown((type_name_of(message) or '?').rpartition(':')[2])}"
     except Exception:  # a client may send any bytes
         return "a message"
+
+
+class LateError(Exception):
+    """The time limit has interrupted the work of `inspect`."""
 
 
 class _AbortedError(Exception):
@@ -238,20 +240,24 @@ class Executor:
         finally:
             current.reset(token)
 
-    def check(self, data: SortedMap, address: str, message: bytes | None) -> None:
-        """Reads a message for an actor of a known class; without a message, the actor itself. `receive` does
-        not run. Raises UnreadableError, and the errors of `Invocation.check`."""
-        with self._inspecting(View(data, Millis(0)), address) as invocation:
-            if message is None:
-                invocation.check(self.classes[invocation.name])
-            else:
-                self._decode(invocation, message, is_stored=True)
+    def inspect[T](self, view: View, address: str, work: Callable[[Invocation], T]) -> T:
+        """Calls a function that runs the user's code, but no `receive`. Raises its errors, and LateError."""
+        limit = self.time_limit
+        invocation, variables = Invocation(self.environment, Transaction(view), address), self._variables.copy()
+        variables.run(current.set, invocation)
+        limit.enter()
+        try:
+            return variables.run(work, invocation)
+        finally:
+            invocation.end()
+            if place := limit.leave():
+                raise LateError(f"has taken more than {limit.seconds:g} s, at {place}")
 
     def check_query(self, view: View, name: str, message: bytes) -> None:
         """Raises UnreadableError unless clients may ask these actors this query."""
         with self._inspecting(view, name) as invocation:
             try:
-                _, query = self._guarded(self._decode, invocation, message)
+                _, query = self._guarded(self.decode, invocation, message)
             except _AbortedError as error:
                 raise UnreadableError(error.kind, str(error), name) from None
         if not is_query(query) or isinstance(query, Internal):
@@ -261,7 +267,7 @@ class Executor:
         """Whether two messages are equal as decoded values. Raises UnreadableError."""
 
         def compare(invocation: Invocation, message: bytes) -> bool:
-            (_, one), (_, other) = self._decode(invocation, first), self._decode(invocation, message)
+            (_, one), (_, other) = self.decode(invocation, first), self.decode(invocation, message)
             try:
                 encode = self.environment.states.encode  # a class need not have `__eq__`, and may have moved
                 return bool(one == other) or encode(one) == encode(other)
@@ -304,7 +310,7 @@ class Executor:
         savepoint = transaction.begin(invocation.address)
         try:
             is_stored = invocation.sender is None and invocation.stamps is not None
-            actor_class, message = self._decode(invocation, data, is_stored=is_stored)
+            actor_class, message = self.decode(invocation, data, is_stored=is_stored)
             if invocation.sender is not None and isinstance(message, Internal):
                 transaction.roll_back(savepoint)
                 return failure(NOT_PERMITTED, f"only replicated actors send {type(message).__qualname__}")
@@ -374,7 +380,7 @@ class Executor:
                 level, text, address, kind, line_of(error), suffix or "", exc_info=for_log(error), extra=fields
             )
 
-    def _decode(
+    def decode(
         self, invocation: Invocation, data: bytes, *, is_stored: bool = False
     ) -> tuple[ActorClass, object]:
         """The class and the message. Raises UnreadableError."""

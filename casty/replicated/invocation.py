@@ -21,6 +21,7 @@ from typing import Any, Final, NoReturn, cast, get_origin
 from casty.actor import ActorRef, Operation, Timer
 from casty.base import platform
 from casty.base.arguments import checked_seconds, shown_value
+from casty.base.sorted_map import end_of
 from casty.errors import ActorNotFoundError, ActorStartError, MessageTooLargeError, SerializationError
 from casty.raft.types import Millis
 from casty.replicated import causes, layout
@@ -232,21 +233,24 @@ class Invocation(ReplicatedContext[Any]):
             text = f"the state of {self.address} cannot be read: {error}"
             raise UnreadableError("UnreadableState", text, self.address) from error
 
-    def check(self, actor_class: ActorClass) -> None:
-        """Loads the actor, and reads each row of its tables without keeping it.
+    def check(self, actor_class: ActorClass, start: bytes, stop: bytes) -> None:
+        """Loads the actor, and reads those of its rows that are in this range of the store. Unless it is a
+        query, `writes` then store all of these as this code does.
 
         Raises like `load`, and like `save` if the attributes cannot be saved.
         """
         actor = self.load(actor_class)
         used = set(map(id, actor_class.values_of(actor).values()))
         for number, table in self._tables.items():
-            if id(table) in used:
-                for _, row in self.data.with_prefix(layout.table_prefix(self.address, number)):
-                    for part in split_row(row):
-                        self._decode_row(part)
+            prefix = layout.table_prefix(self.address, number)
+            if id(table) in used and max(start, prefix) < min(stop, end_of(prefix)):
+                for _, row in self.data.items(max(start, prefix), min(stop, end_of(prefix))):
+                    table.get(self._decode_row(split_row(row)[0]))
         if self.transaction.unreadable is not None:
             raise self.transaction.unreadable
-        self._encode(actor_class, actor)
+        attributes = self._encode(actor_class, actor)
+        if self.stamps is not None and (self.writes or attributes != (self.record or b"")[STAMP_BYTES:]):
+            self.writes.keys[self.actor_key] = next(self.stamps) + attributes
 
     def _attribute(self, actor_class: ActorClass, name: str) -> object:
         stored = self._stored[name]

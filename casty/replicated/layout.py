@@ -19,6 +19,7 @@ k                                          the last token of any lease
 u name                                     why the actors of this name are paused; all, without a name
 v queue                                    the place in its line before which all jobs are held
 n name                                     the classes with this qualified name that versions have had together
+m name                                     how far the migration of these actors has come
 w                                          when the last erasure began, and the index of its state
 """
 
@@ -53,6 +54,7 @@ REPLIES: Final = b"p"
 LAST_TOKEN: Final = b"k"
 PAUSES: Final = b"u"
 LINE_STARTS: Final = b"v"
+MIGRATIONS: Final = b"m"
 ERASURE: Final = b"w"
 NAMESAKES: Final = b"n"
 
@@ -247,9 +249,12 @@ class Timer(NamedTuple):
         """The id of its next message."""
         return self.id if self.kind == ONCE else derive(self.id, self.time)
 
+    def encode(self) -> bytes:
+        return pack((self.message, self.context, self.kind, self.interval, self.id))
+
     def write_to(self, writes: Writes) -> None:
         key = self.key
-        writes.keys[key] = pack((self.message, self.context, self.kind, self.interval, self.id))
+        writes.keys[key] = self.encode()
         writes.keys[due_key(key)] = b""
         if self.kind != ONCE:
             writes.keys[self.handle] = self.time.to_bytes(TIME_BYTES)

@@ -28,6 +28,7 @@ from casty.replicated.jobs.queue import JobQueue
 from casty.replicated.leader import Leader
 from casty.replicated.lease_expiry import HeldLeases
 from casty.replicated.messages import Messages
+from casty.replicated.migrations import Migrations
 from casty.replicated.namesakes import Namesakes
 from casty.replicated.outbox import Outbox
 from casty.replicated.reads import Reads
@@ -36,6 +37,8 @@ from casty.replicated.route import NodeRoute
 from casty.replicated.scheduler import Scheduler
 from casty.replicated.sender import RequestSender
 from casty.replicated.store import Store
+from casty.replicated.store_check import StoreCheck
+from casty.replicated.store_reader import StoreReader
 from casty.replicated.timers import Timers
 from casty.replicated.top import Largest
 from casty.runtime.message_types import class_name
@@ -74,6 +77,9 @@ class Replicas:
         self.erasure = Erasure(node, leader, store, executor, clock.now)
         self.file_erasure = FileErasure(node, host, store)
         self.leases = HeldLeases(node, store, leader, executor)
+        self.reader = reader = StoreReader(executor, deploys.retired)
+        self.check = StoreCheck(node, host, remote, store, scheduler, executor, reader)
+        self.migrations = Migrations(node, leader, scheduler, executor, reader, self.check)
         self._largest = Largest(node, store, scheduler)
         sender = RequestSender(node.wire)
         self.reads = Reads(
@@ -110,6 +116,8 @@ class Replicas:
             self._indexes.declared.add(name)
         self._host.applier.activate()
         self._host.peers.note_commands()
+        if self._node.is_started:
+            self._node.loop.call_soon(self.check.tick)  # several classes together
 
     def retire(self, name: str) -> None:
         """See `LogReplicationMixin.retire`."""

@@ -53,6 +53,7 @@ class Kind(Enum):
     QUERIES = auto()
     OBSERVERS = auto()
     FEEDS = auto()
+    CHECK = auto()
 
     __hash__ = object.__hash__  # that of Enum is written in Python, and is slow
 

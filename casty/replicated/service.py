@@ -113,6 +113,10 @@ class ReplicaService(Service):
                     return await self._replicas.top()
                 case {"op": "jobs", "class": str() | None as name}:
                     return await self._read(partial(self._jobs, name))
+                case {"op": "reads", "keys": list()}:
+                    return {"reads": self._replicas.check.reads(request["keys"])}
+                case {"op": "migrate", "name": str(name), "begin": bool(begins)}:
+                    return await self._migrate(_checked_name(_of_user(name)), begins=begins)
                 case {"op": "erase"}:
                     return await self._replicas.erasure.run()
                 case {"op": "cancel", "id": str(name)}:
@@ -154,6 +158,15 @@ class ReplicaService(Service):
     async def _repair[T](self, job: Job[T]) -> T:
         await self._require_leading()
         return await self._replicas.leader.change(job)
+
+    async def _migrate(self, name: str, *, begins: bool) -> Message:
+        migrations = self._replicas.migrations
+        await self._require_leading()
+        if begins:
+            if refusal := migrations.refusal(name):
+                return {"refusal": refusal}
+            await self._replicas.leader.change(partial(migrations.begin, name))
+        return migrations.progress(self._data, name)
 
     def _count(self, request: Message) -> Message:
         """How many actors and dead letters a request selects."""

@@ -130,7 +130,9 @@ class Peers(NamedTuple):
     max_store_size: int | None = None
     """The bytes of memory that the member's store may take (REQUEST-10)."""
     unready: bool | None = None
-    """True if the member does not know that its code can read the store (PEER-21)."""
+    """True if the member does not know that its code can read the store (CHECK-2)."""
+    code: int | None = None
+    """A number for the member's program (CHECK-1)."""
 
 
 class LookupRequest(NamedTuple):

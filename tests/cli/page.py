@@ -19,6 +19,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from unittest.mock import patch
 
+from casty import connect
 from tests.cli.commands import PAUSE_SECONDS, casty
 from tests.cluster.harness import free_port
 from tests.processes.nodes import BOUND, NodeProcess, node
@@ -37,14 +38,18 @@ APPLICATION = """
 from casty import ReplicatedActor
 
 class Cart(ReplicatedActor[str]):
+    def __init__(self):
+        self.items = 0
+
     async def receive(self, msg, ctx): ...
 
 def setup(system):
     system.replicate("cart", Cart)
 """
-"""The module of `shop:setup`."""
+"""The module of `shop:setup`. `new_shop` has another name for the attribute."""
 
-EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM}
+EVENTS = {"kill": signal.SIGKILL, "stop": signal.SIGTERM, "fill": signal.SIGTERM}
+"""Before the last one, a client stores two carts."""
 SECONDS = 240.0
 """Many times what all commands take."""
 NEW_SECONDS = 6.0
@@ -63,6 +68,8 @@ async def with_output() -> dict[Path, str]:
 async def _run_page(page: str, machines: Machines) -> str:
     written, end = "", 0
     for step in STEP.finditer(page):
+        if step["event"] == "fill":
+            await _fill()
         for machine in (step["machines"] or "").split():
             await machines.signal(machine, EVENTS[step["event"]])
         written += page[end : step.start("commands")]
@@ -74,11 +81,18 @@ async def _run_page(page: str, machines: Machines) -> str:
     return written + page[end:]
 
 
+async def _fill() -> None:
+    async with connect(os.environ["CASTY_SEEDS"].split(",")) as client:
+        for key in ("ann", "bob"):
+            await client.ref(f"cart/{key}").ask("create", timeout=BOUND)
+
+
 class Machines:
     """The machines of the page. The address 10.0.0.3:8001 is a free port of this one."""
 
     def __init__(self, folder: Path, started: AsyncExitStack) -> None:
         (folder / "shop.py").write_text(APPLICATION)
+        (folder / "new_shop.py").write_text(APPLICATION.replace("items", "count"))
         self._folder = folder
         self._started = started
         self._nodes: dict[str, NodeProcess] = {}

@@ -257,10 +257,7 @@ def test_the_status_says_when_the_outbox_needs_attention() -> None:
         async def status() -> str:
             report = await look(system)
             text = shown(report, "")
-            assert (report.exit_status, report.summary()["outbox"]["needs_attention"]) == (
-                0,
-                "attention" in text,
-            )
+            assert report.summary()["outbox"]["needs_attention"] == ("attention" in text)
             return text
 
         assert "outbox" not in await status()
@@ -269,9 +266,11 @@ def test_the_status_says_when_the_outbox_needs_attention() -> None:
         await asyncio.sleep(OUTBOX_SECONDS)
         assert (await status()).endswith("It needs attention:\n  casty actors outbox")
         await casty(system, f"casty actors outbox --drop {(await outbox(system))['channels'][0]['id']}")
+        await casty(system, "casty actors delete wallet/ann --yes")
         await tell(system, "event/a", 1.0)
         await asyncio.sleep(2)
         assert "0 waiting messages and 1 dead letter. It needs attention" in await status()
+        assert (await look(system)).exit_status == 0
 
     with_events(test)
 
@@ -281,6 +280,8 @@ def test_the_status_names_a_member_that_lacks_a_class() -> None:
         node.replicate("fair", Event)
 
     async def test(cluster: Cluster, system: DistributedActorSystem) -> None:
+        await casty(system, "casty actors delete wallet/ann --yes")
+        await asyncio.sleep(2)
         assert (await look(system)).exit_status == 0
         for node in ("n1", "n2"):
             await cluster.run_on(node, add)

@@ -279,6 +279,7 @@ KEYWORDS: dict[str, Any] = {
     "max_store_size": 1 << 30,
     "erase_every": 86_400,
     "replace_lost_disks": True,
+    "accept_unreadable": True,
     "skip_entries": ("5:1:9a0b1c2d", "6:1:9a0b1c2d"),
 }
 

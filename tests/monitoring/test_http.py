@@ -247,7 +247,8 @@ async def test_the_page_follows_the_cluster(tmp_path: Path) -> None:
 async def test_a_node_that_is_not_live_does_not_feed_the_watchdog(monkeypatch: pytest.MonkeyPatch) -> None:
     told: list[str] = []
     monkeypatch.setattr(notify, "notify", told.append)
-    reporting = asyncio.create_task(notify.report_to_systemd(lambda: NodeHealth(False, False, "no\ndisk")))
+    health = NodeHealth(False, False, "no\ndisk")
+    reporting = asyncio.create_task(notify.report_to_systemd(lambda: health, lambda seconds: False))
     await asyncio.sleep(0)
     reporting.cancel()
     await asyncio.wait([reporting])

@@ -1,9 +1,10 @@
-"""The repairs of `casty actors`: delete, set, pause and resume, dead letters in bulk, and leases."""
+"""The repairs of `casty actors`: delete, set, migrate, pause and resume, dead letters in bulk, and leases."""
 
 from __future__ import annotations
 
 import argparse
 import ast
+import asyncio
 import json
 import sys
 from collections.abc import Awaitable, Callable, Iterable
@@ -37,6 +38,9 @@ from casty.values.value_codec import ValueCodec
 
 type Repair = Callable[[DistributedActorSystem, argparse.Namespace], Awaitable[None]]
 
+PROGRESS_SECONDS: Final = 0.2
+LINE_SECONDS: Final = 5.0
+"""A migration is asked for its progress so often. Without a terminal, that is printed less often."""
 
 _CALLS: Final[dict[str, Callable[..., object]]] = {
     "Decimal": Decimal,
@@ -71,6 +75,7 @@ def repair_for(arguments: argparse.Namespace) -> Repair | None:
     if arguments.action == "outbox" and arguments.prefix is not None and arguments.name is None:
         raise ValueError("--prefix needs --name")
     repairs = {"delete": _delete, "set": _set, "pause": _pause, "resume": _pause, "leases": _leases}
+    repairs["migrate"] = _migrate
     return _change_letters if is_bulk else repairs.get(arguments.action)
 
 
@@ -226,6 +231,36 @@ async def _set(system: DistributedActorSystem, arguments: argparse.Namespace) ->
         complain("casty actors: an earlier attempt got no answer, so the old value may be its result")
     if not answer["readable"]:
         complain(f"casty actors: the leader still cannot read {address}; see `casty actors show`")
+
+
+async def _migrate(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
+    name, time = arguments.name, asyncio.get_running_loop().time
+    request: Message = {"op": "migrate", "name": name, "begin": False}
+    answer, is_repeated = await _change(system, request | {"begin": True}, arguments.timeout)
+    printed_at = time()
+    while not answer.get("ended"):
+        if "refusal" in answer:
+            raise _failure(answer["refusal"], is_repeated=is_repeated)
+        waits = f"; it waits: {printable(answer['problem'])}" if answer["problem"] else ""
+        progress = f"{answer['done'] + answer['skipped']:,} of about {answer['total']:,}{waits}"
+        if sys.stderr.isatty():
+            print(f"\x1b[K{progress}", end="\r", file=sys.stderr, flush=True)
+        elif time() >= printed_at + LINE_SECONDS:
+            printed_at = time()
+            print(progress, file=sys.stderr, flush=True)
+        await asyncio.sleep(PROGRESS_SECONDS)
+        try:
+            answer = await ask(system, request, arguments.timeout)
+        except NotExecutedError as error:
+            raise CommitUncertainError(
+                f"the migration goes on; repeat the command to see it: {error}"
+            ) from None
+    done, skipped = answer["done"], answer["skipped"]
+    text = f"{name} is migrated: {done:,} actors, timers, messages, jobs and idempotency keys"
+    _print({"op": "migrate", "name": name, "done": done, "skipped": skipped}, [text], arguments)
+    if skipped:
+        why = "they cannot be read, or have become too large; see `casty status`"
+        raise ChangeRefusedError(f"it has skipped {skipped:,}, so the old code must stay: {why}")
 
 
 async def _pause(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:

@@ -25,16 +25,21 @@ def notify(text: str) -> None:
             logger.debug("systemd at %s was not told %r: %s", path, text, error)
 
 
-async def report_to_systemd(health: Callable[[], NodeHealth]) -> NoReturn:
+async def report_to_systemd(health: Callable[[], NodeHealth], must_wait: Callable[[float], bool]) -> NoReturn:
     """Says that the node has started, then its health until it is cancelled, and then that it stops.
 
-    READY does not wait for a leader: the first node of a cluster must start before the others.
+    `must_wait` gets the seconds since the call, and delays READY. The start then has no time limit, because
+    systemd would end a node that still votes.
     """
-    notify("READY=1")
+    time = asyncio.get_running_loop().time
+    began, has_started = time(), False
     watchdog = os.environ.get("WATCHDOG_USEC", "")
     seconds = min(1.0, int(watchdog) / 2e6) if watchdog.isdecimal() and int(watchdog) else 1.0
     try:
         while True:
+            if not has_started:
+                has_started = not must_wait(time() - began)
+                notify("READY=1" if has_started else "EXTEND_TIMEOUT_USEC=60000000")
             now = health()
             reason = " ".join(now.reason.split())
             state = "STATUS=ready" if now.is_ready else f"STATUS=not ready: {reason}"

@@ -27,6 +27,9 @@ logger = logger_of(__name__)
 
 IMPLEMENTATION = f"casty/{__version__}"
 
+LEADER_SECONDS = 5.0
+"""A member that restarts in a running cluster knows its leader much sooner."""
+
 
 def description() -> dict[str, Any]:
     """The output of `--describe`."""
@@ -99,6 +102,7 @@ def _system(settings: Settings, options: Mapping[str, Any]) -> DistributedActorS
         max_store_size=settings.max_store_size,
         erase_every=settings.erase_every,
         replace_lost_disks=settings.replace_lost_disks,
+        accept_unreadable=settings.accept_unreadable,
         skip_entries=settings.skip_entries,
         tls=settings.tls,
     )
@@ -134,7 +138,17 @@ async def _live(
         if app is not None:
             ready["caps"] = []  # they need the actors of `offer`
         print(f"READY {json.dumps(ready)}", flush=True)
-        await report_to_systemd(system.health)
+        await report_to_systemd(system.health, partial(is_checking, system))
+
+
+def is_checking(system: DistributedActorSystem, seconds: float) -> bool:
+    """Whether systemd must wait for the check of the store, so long after the start.
+
+    The check needs a leader, but the first node of a cluster must start before the others.
+    """
+    parts = parts_of(system)
+    may_find_leader = parts.raft_host.peers.configuration is not None and seconds < LEADER_SECONDS
+    return bool(parts.replicas.check.obstacle) and (system.leader_id is not None or may_find_leader)
 
 
 def _named(what: dict[str, Any]) -> dict[str, Any]:

@@ -249,6 +249,9 @@ class Settings:
     replace_lost_disks: bool = _row(
         False, _switch, "", "as leader, replace members that come back with an empty directory"
     )
+    accept_unreadable: bool = _row(
+        False, _switch, "", "be ready although this code cannot read all of the store, for an urgent rollback"
+    )
     random_seed: int | None = _row(
         None,
         _number(-(1 << 63), 1 << 64),

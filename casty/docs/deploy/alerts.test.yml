@@ -9,6 +9,8 @@ tests:
       - {series: 'up{job="casty",instance="bad"}', values: 0x40}
       - {series: 'up{job="casty",instance="good"}', values: 1x17 0x2 1x20} # one restart
       - {series: 'up{job="other",instance="good"}', values: 0x40}
+      - {series: 'casty_store_unreadable{instance="bad"}', values: 7x40}
+      - {series: 'casty_store_unreadable{instance="good"}', values: 0x40}
       - {series: 'casty_node_impaired{instance="bad"}', values: 1x40}
       - {series: 'casty_node_impaired{instance="good"}', values: 0x40}
       - {series: 'casty_raft_leader_changes_total{instance="bad"}', values: 0+1x40}
@@ -64,6 +66,7 @@ tests:
           - {labels: '{alertname="CastyNoLeader",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyNodeDown",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyNodeImpaired",instance="bad"}', value: 1}
+          - {labels: '{alertname="CastyStoreUnreadable",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyLeaderChanges",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyFollowerLags",instance="bad"}', value: 1}
           - {labels: '{alertname="CastyApplyLags",instance="bad"}', value: 1}

@@ -36,6 +36,16 @@ groups:
           remedy: >-
             `casty status` names the cause. Often the node runs another version of your program than the others.
 
+      - alert: CastyStoreUnreadable
+        expr: casty_store_unreadable > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read all replicated actors"
+          reason: Its code does not fit some stored data. Messages for these actors fail or wait while it leads.
+          remedy: >-
+            Stop the deploy. `casty status` names the class and an example.
+
       - alert: CastyLeaderChanges
         expr: increase(casty_raft_leader_changes_total[15m]) > 5
         for: 1m

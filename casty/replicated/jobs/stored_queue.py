@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import astuple
 from itertools import islice
 from typing import Any, Final, NamedTuple, cast
 
@@ -12,10 +13,10 @@ from casty.replicated.jobs.messages import PREFIX, Entry
 from casty.replicated.jobs.queue import Progress, line_start_key
 from casty.replicated.layout import ACTORS, DEAD
 from casty.replicated.pauses import Pauses
-from casty.replicated.store import TIME_BYTES
+from casty.replicated.store import TIME_BYTES, Writes
 from casty.replicated.table import split_row
 from casty.replicated.table_keys import sort_key
-from casty.values.packing import unpack
+from casty.values.packing import pack, unpack
 
 OLDEST_MAX: Final = 100
 """Operators see so many jobs of a class. Workers take the oldest first, so those with attempts are among
@@ -45,6 +46,20 @@ class StoredQueue:
     def all_in(cls, data: SortedMap) -> list[StoredQueue]:
         records = data.with_prefix(layout.actor_key(PREFIX))
         return [cls(data, key[len(ACTORS) :].decode(), record) for key, record in records]
+
+    @classmethod
+    def at(cls, data: SortedMap, address: str) -> StoredQueue:
+        """The queue with this address, which is stored."""
+        return cls(data, address, data.get(layout.actor_key(address)) or b"")
+
+    def key_of(self, stamp: bytes) -> bytes:
+        """That of the entry of a job."""
+        return self.entries_prefix + sort_key(stamp)
+
+    def write(self, job: OpenJob, writes: Writes) -> None:
+        """Adds the writes that replace the rows of a job."""
+        for name, row in zip(_TABLES, (job.entry, astuple(job.progress)), strict=True):
+            writes.keys[self._prefix(name) + sort_key(job.stamp)] = pack([pack(job.stamp), pack(row)])
 
     @property
     def entries_prefix(self) -> bytes:

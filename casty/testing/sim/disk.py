@@ -49,7 +49,7 @@ class HostDisk:
         ):
             names.update(found)
         disk.pending_names = list(self.files.pending_names)
-        disk.mapped = self.files.mapped.copy()
+        disk.mapped = {name: data.copy() for name, data in self.files.mapped.items()}
         self.files = disk
         return disk
 

@@ -68,8 +68,8 @@ class SimulatedDisk(Disk):
         self.failing_syncs = 0
         """So many syncs fail, as a kernel's do: the pages are clean afterwards, and not durable."""
         self.capacity: Callable[[], int] = lambda: CAPACITY
-        self.mapped = bytearray()
-        """The one file that a node maps into its memory."""
+        self.mapped = dict[str, bytearray]()
+        """The files that a node maps into its memory, by name."""
         self._open: dict[int, File] = {}
         self._fds = itertools.count(3)
         self._lock: int | None = None
@@ -115,8 +115,7 @@ class SimulatedDisk(Disk):
         return self.cached_names[path.name].cached[start:end]
 
     def map(self, path: Path, size: int) -> memoryview:
-        self.mapped = self.mapped or bytearray(size)
-        return memoryview(self.mapped)
+        return memoryview(self.mapped.setdefault(path.name, bytearray(size)))
 
     def create(self, path: Path) -> int:
         self.before_call("create")

@@ -170,9 +170,10 @@ HELLO = Group(
             "PEERS-UNREADY",
             4,
             "n1",
-            fields(peers=array(), clock=uint(1_800_000_000_000), unready=TRUE),
+            fields(peers=array(), clock=uint(1_800_000_000_000), unready=TRUE, code=uint(1 << 62 | 7)),
             "A report of a member that still checks its store",
-            "PEER-21",
+            "CHECK-1",
+            "CHECK-2",
         ),
         valid("PEERS-NONE", 4, "n1", fields(peers=array()), "No other node is known", "PEER-1"),
         valid(

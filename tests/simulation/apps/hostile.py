@@ -97,7 +97,7 @@ def _crash(node: Node) -> None:
         return
     node.has_crashed = True
     world.counts["crashes in a message"] += 1
-    process.files.mapped = process.files.mapped.copy()
+    process.files.mapped = {name: data.copy() for name, data in process.files.mapped.items()}
     for end in node.host.interface.ends:
         vars(end)["write"] = len
     process.pause(1.0)

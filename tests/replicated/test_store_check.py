@@ -1,0 +1,407 @@
+"""Each member checks the store with its own code, and `casty actors migrate` makes old code unnecessary."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import os
+import sys
+from dataclasses import make_dataclass, replace
+from pathlib import Path
+from types import new_class
+from typing import Any
+
+import pytest
+
+from casty import (
+    ApplicationError,
+    DistributedActorSystem,
+    Job,
+    JobContext,
+    ReplicatedActor,
+    ReplicatedContext,
+    Table,
+    connect,
+)
+from casty.cli.admin.status import look, shown
+from casty.cli.node.run import LEADER_SECONDS, is_checking
+from casty.cluster.system import parts_of
+from casty.errors import ChangeRefusedError
+from casty.monitoring import metrics
+from casty.replicated.migrations import Migrations
+from casty.replicated.store_reader import STEP_ROWS, StoreReader
+from casty.testing import Cluster
+from casty.testing.cluster import Setup
+from tests.cli.commands import PAUSE_SECONDS
+from tests.cli.commands import casty as run_casty
+from tests.cli.test_actors import casty
+from tests.processes.nodes import ALONE, BOUND
+from tests.processes.nodes import node as process
+from tests.replicated.inside import calls_of, followers, stored, until
+
+NODES = ("n1", "n2", "n3")
+
+
+class Cart(ReplicatedActor[int]):
+    """The message is the number of its rows."""
+
+    def __init__(self) -> None:
+        self.items = 0
+        self.rows = Table[int, int]()
+
+    async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+        self.rows.update(dict.fromkeys(range(msg), msg))
+
+
+class Commented(Cart):
+    """Other code that reads the same."""
+
+
+class Renamed(Cart):
+    """It cannot read a `Cart`, and the reverse."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.rows = Table[int, int]()
+
+
+class Deploy:
+    """A cluster whose members each have their own version."""
+
+    def __init__(self, cluster: Cluster, first: type[Cart] | Setup) -> None:
+        self.cluster = cluster
+        self.versions: dict[str, Any] = dict.fromkeys(NODES, first)
+
+    async def start(self, carts: int = 0, size: int = 3, **options: Any) -> Deploy:
+        self.system = await self.cluster.start(size, self._setup, **options)
+        await asyncio.gather(*(self.ask(f"cart/{number}") for number in range(carts)))
+        return self
+
+    def _setup(self, system: DistributedActorSystem) -> None:
+        version = self.versions[str(system.node_id)]
+        if isinstance(version, type):
+            system.replicate("cart", version)
+        else:
+            version(system)
+
+    async def ask(self, address: str, message: object = 1, **options: Any) -> Any:
+        return await self.system.ref(address).ask(message, timeout=30, **options)
+
+    async def roll(self, version: type[Cart] | Setup, *nodes: str) -> None:
+        for node in nodes or NODES:
+            self.versions[node] = version
+            await self.cluster.restart(node)
+            await asyncio.sleep(3)
+
+    def is_ready(self, node: str) -> bool:
+        return self.cluster.systems[node].health().is_ready
+
+    def findings(self, node: str) -> dict[str, int]:
+        status = parts_of(self.cluster.systems[node]).replicas.check.status()
+        assert status["is_done"]
+        return {each["kind"]: each["count"] for each in status["findings"]}
+
+    async def exit_status(self) -> int:
+        await asyncio.sleep(3)
+        return (await look(self.system)).exit_status
+
+
+# ---------------------------------------------------------------------------------------------------- the check
+
+
+async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(cluster: Cluster) -> None:
+    """[ACTOR-96], CHECK-1, CHECK-2: a restart does not help, but a repair does."""
+    deploy = await Deploy(cluster, Cart).start(carts=5)
+    for _ in range(2):
+        await deploy.roll(Renamed, "n1")
+        assert "cannot read all of the store, and n2 can" in cluster.systems["n1"].health().reason
+    assert is_checking(cluster.systems["n1"], 10 * LEADER_SECONDS)
+    report = await look(deploy.system)
+    assert report.exit_status == 1
+    for part in (
+        "n1 cannot read the store",
+        "5 of the actors of 'cart' (Renamed)",
+        "cart/0",
+        "--accept-unreadable",
+    ):
+        assert part in shown(report, "")
+    metrics.measure((parts := parts_of(cluster.systems["n1"])).node.registry, parts)
+    assert metrics.of_node(parts)["store_unreadable"] == 5
+    await deploy.system.transfer_leadership("n1")
+    await asyncio.sleep(3)
+    assert await cluster.leader() != "n1"
+    assert not deploy.is_ready("n1")
+    await casty(deploy.system, "casty actors delete cart --prefix '' --yes")
+    assert await deploy.exit_status() == 0
+    assert deploy.is_ready("n1")
+    assert not is_checking(cluster.systems["n1"], 0)
+
+
+async def test_what_no_member_can_read_stops_no_deploy(cluster: Cluster) -> None:
+    deploy = await Deploy(cluster, Renamed).start(carts=1)
+    await deploy.roll(Cart)
+    await deploy.roll(Commented, "n1")
+    assert all(map(deploy.is_ready, NODES))
+    assert await deploy.exit_status() == 1
+
+
+async def test_an_option_accepts_the_findings(cluster: Cluster) -> None:
+    deploy = await Deploy(cluster, Cart).start(carts=1, accept_unreadable=True)
+    await deploy.roll(Renamed, "n1")
+    assert deploy.is_ready("n1")
+    assert await deploy.exit_status() == 1
+
+
+@pytest.mark.parametrize(("version", "waits"), [(Cart, False), (Commented, True)])
+async def test_only_new_code_waits_for_its_check(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, version: type[Cart], waits: bool
+) -> None:
+    """[ACTOR-96], CHECK-2"""
+    deploy = await Deploy(cluster, Cart).start(carts=1)
+    node, _ = await followers(cluster)
+    with monkeypatch.context() as patch:
+        patch.setattr("casty.replicated.store_check.StoreCheck._step", lambda self, steps: 0.1)
+        await deploy.roll(version, node)
+        assert deploy.is_ready(node) != waits
+        assert (await look(deploy.system)).troubles == {node: "checks the store"}
+    assert await deploy.exit_status() == 0
+    assert deploy.is_ready(node)
+
+
+@pytest.mark.parametrize("way", ["log", "snapshot"])
+async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluster, way: str) -> None:
+    """[ACTOR-96], CHECK-1"""
+    deploy = await Deploy(cluster, Cart).start(kept_entries=0)
+    node, other = await followers(cluster)
+    leader = await cluster.leader()
+    await deploy.roll(Renamed, node)
+    assert await deploy.exit_status() == 0
+    if way == "snapshot":
+        cluster.partition([node], [leader, other])
+    await deploy.ask("cart/1")
+    await asyncio.sleep(10)
+    await cluster.run_on(leader, lambda member: member.create_snapshot())
+    cluster.heal()
+    await asyncio.sleep(20)
+    assert deploy.findings(node) == {"actors": 1}
+    assert deploy.is_ready(node)
+
+
+async def test_members_with_the_same_code_read_nothing_again(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CHECK-1. With other code, a new row does not make a member read the whole table."""
+    deploy = await Deploy(cluster, Cart).start()
+    await deploy.ask("cart/large", 20 * STEP_ROWS)
+    await asyncio.sleep(3)
+    reads = calls_of(monkeypatch, StoreReader, "read")
+    await deploy.ask("cart/large")
+    await asyncio.sleep(3)
+    assert not reads
+    await deploy.roll(Commented, (await followers(cluster))[0])
+    assert len(reads) == 20
+    await deploy.ask("cart/large", 2)
+    await asyncio.sleep(3)
+    assert len(reads) == 20 + 3
+
+
+class Hostile(Renamed):
+    @staticmethod
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        print("strikes", file=sys.stderr, flush=True)
+        while os.environ["STRIKE"] == "hang":
+            pass
+        os._exit(1)
+
+
+def setup(system: DistributedActorSystem) -> None:
+    system.replicate("cart", Hostile if "STRIKE" in os.environ else Cart)
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize(
+    ("strike", "why"), [("hang", "has taken more than"), ("end", "has ended this process")]
+)
+async def test_code_that_hangs_or_ends_the_process_strikes_only_twice(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, strike: str, why: str
+) -> None:
+    """[ACTOR-96]"""
+    async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
+        await member.ready()
+        async with connect([member.listen]) as client:
+            await asyncio.gather(*(client.ref(f"cart/{key}").ask(1, timeout=BOUND) for key in range(5)))
+    monkeypatch.setenv("STRIKE", strike)
+    for _ in range(2 if strike == "end" else 0):
+        async with process(tmp_path, f"{__name__}:setup", *ALONE) as member:
+            assert await member.ended() == 1
+    async with process(tmp_path, f"{__name__}:setup", *ALONE) as member, asyncio.timeout(BOUND):
+        await member.ready()
+        while "5 of the actors" not in (status := await run_casty("status", member.listen)).out:
+            await asyncio.sleep(PAUSE_SECONDS)
+    assert f"reading cart/0 {why}" in status.out
+    assert member.log.count("strikes\n") == 2
+
+
+# ------------------------------------------------------------------------------------------------ the migration
+
+
+def shop(stage: int) -> tuple[Setup, Any]:
+    """Stage 1 renames an attribute, a field, a member of an enum and a class. Stage 2 drops the old names.
+
+    Also returns a function that makes a note. Each cart stores its message in all places.
+    """
+    make_enum: Any = enum.Enum
+    colour = make_enum("Colour", [{"RED": 1}, {"CRIMSON": 1, "RED": 1}, {"CRIMSON": 1}][stage])
+    field, attribute = ("text", "first") if stage == 0 else ("words", "latest")
+
+    def renaming(old: str, new: str) -> dict[str, Any]:
+        def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+            return {new if name == old else name: value for name, value in stored.items()}
+
+        return {"migrate": staticmethod(migrate)} if stage == 1 else {}
+
+    note: Any = make_dataclass("Note", [field, "colour"], namespace=renaming("text", "words"))
+    mail: Any = make_dataclass("Mail", ["note"], bases=(Job,))
+
+    def init(self: Any) -> None:
+        vars(self).update({attribute: None, "rows": Table()})
+
+    async def receive(self: Any, msg: Any, ctx: ReplicatedContext[Any]) -> None:
+        if ctx.key == "dead":
+            raise ValueError(msg)
+        if type(msg) is note:
+            setattr(self, attribute, msg)
+            self.rows.update({(msg.colour, number): replace(msg) for number in range(2 * STEP_ROWS + 1)})
+            ctx.send_when_idle(86_400, msg)
+            ctx.enqueue(mail(msg))
+            await ctx.ref("cart/dead").send(msg)
+        ctx.reply(getattr(self, attribute))
+
+    namespace = {"__init__": init, "receive": receive, **renaming("first", "latest")}
+    cart = new_class("Cart", (ReplicatedActor[note],), exec_body=lambda body: body.update(namespace))
+
+    def setup(system: DistributedActorSystem) -> None:
+        for name in [["Memo"], ["Memo", "Note"], ["Note"]][stage]:
+            system.register_type(note, name)
+        system.register_type(colour, "Colour")
+        system.register_type(mail, "Mail")
+        if system.node_id != "test":
+            system.replicate("cart", cart)
+
+    return setup, (lambda text: note(text, colour(1)), mail)
+
+
+async def start_shop(cluster: Cluster, carts: int, **options: Any) -> Deploy:
+    """The job of the first cart has failed, those of the others wait, and the last message is held."""
+    setup, (note, mail) = shop(0)
+    deploy = await Deploy(cluster, setup).start(**options)
+    setup(deploy.system)
+
+    async def fail(job: Any, ctx: JobContext) -> None:
+        raise ApplicationError if job.note.text == "0" else OSError
+
+    deploy.system.worker(mail, fail)
+    for number in range(carts):
+        if number == carts - 1:
+            await asyncio.sleep(1)
+            await casty(deploy.system, "casty actors pause")
+        await deploy.ask(f"cart/{number}", note(str(number)), idempotency_key="once")
+    return deploy
+
+
+async def test_after_a_migration_the_old_names_can_go(cluster: Cluster) -> None:
+    """[ACTOR-97], REPAIR-6: before it, each kind of stored thing needs them."""
+    deploy = await start_shop(cluster, 3)
+    middle, last = shop(1)[0], shop(2)[0]
+    await deploy.roll(last, "n1")
+    assert deploy.findings("n1") == {"dead letters": 2, "waiting messages": 1} | dict.fromkeys(
+        ("actors", "timers", "jobs", "idempotency keys"), 3
+    )
+    with pytest.raises(ChangeRefusedError, match="the code of n1 differs"):
+        await casty(deploy.system, "casty actors migrate cart")
+    await deploy.roll(middle)
+    due = stored(cluster.systems["n1"], b"d")
+    assert "cart is migrated: 15 " in await casty(deploy.system, "casty actors migrate cart")
+    await deploy.roll(last)
+    assert await deploy.exit_status() == 0
+    assert stored(cluster.systems["n1"], b"d") == due
+    _, (note, _) = shop(2)
+    async with cluster.connect() as client:
+        client.register_type(type(note("")), "Note")
+        client.register_type(type(note("").colour), "Colour")
+        assert await client.ref("cart/1").ask(note("1"), idempotency_key="once") == note("1")
+
+
+async def test_a_stored_reply_is_checked(cluster: Cluster) -> None:
+    """[ACTOR-96]"""
+
+    def version(field: str) -> Setup:
+        receipt = make_dataclass("Receipt", [field])
+
+        class Till(ReplicatedActor[int]):
+            async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
+                ctx.reply(receipt(msg))
+
+        def setup(system: DistributedActorSystem) -> None:
+            system.register_type(receipt, "Receipt")
+            if system.node_id != "test":
+                system.replicate("till", Till)
+
+        return setup
+
+    deploy = await Deploy(cluster, first := version("cents")).start()
+    first(deploy.system)
+    await deploy.ask("till", idempotency_key="once")
+    await deploy.roll(version("amount"), "n1")
+    assert deploy.findings("n1") == {"idempotency keys": 1}
+
+
+@pytest.mark.slow
+async def test_a_migration_outlives_its_command_and_its_leader(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-97], REPAIR-6"""
+    monkeypatch.setattr("casty.replicated.scheduler.SLICE_STEPS", 1)
+    monkeypatch.setattr("casty.replicated.leader.BATCH_BYTES", 1000)
+    deploy = await start_shop(cluster, 30)
+    await deploy.roll(shop(1)[0])
+    leader, (follower, _) = await cluster.leader(), await followers(cluster)
+    steps = calls_of(monkeypatch, Migrations, "_rewrite")
+    command = asyncio.create_task(casty(deploy.system, "casty actors migrate cart"))
+    await until(lambda: len(steps) > 20)
+    command.cancel()
+    await cluster.kill(leader)
+    await asyncio.sleep(5)
+    replicas = parts_of(cluster.systems[follower]).replicas
+    assert replicas.migrations.progress(replicas.store.data, "cart")["done"] == 150
+    assert len({migrations for migrations, _, _ in steps}) == 2
+    await deploy.roll(shop(2)[0], leader)
+    assert not deploy.findings(leader)
+
+
+class Padded(Cart):
+    def __init__(self) -> None:
+        super().__init__()
+        self.padding = "x" * 1000
+
+
+async def test_a_migration_waits_for_room_and_skips_what_it_cannot_read(cluster: Cluster) -> None:
+    """[ACTOR-97], REPAIR-6"""
+    deploy = await Deploy(cluster, Renamed).start(size=1, max_store_size=20_000)
+    await deploy.ask("cart/unreadable")
+    await deploy.roll(Cart, "n1")
+    for number in range(20):
+        await deploy.ask(f"cart/{number:02}")
+    await deploy.roll(Padded, "n1")
+    command = asyncio.create_task(casty(deploy.system, "casty actors migrate cart"))
+    await asyncio.sleep(10)
+    replicas = parts_of(cluster.systems["n1"]).replicas
+    assert (
+        "the store has reached its limit"
+        in replicas.migrations.progress(replicas.store.data, "cart")["problem"]
+    )
+    assert "it refuses messages that add data" in shown(await look(deploy.system), "")
+    await casty(deploy.system, "casty actors delete cart --prefix 0 --yes")
+    with pytest.raises(ChangeRefusedError, match="it has skipped 1,"):
+        await command
