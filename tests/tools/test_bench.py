@@ -131,7 +131,7 @@ def test_a_lost_or_repeated_increment_fails_the_measurement(work: str, amount: i
         (["--peers=pykka,nobody"], "no peer 'nobody'; expected some of pykka"),
         (["--rounds", "0"], "0 is not positive"),
         (["--peers", "--tls"], "leave out --peers"),
-        (["replicated", "--tls"], "the groups replicated and jobs have no --tls"),
+        (["replicated", "--tls"], "the groups replicated, check and jobs have no --tls"),
         (["--json", "nowhere/a.json"], "there is no folder nowhere"),
     ],
 )
@@ -195,11 +195,12 @@ def test_a_short_run_measures_everything(
 def test_a_small_run_of_replicated_actors_gives_each_figure(tmp_path: Path) -> None:
     """For the leader and for a follower, where they differ."""
     file = tmp_path / "a.json"
-    command = [*COMMAND, "replicated", "jobs", "--actors", "1500", "--rounds", "1", "--json", str(file)]
+    command = [*COMMAND, "replicated", "jobs", "check", "--actors=1500", "--rounds=1", "--json", str(file)]
     ended = subprocess.run(command, capture_output=True, encoding="utf-8", check=False)
     assert (ended.returncode, ended.stderr) == (0, "")
     figures = json.loads(file.read_text(encoding="utf-8"))["replicated"]
-    assert [each["unit"] for each in figures] == ["MB", "MB", "ms", "s", "s", "×", "%", "%", "s", "s", "×", "×"]
+    units = ["MB", "MB", "ms", "s", "s", "×", "%", "%", "s", "s", "×", "×", *2 * ["s", "s", "ms", "ms"]]
+    assert [each["unit"] for each in figures] == units
     assert all(each["value"] > 0 and each["title"] in ended.stdout for each in figures)
 
 

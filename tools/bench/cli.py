@@ -38,9 +38,10 @@ Measures the speed of Casty, beside the least work that each operation needs and
 The group `client` checks all counters after each measurement. It ends with its targets, for which it also
 measures idle clients (one second a round). Add --peers=postgres,etcd for all targets.
 
-Two groups run only if you name them, and take some minutes. They compare their figures with targets.
+Three groups run only if you name them, and take some minutes. They compare their figures with targets.
 
   replicated   the memory, snapshots, failover, tables and timers of replicated actors
+  check        the check of a large store by a member, and how it delays messages
   jobs         the time of many jobs, and the cost of a backlog
 
 All systems take turns, so that other programs on the machine slow all of them. The figures are medians of the
@@ -54,7 +55,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "tools/bench", description=DESCRIPTION, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     add = parser.add_argument
-    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last two")
+    add("groups", nargs="*", metavar="GROUP", help=f"{', '.join(NAMES)}; default: all but the last three")
     add(
         "--peers",
         nargs="?",
@@ -94,7 +95,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     if unknown := [group for group in parsed.groups if group not in NAMES]:
         parser.error(f"there is no group {unknown[0]!r}; expected {', '.join(NAMES)}")
     if replicated.GROUPS.keys() & parsed.groups and (parsed.tls or parsed.uvloop or parsed.svg):
-        parser.error("the groups replicated and jobs have no --tls, --uvloop or --svg")
+        parser.error("the groups replicated, check and jobs have no --tls, --uvloop or --svg")
     if parsed.tls and parsed.peers:
         parser.error("--tls: the peers are measured without TLS, so leave out --peers")
     if parsed.uvloop and find_spec("uvloop") is None:

@@ -1,4 +1,4 @@
-"""The groups `replicated` and `jobs`: what many actors, rows, timers and jobs cost, beside their targets.
+"""The groups `replicated`, `check` and `jobs`: what many actors, rows, timers and jobs cost, and the targets.
 
 Each measurement has a new cluster with default options. `main` runs one of its members.
 """
@@ -36,6 +36,7 @@ from casty import (
     connect,
 )
 from casty.cli.console import program
+from casty.cluster.system import parts_of
 
 ACTORS: Final = 1_000_000
 """The targets are for this many actors, and for a tenth as many rows and timers."""
@@ -200,6 +201,29 @@ async def failovers(cluster: Cluster, count: int) -> list[Figure]:
     return figures
 
 
+async def checks(cluster: Cluster, count: int) -> list[Figure]:
+    """The leader and a follower check their stores, while messages follow each other without a pause."""
+    await cluster.create(count, 0.0)
+    figures: list[Figure] = []
+    members = {
+        report["role"]: each for report, each in zip(await cluster.reports(), cluster.members, strict=True)
+    }
+    for role, member in sorted(members.items()):
+        check, longest = asyncio.create_task(member.command("check")), 0.0
+        while not check.done():
+            began = time.perf_counter()
+            await cluster.ask("device/0-0", 0.0)
+            longest = max(longest, time.perf_counter() - began)
+        title, done = f"{count:,} actors, checked by {role}", check.result()
+        figures += [
+            Figure(f"{title}: time", done["time"], 120, "s"),
+            Figure(f"{title}: CPU time, with the messages", done["cpu"], 120, "s"),
+            Figure(f"{title}: CPU time of the longest loop iteration", done["slice"] * 1e3, 50, "ms"),
+            Figure(f"{title}: longest delay of a message", longest * 1e3, 50, "ms"),
+        ]
+    return figures
+
+
 async def large_table(cluster: Cluster, count: int, rounds: int) -> list[Figure]:
     """The two actors take turns. Each message changes one random row."""
     rng, sizes = Random(0), {"ledger/small": 10, "ledger/large": count}
@@ -295,6 +319,7 @@ GROUPS: Final[dict[str, list[Part]]] = {
         lambda cluster, actors, rounds: large_table(cluster, max(1, actors // 10), rounds),
         lambda cluster, actors, rounds: waiting_timers(cluster, max(1, actors // 10), rounds),
     ],
+    "check": [lambda cluster, actors, rounds: checks(cluster, actors)],
     "jobs": [lambda cluster, actors, rounds: many_jobs(cluster, min(JOBS, actors), rounds), waiting_jobs],
 }
 
@@ -308,7 +333,7 @@ async def measure(group: str, actors: int, nodes: int, rounds: int, show: Callab
 
 
 async def serve(nodes: str, *seeds: str) -> None:
-    """Runs a member. It answers the lines `snapshot` and `report` until its standard input ends."""
+    """Runs a member. It answers the lines `snapshot`, `check` and `report` until its standard input ends."""
     with tempfile.TemporaryDirectory() as folder:
         system = DistributedActorSystem("127.0.0.1", 0, seeds, int(nodes), persistence_dir=folder)
         for kind in (Device, Factory, Ledger, Caller):
@@ -319,8 +344,23 @@ async def serve(nodes: str, *seeds: str) -> None:
                 if line == "snapshot\n":
                     await system.read_barrier()
                     print(json.dumps(await system.create_snapshot()), flush=True)
+                elif line == "check\n":
+                    print(json.dumps(await check_of(system)), flush=True)
                 else:
                     print(json.dumps(report_of(system)), flush=True)
+
+
+async def check_of(system: DistributedActorSystem) -> dict[str, float]:
+    """A further class makes the member check its whole store again. The times are in seconds."""
+    system.replicate("more", Device)
+    check = parts_of(system).replicas.check
+    await asyncio.sleep(0)
+    began, cpu, longest = time.monotonic(), time.process_time(), 0.0
+    while not check.is_done:
+        before = time.thread_time()
+        await asyncio.sleep(0)
+        longest = max(longest, time.thread_time() - before)
+    return {"time": time.monotonic() - began, "cpu": time.process_time() - cpu, "slice": longest}
 
 
 def report_of(system: DistributedActorSystem) -> dict[str, object]:
