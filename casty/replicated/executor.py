@@ -71,8 +71,8 @@ class Result(NamedTuple):
     sent: Sequence[Channel] = ()
     read: Iterable[str] = ()
     """The actors that it has read."""
-    converts: bool = False
-    """See `Transaction.converts`."""
+    conversions: int = 0
+    """See `Transaction.conversions`."""
 
 
 def _plain_value(data: bytes) -> object:
@@ -194,8 +194,10 @@ class Executor:
         try:
             status, data = variables.run(self._guarded, self._invoke, invocation, message, cause)
         except _AbortedError as error:
-            return Result(*error.response, Writes(), (), transaction.read or (address,), transaction.converts)
-        return Result(status, data, *transaction.result(), transaction.read, transaction.converts)
+            return Result(
+                *error.response, Writes(), (), transaction.read or (address,), transaction.conversions
+            )
+        return Result(status, data, *transaction.result(), transaction.read, transaction.conversions)
 
     def _guarded[T](
         self,

@@ -222,10 +222,11 @@ class Invocation(ReplicatedContext[Any]):
                 is_usual = classes == actor_class.classes and notes == actor_class.usual_notes
                 if is_usual or self.name[0] == "$" or not actor_class.misfits(values, notes):
                     return actor_class.create(values)
-            was_converting, self.transaction.converts = self.transaction.converts, True
+            self.transaction.begin_conversion()
             fitted = actor_class.fit(stored, notes, partial(self._attribute, actor_class))
             values, self._others, unread, self._is_converted = fitted
-            self.transaction.converts = was_converting or self._is_converted
+            if not self._is_converted:
+                self.transaction.cancel_conversion()
             self._kept = {name.removesuffix(KEPT) + KEPT: stored[name] for name in unread}
             self._tables = {at: table for at, table in self._tables.items() if at not in self._kept.values()}
             return actor_class.create(values)

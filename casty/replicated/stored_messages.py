@@ -161,7 +161,7 @@ class StoredMessages(LeaderObserver, ABC):
             if delay := crashes.delay(number, is_committed=leader.is_committed(next(iter(consume.keys)))):
                 return delay
         try:
-            status, data, writes, sent, _, converts = self._executor.run(
+            status, data, writes, sent, _, conversions = self._executor.run(
                 leader.pending, address, stored.message, stored.context, cause=stored.cause, before=before
             )
         except UnreadableError as unreadable:
@@ -175,7 +175,7 @@ class StoredMessages(LeaderObserver, ABC):
             self._slow_attempts[stored.cause] += 1
             if self._slow_attempts[stored.cause] < SLOW_ATTEMPTS:
                 return error
-            if converts:
+            if conversions:
                 return self._lasting(f"{_CONVERTING}: {error}", consume, address)
         elif self._slow:
             self._slow.discard(_kind_of(address, stored))
@@ -188,7 +188,7 @@ class StoredMessages(LeaderObserver, ABC):
         writes.keys = consume.keys | writes.keys
         size = leader.pending.complete(writes)
         if (too_large := leader.too_large(size)) is not None:
-            if converts:
+            if conversions:
                 return self._lasting(f"{_CONVERTING}: {error_text(too_large)}", consume, address)
             return self._set_aside(stored, consume, dead_key, error_text(too_large))
         problem = self._write(writes, size, leader.admission(address, writes, size), sent)

@@ -1,4 +1,4 @@
-"""The keys of a `Table`: their order, and how a new version finds out that they have changed (ACTOR-95). Pure.
+"""The keys of a `Table`: their order, and how a new version finds out that they have changed (ACTOR-95).
 
 A row lies at the bytes of its key's values. These depend on the code in two ways. The first is the declared
 type of the keys: `pattern_of` describes it. The second is the values of enums and the fields of named tuples:

@@ -69,7 +69,17 @@ class _Step:
 class Transaction:
     """Reads the view, which must not change meanwhile. Without a `cause`, it gets a random one."""
 
-    __slots__ = ("_cause", "_latest", "_running", "_steps", "converts", "may_ask", "read", "unreadable", "view")
+    __slots__ = (
+        "_cause",
+        "_latest",
+        "_running",
+        "_steps",
+        "conversions",
+        "may_ask",
+        "read",
+        "unreadable",
+        "view",
+    )
 
     def __init__(self, view: View, cause: bytes | None = None, *, may_ask: bool = True) -> None:
         self.view = view
@@ -78,8 +88,8 @@ class Transaction:
         """The actors that it has read, also those that do not exist."""
         self.unreadable: UnreadableError | None = None
         """It ends the whole transaction, even if `receive` has caught it."""
-        self.converts = False
-        """Whether it converts a state of another version. Then a limit is not the fault of its message."""
+        self.conversions = 0
+        """How many states of another version it converts. With one, a limit is not the fault of its message."""
         self._cause = cause
         self._running: list[str] = []
         self._steps: list[_Step] = []
@@ -95,6 +105,14 @@ class Transaction:
         """Ends the whole transaction. Returns the first of such errors."""
         self.unreadable = self.unreadable or error
         return self.unreadable
+
+    def begin_conversion(self) -> None:
+        """Notes that a state may need a conversion, which the time limit may interrupt."""
+        self.conversions += 1
+
+    def cancel_conversion(self) -> None:
+        """Notes that this state needs none."""
+        self.conversions -= 1
 
     def state_of(self, address: str) -> tuple[SortedMap, Counts]:
         """The keys of an actor and its counts, with its changes so far."""

@@ -24,8 +24,10 @@ from casty import (
     Table,
     UpToDate,
 )
+from casty.cluster.system import parts_of
 from casty.replicated import messages
 from casty.replicated.executor import Executor
+from casty.replicated.time_limit import TimeLimitExceeded
 from tests.replicated.inside import calls_of, stored
 from tests.replicated.scripts import NOTES, Context, Do, Scripted, World, do, in_world, note, read
 
@@ -315,6 +317,26 @@ async def test_a_timer_waits_without_work_for_a_conversion_that_is_too_large(
     await world.operate("delete", actor="it/deleted", start=b"")
     await asyncio.sleep(3)
     assert len((await world.operate("outbox"))["channels"]) == 1
+    await deploy.roll(old)
+    assert await world.ask("it", NOTES) == ["rung"]
+
+
+@in_world
+async def test_a_timer_waits_for_a_conversion_that_is_too_slow(world: World) -> None:
+    """[ACTOR-95], [ACTOR-85]."""
+
+    def spin(stored: dict[str, Any]) -> None:
+        """Virtual time has no limit, so this does what the alarm does."""
+        limits = [parts_of(each).replicas.executor.time_limit for each in world.cluster.systems.values()]
+        next(limit for limit in limits if limit._is_running).place = "migrate"
+        raise TimeLimitExceeded
+
+    await world.start((deploy := Deploy(world, old := version(a=1, notes=[]))).setup)
+    await world.ask("it", do(lambda self, ctx: bool(ctx.send_after(100, note("rung")))))
+    await deploy.roll(version(spin, b=1, notes=[]))
+    await asyncio.sleep(120)
+    (waiting,) = (await world.operate("outbox"))["channels"]
+    assert "must convert the state of another version: TimeLimitExceeded" in waiting["problem"]
     await deploy.roll(old)
     assert await world.ask("it", NOTES) == ["rung"]
 
