@@ -104,7 +104,7 @@ async def watched(cluster: Cluster) -> AsyncIterator[Watched]:
         3, watched.setup, interceptor=watched.traces.spans, max_frame_size=1 << 17
     )
     async with cluster.connect(interceptor=watched.traces.spans) as watched.client:
-        watched.client.register_type(Unknown, "shop:Unknown")
+        watched.client.register_type(Unknown, "shop:NotOnMembers")
         await watched.ask(ADD, idempotency_key="first")
         yield watched
 
