@@ -99,6 +99,8 @@ class StoreCheck(MeshObserver):
         """The start of the stamps of a leader that has this code."""
         self._task: asyncio.Task[None] | None = None
         self._next_time = 0.0
+        self._stamp = b""
+        """That of the store which the last pass has read."""
         host.mesh.subscribe(self)
         host.peers.on_leader(self.tick)
         store.subscribe(self._note_writes)
@@ -174,18 +176,33 @@ class StoreCheck(MeshObserver):
             return
         if self._host.compatibility.here is not self._schema:
             self._note_code()
-        is_due = (self._written or self._findings.keys) and self._node.loop.time() >= self._next_time
         is_idle = self._task is None or self._task.done()
-        if is_idle and ((self._needs_all and self._leader is not None) or is_due):
+        if is_idle and self._leader is not None and (self._is_due() or not self._has_passed):
             self._task = self._node.create_task(self._run(), eager=True)
+
+    def _is_due(self) -> bool:
+        """Findings of an unchanged store are read seldom. The program may have admitted a type meanwhile."""
+        late = self._node.loop.time() - self._next_time
+        may_differ = self._store.stamp != self._stamp or late >= PAUSE_SECONDS_MAX
+        return self._needs_all or (late >= 0 and may_differ and bool(self._written or self._findings.keys))
 
     async def _run(self) -> None:
         if self._needs_all and not await self._catch_up():
             return
+        if self._is_due():
+            await self._read()
+        if not self._has_passed and self.is_done:
+            self._set_obstacle(await self._judge())
+            self._has_passed = not self.obstacle
+            if self._has_passed:
+                self._reader.note_ready()
+
+    async def _read(self) -> None:
+        """One pass."""
         time = self._node.loop.time
         began, written, self._written = time(), self._written, SortedMap()
         self._reads_all, self._needs_all = self._needs_all, False
-        view = View(self._store.data.copy(), self._store.time)
+        view, self._stamp = View(self._store.data.copy(), self._store.time), self._store.stamp
         findings = self._present = Findings(self._reader)
         again = findings.read_keys(view, self._findings.keys.items(b"", b"\xff"))
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
@@ -199,11 +216,6 @@ class StoreCheck(MeshObserver):
         for each in self.status()["findings"]:
             text = f"{self._node.known_as} cannot read {finding_text(each)}"
             self._log.warning(text, key=("check", each["name"], each["kind"]), on_change=True)
-        if not self._has_passed and not self._needs_all:
-            self._set_obstacle(await self._judge())
-            self._has_passed = not self.obstacle
-            if self._has_passed:
-                self._reader.note_ready()
 
     async def _catch_up(self) -> bool:
         """Waits until the store has what the leader has committed now. Returns False if Raft ends."""
