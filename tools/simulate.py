@@ -3,7 +3,7 @@
 
 `core` simulates only the core of Raft. `apps` runs an application on whole nodes, with connections, threads and
 disks, while an operator restores, deploys and so on. It checks the guarantees by what the clients saw, and is
-many times slower.
+many times slower. `refactorings` deploys random changes of a random program, and rolls them back.
 
     tools/simulate.py core 0..1000                run these seeds until one fails, and print a summary
     tools/simulate.py apps 230                    replay one seed and print all events
@@ -78,7 +78,7 @@ def _parse() -> argparse.Namespace:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
     )
     add = parser.add_argument
-    add("simulator", choices=("core", "apps"))
+    add("simulator", choices=("core", "apps", "refactorings"))
     add("seeds", type=_seeds, nargs="?", default=range(100), help="one seed, or A..B without B (0..100)")
     add("--jobs", type=_jobs, default=2, help="number of processes (2)")
     add("--minutes", type=_minutes, help="start no more seeds after this time")
@@ -140,7 +140,11 @@ def _minutes(text: str) -> float:
 def _run(simulator: Simulator, seed: int, *, traced: bool = False) -> Outcome:
     if simulator.name == "core":
         return run_seed(seed, traced=traced)
-    # This imports the whole library, and `core` must start fast.
+    # These import the whole library, and `core` must start fast.
+    if simulator.name == "refactorings":
+        from tests.simulation.refactorings import run as refactorings
+
+        return refactorings.run_seed(seed, traced=traced)
     from tests.simulation.apps import run as apps
 
     found = apps.run_seed(seed, simulator.without)

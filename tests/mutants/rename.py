@@ -21,7 +21,7 @@ from typing import Final
 
 from casty.cli.console import complain, program
 from tests.mutants.edits import DriftError, Library
-from tests.mutants.table import APPS, SIMULATOR, SUITE, load
+from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, SUITE, load
 
 _CODE: Final = re.compile(
     r"^(?:at|find|remove|replace|before|after) = (?:'''.*?'''|[^\n]*)", re.MULTILINE | re.DOTALL
@@ -37,7 +37,7 @@ def main() -> int:
         return 0 if sys.argv[1:] in (["--help"], ["-h"]) else 2
     names = {old: new for old, _, new in pairs}
     problems, library = list[str](), Library()
-    for table in (SUITE, SIMULATOR, APPS):
+    for table in (SUITE, SIMULATOR, APPS, REFACTORINGS):
         text = table.read_text(encoding="utf-8")
         table.write_text(renamed(text, names), encoding="utf-8")
         problems += update_addresses(table, library)

@@ -16,9 +16,9 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from tests.mutants.edits import LIBRARY
-from tests.mutants.table import APPS, SIMULATOR, Mutant, load, note_seeds
+from tests.mutants.table import APPS, REFACTORINGS, SIMULATOR, Mutant, load, note_seeds
 
-TOOLS = {SIMULATOR: "core", APPS: "apps"}
+TOOLS = {SIMULATOR: "core", APPS: "apps", REFACTORINGS: "refactorings"}
 """What runs the seeds that kill the mutants of each table."""
 
 SEEDS_MAX = 800

@@ -1,5 +1,5 @@
-"""The tables of mutants: `suite.toml` for the conformance cases, `simulator.toml` and `apps.toml` for the
-simulators of the core and of applications."""
+"""The tables of mutants: `suite.toml` for the conformance cases; `simulator.toml`, `apps.toml` and
+`refactorings.toml` for the simulators of the core, of applications and of refactorings."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.mutants.edits import LIBRARY, Edit, Library
 SUITE: Final = Path(__file__).with_name("suite.toml")
 SIMULATOR: Final = Path(__file__).with_name("simulator.toml")
 APPS: Final = Path(__file__).with_name("apps.toml")
+REFACTORINGS: Final = Path(__file__).with_name("refactorings.toml")
 STALE_ERRORS: Final = ("NameError", "UnboundLocalError", "AttributeError", "TypeError", "ImportError")
 
 

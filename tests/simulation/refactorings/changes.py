@@ -1,0 +1,260 @@
+"""`Draw`: a random program, random refactorings of it, and random values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from copy import deepcopy
+from datetime import date, timedelta
+from functools import partial
+from itertools import count
+from random import Random
+from uuid import UUID
+
+from tests.simulation.refactorings.program import (
+    ENUMS,
+    MODULES,
+    RECORDS,
+    Class,
+    Default,
+    Hint,
+    Instance,
+    Members,
+    Part,
+    Program,
+)
+
+OPTIONAL: Hint = ("union", "str", "None")
+
+type Classes = dict[int, Class]
+type Change = tuple[str, int, Callable[[], object]]
+"""What it does, the number of the thing that it changes, and the function that does it."""
+
+
+class Draw:
+    """`old` and `new` are the two versions. `back` is `old` for the rollback, perhaps with remedies."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = Random(seed)
+        self.numbers = count(100)
+        """For all names and values. So no two keys are equal by chance, nor a key and the value of an enum."""
+        self.classes: Classes = {}
+        self._draw_classes()
+        self.old = Program("old", deepcopy(self.classes))
+        self.changes: list[str] = []
+        changed: set[int] = set()
+        remedied: set[int] = set()
+        for _ in range(rng.choice((1, 1, 2, 3, 6))):
+            possible = [change for change in self._changes() if change[1] not in changed]
+            what = rng.choice(sorted({change[0] for change in possible}))
+            _, number, apply = rng.choice([change for change in possible if change[0] == what])
+            apply()
+            changed.add(number)
+            if what.startswith(("add", "remove", "rename", "move a class")) and rng.random() < 0.5:
+                remedied.add(number)
+            self.changes.append(what)
+        self.new = Program("new", self.classes, self.old.classes, frozenset(remedied))
+        # The registered name is the one in the store, so the old version needs no other.
+        back = frozenset(n for n in sorted(remedied) if n not in self.classes and rng.random() < 0.5)
+        self.back = Program("back", self.old.classes, self.classes, back)
+
+    def value(self, program: Program, hint: Hint, n: int | None = None) -> object:
+        """A meaning of this type. `n` is for the field with that name."""
+        rng, fresh = self.rng, next(self.numbers)
+        match hint := program.known(hint):
+            case ("pair", first, second):
+                return self.value(program, first), self.value(program, second)
+            case (_, first, second):
+                return self.value(program, rng.choice((first, second)))
+            case "None":
+                return None
+            case str():
+                day = date.min + timedelta(fresh)
+                return {"int": fresh, "str": f"s{fresh}", "UUID": UUID(int=fresh), "datetime.date": day}[hint]
+            case _:
+                owner = program.classes[hint]
+        if owner.kind in ENUMS:
+            size = rng.randint(0, 2) if owner.kind == "Flag" else 1
+            return Members(hint, frozenset(rng.sample(list(owner.parts), size)))
+        fields = {number: self._field(program, part, n) for number, part in sorted(owner.parts.items())}
+        return Instance(hint, tuple(fields.items()))
+
+    def _field(self, program: Program, part: Part, n: int | None) -> object:
+        if part.name == "n":
+            return n or next(self.numbers)
+        has_default = not isinstance(part.default, Default) and self.rng.random() < 0.5
+        return part.default if has_default else self.value(program, part.hint)
+
+    # --------------------------------------------------------------------------------------- the first version
+
+    def _draw_classes(self) -> None:
+        rng = self.rng
+        for kind in ("Enum", rng.choice(ENUMS)):
+            values = ["auto()"] * 3 if rng.random() < 0.6 else ["1", "2", "4"]
+            self._add(kind, [Part(self._name("M"), default=value) for value in values])
+        self._add("NamedTuple", [Part("n"), Part(self._name("f"), self._key())], "key")
+        for _ in range(2):
+            number = self._add_record(rng.choice(RECORDS))
+        if rng.random() < 0.3:
+            self._add_twin(number)
+        self._add("ApplicationError", [Part("detail", self._hint())], "error")
+        self._add_record(rng.choice(RECORDS), "message")
+        self._add_record(rng.choice(("dataclass", "BaseModel")), "job")
+        self._add("actor", [], "inbox")
+        state = self._add(
+            "actor", [self._attribute(holder) for holder in ("Table", "Table", None, None)], "state"
+        )
+        self.classes[state].is_picky = rng.random() < 0.3
+
+    def _name(self, prefix: str) -> str:
+        return f"{prefix}{next(self.numbers)}"
+
+    def _add(self, kind: str, parts: list[Part], role: str = "") -> int:
+        name, module = self._name(role.title() or "Type"), self.rng.choice(MODULES[1:])
+        added = Class(name, module, kind, {next(self.numbers): part for part in parts}, role)
+        self.classes[number := next(self.numbers)] = added
+        return number
+
+    def _add_record(self, kind: str, role: str = "") -> int:
+        fields = [self._new_field(kind) for _ in range(2)]
+        number = self._add(kind, [Part("n"), *fields], role)
+        self.classes[number].is_picky = self.rng.random() < 0.15
+        return number
+
+    def _add_twin(self, original: int) -> int:
+        """Another class with the same name and fields, in another module."""
+        first = self.classes[original]
+        twin = self.classes[number := self._add(first.kind, deepcopy(list(first.parts.values())))]
+        twin.name, twin.module = first.name, self.rng.choice([m for m in MODULES[1:] if m != first.module])
+        return number
+
+    def _types(self, kinds: tuple[str, ...], before: int | None = None) -> list[int]:
+        """The classes for values that the class `before` can name."""
+        numbers = list(self.classes)
+        numbers = numbers if before is None else numbers[: numbers.index(before)]
+        return [n for n in numbers if self.classes[n].kind in kinds and self.classes[n].role in ("", "key")]
+
+    def _hint(self, before: int | None = None) -> Hint:
+        types = self._types(RECORDS + ENUMS, before)
+        hints: list[Hint] = ["int", "str", *types, *types[-2:]]
+        first, second = self.rng.choices(hints, k=2)
+        return self.rng.choice((first, first, ("pair", first, second), ("union", first, second)))
+
+    def _key(self, *, may_be_record: bool = False) -> Hint:
+        first, second = self._types(ENUMS)
+        hints: list[Hint] = ["int", "str", "UUID", "datetime.date", first, second]
+        hints += [("union", first, second), ("pair", second, "int")]
+        if may_be_record:
+            hints += [self._types(RECORDS)[0]] * 3
+        return self.rng.choice(hints)
+
+    def _constant(self) -> tuple[Hint, object]:
+        """A type and a default. The member with the lowest number is never removed."""
+        enum = self.rng.choice(self._types(ENUMS))
+        member = Members(enum, frozenset({min(self.classes[enum].parts)}))
+        constants: list[tuple[Hint, object]] = [("int", next(self.numbers)), (OPTIONAL, None), (enum, member)]
+        return self.rng.choice(constants)
+
+    def _new_field(self, kind: str, before: int | None = None) -> Part:
+        name, chance = self._name("f"), self.rng.random()
+        if chance < 0.2 and kind != "NamedTuple":
+            return Part(name, "UUID", Default.VARIES)
+        return Part(name, *self._constant()) if chance < 0.55 else Part(name, self._hint(before))
+
+    def _attribute(self, holder: str | None = None) -> Part:
+        holder = holder or self.rng.choice(("", "", "", "list", "dict", "Counter", "Table"))
+        name, hint = self._name("a"), "int" if holder == "Counter" else self._hint()
+        if holder:
+            return Part(name, hint, None, holder, self._key(may_be_record=True))
+        return self.rng.choice(
+            (Part(name, "UUID", Default.VARIES), Part(name, *self._constant()), Part(name, hint, None))
+        )
+
+    # ------------------------------------------------------------------------------------------- the changes
+
+    def _changes(self) -> Iterator[Change]:
+        """All that can be done now. Each thing is changed once: two changes of it may look like none."""
+        for number, each in self.classes.items():
+            yield from self._changes_of_class(number, each)
+            if each.kind in ENUMS:
+                yield from self._changes_of_enum(number, each)
+            elif each.role == "state":
+                yield from self._changes_of_actor(each)
+            elif each.kind in RECORDS:
+                yield from self._changes_of_record(number, each)
+
+    def _changes_of_class(self, number: int, each: Class) -> Iterator[Change]:
+        if each.kind == "actor":
+            return
+        both = [*self.old.classes.values(), *self.classes.values()]
+        taken = {other.module for other in both if other.name == each.name}
+        if free := [module for module in MODULES[1:] if module not in taken]:
+            what = "move an error" if each.role == "error" else "move a class"  # an error cannot be registered
+            yield what, number, partial(setattr, each, "module", self.rng.choice(free))
+        if each.role != "error":  # an error of an unknown class is an ApplicationError with its text
+            yield "rename a class", number, partial(setattr, each, "name", self._name("Renamed"))
+        if each.kind in RECORDS and not each.role:
+            yield "remove a class", number, partial(self.classes.pop, number)
+        if each.kind in RECORDS and not each.role and len(taken) == 1:
+            yield "give a class a twin", number, lambda: self._add_table(self._add_twin(number))
+
+    def _changes_of_enum(self, number: int, each: Class) -> Iterator[Change]:
+        members = list(each.parts.values())
+        value = "auto()" if members[0].default == "auto()" else str(1 << 20)
+        added = {next(self.numbers): Part(self._name("M"), default=value)}
+        yield "add a member", -number, lambda: self._shuffle(each, added)
+        yield "append a member", -number, lambda: each.parts.update(added)
+        yield "reorder members", -number, lambda: self._shuffle(each, {})
+        yield "swap values", -number, lambda: self._set_values(each, self.rng.sample(["1", "2", "4"], 3))
+        if each.kind == "Enum":
+            yield "retype values", -number, lambda: self._set_values(each, ["'x'", "'y'", "'z'"])
+        for n, member in each.parts.items():
+            yield "rename a member", n, partial(setattr, member, "name", self._name("M"))
+            if n != min(each.parts) and len(members) > 2:
+                yield "remove a member", n, partial(each.parts.pop, n)
+
+    def _changes_of_record(self, number: int, each: Class) -> Iterator[Change]:
+        fresh, added = next(self.numbers), self._new_field(each.kind, number)
+        yield "add a field", fresh, lambda: self._shuffle(each, {fresh: added})
+        yield "reorder fields", -number, lambda: self._shuffle(each, {})
+        may_be_tuple = each.role != "job" and all(
+            part.default != Default.VARIES for part in each.parts.values()
+        )
+        kinds = [kind for kind in RECORDS if kind != each.kind and (may_be_tuple or kind != "NamedTuple")]
+        if each.role != "key":
+            yield "change the kind of a record", -number, partial(setattr, each, "kind", self.rng.choice(kinds))
+        for n, part in each.parts.items():
+            if part.name != "n":
+                yield from self._changes_of_part("a field", each, n, self._hint(number))
+
+    def _changes_of_actor(self, each: Class) -> Iterator[Change]:
+        fresh, added = next(self.numbers), self._attribute()
+        yield "add an attribute", fresh, lambda: each.parts.update({fresh: added})
+        for n, part in each.parts.items():
+            yield from self._changes_of_part(
+                "an attribute", each, n, part.hint if part.holder else self._hint()
+            )
+            if part.holder:
+                holders = {"list", "dict", "Table", *["Counter"] * (part.hint == "int")} - {part.holder}
+                yield "change a holder", n, partial(setattr, part, "holder", self.rng.choice(sorted(holders)))
+                yield "retype keys", n, partial(setattr, part, "key", self._key(may_be_record=True))
+
+    def _changes_of_part(self, what: str, owner: Class, number: int, hint: Hint) -> Iterator[Change]:
+        part = owner.parts[number]
+        yield f"rename {what}", number, partial(setattr, part, "name", self._name("renamed"))
+        yield f"remove {what}", number, partial(owner.parts.pop, number)
+        if hint != part.hint:
+            yield f"retype {what}", number, partial(setattr, part, "hint", hint)
+        if type(part.default) is int:
+            yield "change a default", number, partial(setattr, part, "default", next(self.numbers))
+
+    def _shuffle(self, owner: Class, added: dict[int, Part]) -> None:
+        parts = list((owner.parts | added).items())
+        owner.parts = dict(self.rng.sample(parts, len(parts)))
+
+    def _set_values(self, owner: Class, values: list[str]) -> None:
+        for member, value in zip(owner.parts.values(), values, strict=False):
+            member.default = value
+
+    def _add_table(self, hint: Hint) -> None:
+        state = self.classes[self.old.the("state")]
+        state.parts[next(self.numbers)] = Part(self._name("a"), hint, None, "Table")

@@ -1,0 +1,170 @@
+"""What one version must read when another one has written. This model follows the manual, and knows no codec.
+
+A value is read with its old meaning or not at all. The manual promises some readings, and these must work.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, cast
+from unittest.mock import ANY
+
+from tests.simulation.refactorings.program import ENUMS, FILLED, Default, Hint, Instance, Members, Part, Program
+
+NOTHING: Final = "<cannot be read>"
+"""In the place of a part that has no meaning for the reader. No value is equal to it."""
+
+
+class Written(NamedTuple):
+    writer: Program
+    meaning: object
+
+
+class Attribute(NamedTuple):
+    """What the store has for an attribute. Unless it is a mapping, it has one row with the key None."""
+
+    part: Part
+    rows: list[Written]
+    writers: list[Program]
+
+
+type State = dict[int, Attribute]
+type Row = tuple[object, object]
+
+
+class Reading:
+    """One version reads some values: "stored" ones, a client's "message" or a "reply"."""
+
+    def __init__(self, reader: Program, kind: str = "stored") -> None:
+        self.reader = reader
+        self.kind = kind
+        self.is_promised = True
+        self.is_possible = True
+
+    def of(self, written: Written) -> object:
+        """The meaning for the reader."""
+        writer, meaning = written
+        match meaning:
+            case Instance(number) | Members(number) if not self._finds(writer, number):
+                return self._nothing()
+            case Instance():
+                return self._instance(writer, meaning)
+            case Members(number, members):
+                theirs, mine = writer.classes[number].parts, self.reader.classes[number].parts
+                if not members <= mine.keys():
+                    return self._nothing()
+                for member in members:
+                    self._compare_names(member, theirs[member], mine[member])
+                return meaning
+            case tuple():
+                return tuple(self.of(Written(writer, each)) for each in cast("tuple[object, ...]", meaning))
+            case _:
+                return meaning
+
+    def _nothing(self) -> object:
+        self.is_promised = self.is_possible = False
+        return NOTHING
+
+    def _finds(self, writer: Program, number: int) -> bool:
+        """Whether the reader has the class. It need not find one with another name, or one with a twin."""
+        if number not in self.reader.classes:
+            return False
+        theirs, mine = (
+            program.other[number] if number in dict(program.old_names()) else program.classes[number]
+            for program in (writer, self.reader)
+        )
+        versions = writer.classes, writer.other, self.reader.classes, self.reader.other
+        has_twin = any(each.name == mine.name and n != number for one in versions for n, each in one.items())
+        self.is_promised &= theirs.name == mine.name and (theirs.module == mine.module or not has_twin)
+        return True
+
+    def _compare_names(self, number: int, theirs: Part, mine: Part) -> None:
+        self.is_promised &= theirs.name == mine.name or number in self.reader.remedied
+
+    def _instance(self, writer: Program, instance: Instance) -> object:
+        theirs, mine = writer.classes[instance.number].parts, self.reader.classes[instance.number].parts
+        stored = dict(instance.fields)
+        unknown = stored.keys() - mine.keys() - self.reader.remedied
+        if self.kind == "reply":  # a client stores nothing, so it may ignore fields, unless they were renamed
+            self.is_promised &= not (unknown and mine.keys() - stored.keys())
+        elif any(stored[number] != theirs[number].default for number in unknown):
+            return self._nothing()
+        fields: dict[int, object] = {}
+        for number, part in sorted(mine.items()):
+            if number in stored:
+                self._compare_names(number, theirs[number], part)
+                self.is_promised &= writer.known(theirs[number].hint) == self.reader.known(part.hint)
+                fields[number] = self.of(Written(writer, stored[number]))
+            else:
+                fields[number] = self._missing(number, part)
+        return Instance(instance.number, tuple(fields.items()))
+
+    def _missing(self, number: int, part: Part) -> object:
+        if not isinstance(part.default, Default):
+            return part.default
+        if number in self.reader.remedied:
+            self.is_promised &= self.kind != "reply"  # pydantic validates replies
+            return FILLED
+        return ANY if part.default is Default.VARIES and self.kind != "stored" else self._nothing()
+
+    # ------------------------------------------------------------------------------------ the state of an actor
+
+    def of_state(self, state: State) -> dict[int, dict[object, object]]:
+        """The rows of each attribute of the reader."""
+        parts = self.reader.attributes
+        self.is_promised &= not (parts.keys() - state.keys() and state.keys() - parts.keys())  # like a rename
+        return {number: self._rows(number, state.get(number)) for number in parts}
+
+    def _rows(self, number: int, stored: Attribute | None) -> dict[object, object]:
+        part = self.reader.attributes[number]
+        if stored is None:
+            return {} if part.holder else {None: self._missing(number, part)}
+        self._compare_names(number, stored.part, part)
+        holders = {stored.part.holder, part.holder}
+        if len(holders) > 1 and "list" in holders:
+            return {None: self._nothing()}
+        self.is_promised &= len(holders) == 1 or holders == {"dict", "Table"}
+        if "Table" in holders:
+            self.is_promised &= len(holders) == 1 or not may_collide(part)
+            for writer in stored.writers:
+                key = writer.attributes[number].key
+                self.is_promised &= key == part.key and _shape(writer, key) <= _shape(self.reader, key)
+        self.is_promised &= bool(part.holder) or stored.part.hint == part.hint
+        return dict(map(self._row, stored.rows))
+
+    def after_write(self, state: State, rows: dict[int, Row]) -> State:
+        """The state after a message has set these rows. The other rows of a Table were not even read."""
+        after, reader = dict(state), self.reader
+        for number, part in reader.attributes.items():
+            stored = state.get(number)
+            if stored is None or not stored.part.holder == part.holder == "Table":
+                stored = Attribute(
+                    part, [Written(reader, row) for row in self._rows(number, stored).items()], []
+                )
+            kept = stored.rows
+            if number in rows:
+                kept = [each for each in kept if self._row(each)[0] != rows[number][0]]
+                kept.append(Written(reader, rows[number]))
+            after[number] = Attribute(part, kept, [*stored.writers, reader])
+        return after
+
+    def _row(self, row: Written) -> Row:
+        return cast("Row", self.of(row))
+
+
+def may_collide(part: Part) -> bool:
+    """Whether the keys are members of two enums. A Table refuses two with the same value."""
+    return isinstance(part.key, tuple) and part.key[0] == "union"
+
+
+def _shape(program: Program, hint: Hint) -> set[object]:
+    """The names and values that the order of keys depends on. A Table may be refused if one of them changes."""
+    match hint := program.known(hint):
+        case (_, first, second):
+            return _shape(program, first) | _shape(program, second)
+        case int() if program.classes[hint].kind in ENUMS:
+            return {(member.name, member.value) for member in program.types[hint]}
+        case int():
+            inner = (_shape(program, part.hint) for part in program.classes[hint].parts.values())
+            return {program.types[hint]._fields}.union(*inner)
+        case _:
+            return set()

@@ -1,0 +1,243 @@
+"""`Program`: one version of an application, as a description, as source and as modules.
+
+Each class, field, member and attribute has a number, which no refactoring changes. The *meaning* of a value
+names its parts by these numbers. It is an `Instance`, a `Members`, a tuple of meanings, or a scalar.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from enum import Enum, Flag, auto
+from types import ModuleType
+from typing import Any, Final, cast
+
+MODULES: Final = ("shop", "shop.orders", "shop.billing", "shop.model")
+RECORDS: Final = ("dataclass", "NamedTuple", "BaseModel")
+ENUMS: Final = ("Enum", "IntEnum", "Flag")
+FILLED: Final = -1
+"""What `migrate` gives to a new part that has no constant default."""
+
+_IMPORTS: Final = """\
+import datetime
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import Enum, Flag, IntEnum, auto
+from typing import NamedTuple
+from uuid import UUID, uuid4
+from pydantic import BaseModel, Field
+from casty import ApplicationError, Done, Failed, Job, ReplicatedActor, Table
+from tests.simulation.refactorings.steps import Look, Stepper
+import shop
+"""
+
+type Hint = str | int | tuple[str, Hint, Hint]
+"""The name of a scalar type, the number of a class, or "pair" or "union" with two hints."""
+
+
+class Default(Enum):
+    NONE = auto()
+    VARIES = auto()
+
+
+@dataclass(frozen=True)
+class Instance:
+    number: int
+    fields: tuple[tuple[int, object], ...]
+    """In the order of their numbers."""
+
+
+@dataclass(frozen=True)
+class Members:
+    """One member of an enum, or any number of flags."""
+
+    number: int
+    members: frozenset[int]
+
+
+@dataclass
+class Part:
+    """A field, a member or an attribute."""
+
+    name: str
+    hint: Hint = "int"
+    default: object = Default.NONE
+    """A `Default` or a meaning. For a member it is the source of its value."""
+    holder: str = ""
+    """An attribute may have its values in a list, a dict, a Counter or a Table."""
+    key: Hint = "int"
+
+
+@dataclass
+class Class:
+    name: str
+    module: str
+    kind: str
+    """One of RECORDS or ENUMS, "ApplicationError" or "actor"."""
+    parts: dict[int, Part]
+    role: str = ""
+    """A record may be the "message", the "job" or a "key". Its field `n` is never changed."""
+    is_picky: bool = False
+    """Whether an earlier refactoring has left a `migrate` that returns only the names of the class."""
+
+
+@dataclass(eq=False)
+class Program:
+    """It has the remedies of the manual for the numbers in `remedied`, to read what `other` has written."""
+
+    label: str
+    classes: dict[int, Class]
+    """Each uses only those before it."""
+    other: dict[int, Class] = field(default_factory=dict[int, Class])
+    remedied: frozenset[int] = frozenset()
+
+    def __post_init__(self) -> None:
+        self.modules = {name: ModuleType(name) for name in MODULES}
+        self.types: dict[int, Any] = {}
+
+    @property
+    def attributes(self) -> dict[int, Part]:
+        return self.classes[self.the("state")].parts
+
+    def the(self, role: str) -> int:
+        """The number of the class with this role."""
+        return next(number for number, each in self.classes.items() if each.role == role)
+
+    def load(self) -> None:
+        """Runs the source in new modules."""
+        sys.modules.update(self.modules)
+        for name, module in self.modules.items():
+            exec(_IMPORTS, vars(module))
+            if name != "shop":
+                setattr(self.modules["shop"], name.removeprefix("shop."), module)
+        for number, each in self.classes.items():
+            names = vars(self.modules[each.module])
+            exec(compile("\n".join(self._lines(number)), each.module, "exec", dont_inherit=True), names)
+            self.types[number] = names[each.name]
+
+    def old_names(self) -> Iterator[tuple[int, str]]:
+        """The arguments of `register_type`."""
+        for number in sorted(self.remedied & self.classes.keys() & self.other.keys()):
+            yield number, f"{self.other[number].module}:{self.other[number].name}"
+
+    def source(self) -> list[str]:
+        lines = [f"{each.module:<13}| {line}" for n, each in self.classes.items() for line in self._lines(n)]
+        return lines + [f"register_type({self._hint(number)}, {name!r})" for number, name in self.old_names()]
+
+    # ---------------------------------------------------------------------------------- meanings and objects
+
+    def build(self, meaning: object) -> Any:
+        """The object with this meaning."""
+        return eval(self.expression(meaning), vars(self.modules["shop"]))
+
+    def expression(self, meaning: object) -> str:
+        match meaning:
+            case Instance(number, fields):
+                owner = self.classes[number]
+                arguments = ", ".join(f"{owner.parts[n].name}={self.expression(each)}" for n, each in fields)
+                return f"{self._hint(number)}{'.model_construct' * (owner.kind == 'BaseModel')}({arguments})"
+            case Members(number, members):
+                names = (f"{self._hint(number)}.{self.classes[number].parts[n].name}" for n in sorted(members))
+                return " | ".join(names) or f"{self._hint(number)}(0)"
+            case tuple():
+                items = cast("tuple[object, ...]", meaning)
+                return f"({''.join(self.expression(item) + ', ' for item in items)})"
+            case dict():
+                rows = cast("dict[object, object]", meaning).items()
+                return f"{{{', '.join(f'{self.expression(k)}: {self.expression(v)}' for k, v in rows)}}}"
+            case _:
+                return repr(meaning)
+
+    def meaning(self, value: Any) -> object:
+        """What an object means to this version. An object of a foreign class is equal to no meaning."""
+        kind = type(cast("object", value))
+        if kind is tuple:
+            return tuple(map(self.meaning, value))
+        number = next((number for number, each in self.types.items() if each is kind), None)
+        if number is None:
+            return repr(value) if isinstance(value, tuple | Enum) else cast("object", value)
+        parts = sorted(self.classes[number].parts.items())
+        if not isinstance(value, Enum):
+            return Instance(number, tuple((n, self.meaning(getattr(value, part.name))) for n, part in parts))
+        names = [each.name for each in value] if isinstance(value, Flag) else [value.name]
+        return Members(number, frozenset(n for n, part in parts if part.name in names))
+
+    # -------------------------------------------------------------------------------------------- the source
+
+    def known(self, hint: Hint) -> Hint:
+        """The hint with int in the place of each class that was removed."""
+        if isinstance(hint, tuple):
+            return hint[0], self.known(hint[1]), self.known(hint[2])
+        return hint if isinstance(hint, str) or hint in self.classes else "int"
+
+    def _hint(self, hint: Hint) -> str:
+        match hint := self.known(hint):
+            case int():
+                return f"{self.classes[hint].module}.{self.classes[hint].name}"
+            case ("pair", first, second):
+                return f"tuple[{self._hint(first)}, {self._hint(second)}]"
+            case (_, first, second):
+                return f"{self._hint(first)} | {self._hint(second)}"
+            case _:
+                return hint
+
+    def _lines(self, number: int) -> Iterator[str]:
+        each = self.classes[number]
+        before = self.other[number].parts if number in self.other else each.parts
+        job = ["Job[object]"] * (each.role == "job")
+        if each.kind == "actor":
+            message, outcome = self._hint(self.the("message")), self._hint(self.the("job"))
+            messages = f"Look | {message} | Done[{outcome}] | Failed[{outcome}]"
+            yield f"class {each.name}(Stepper, ReplicatedActor[{messages}]):"
+        elif each.kind == "dataclass":
+            yield "@dataclass(frozen=True, kw_only=True)"
+            yield f"class {each.name}({''.join(job)}):"
+        else:
+            yield f"class {each.name}({', '.join([each.kind, *job])}):"
+        yield from (f"    {line}" for line in self._body(each, before))
+        if each.kind not in ENUMS:
+            yield from (f"    {line}" for line in self._migrate(each, before))
+
+    def _body(self, owner: Class, before: dict[int, Part]) -> Iterator[str]:
+        parts = owner.parts.values()
+        if owner.kind in ENUMS:
+            yield from (f"{part.name} = {part.default}" for part in parts)
+            for number in sorted(self.remedied & before.keys() & owner.parts.keys()):
+                yield f"{before[number].name} = {owner.parts[number].name}"
+        elif owner.kind == "ApplicationError":
+            yield "def __init__(self, detail): self.detail = detail"
+        elif owner.kind == "actor":
+            yield "def __init__(self):"
+            yield from [f"    self.{part.name} = {self._initial(part)}" for part in parts] or ["    pass"]
+        else:
+            for part in sorted(parts, key=lambda part: part.default is not Default.NONE):
+                yield f"{part.name}: {self._hint(part.hint)}{self._default(owner, part)}"
+
+    def _initial(self, part: Part) -> str:
+        if part.holder == "Table":
+            return f"Table[{self._hint(part.key)}, {self._hint(part.hint)}]()"
+        if part.holder:
+            return f"{part.holder}()"
+        return "uuid4()" if part.default is Default.VARIES else self.expression(part.default)
+
+    def _default(self, owner: Class, part: Part) -> str:
+        if part.default is Default.VARIES:
+            return f" = {'Field' if owner.kind == 'BaseModel' else 'field'}(default_factory=uuid4)"
+        return "" if part.default is Default.NONE else f" = {self.expression(part.default)}"
+
+    def _migrate(self, owner: Class, before: dict[int, Part]) -> Iterator[str]:
+        lines: list[str] = []
+        for number in sorted(self.remedied & (before.keys() | owner.parts.keys())):
+            old, new = before.get(number), owner.parts.get(number)
+            if old and new:
+                lines.append(f"if {old.name!r} in stored: stored[{new.name!r}] = stored.pop({old.name!r})")
+            elif new and isinstance(new.default, Default):
+                lines.append(f"stored.setdefault({new.name!r}, {FILLED})")
+            elif old and owner.kind != "actor":
+                lines.append(f"stored.pop({old.name!r}, None)")
+        if lines or owner.is_picky:
+            names = [part.name for part in owner.parts.values()]
+            result = f"{{key: stored[key] for key in {names} if key in stored}}" if owner.is_picky else "stored"
+            yield from ("@staticmethod", "def migrate(stored):")
+            yield from (f"    {line}" for line in [*lines, f"return {result}"])

@@ -1,0 +1,354 @@
+"""`run_seed` deploys the versions old, new, old and new again. Old and new clients run all the time.
+
+Each version leaves states, timers, sent messages, jobs, results and stored replies to the next one. They wait
+during the deploy, because their actors are paused. Then the member checks the store, and all are read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import sys
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from difflib import unified_diff
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+from casty import ApplicationError, CastyError, Client, DistributedActorSystem, Done, Failed, JobContext
+from casty.cluster.system import parts_of
+from casty.replicated.jobs.queue import UNREADABLE_MILLIS
+from casty.testing import Cluster, run
+from casty.testing.sim.loop import SimulatedLoop
+from tests.simulation.core.run import Outcome
+from tests.simulation.refactorings.changes import Draw
+from tests.simulation.refactorings.meaning import Reading, Row, State, Written, may_collide
+from tests.simulation.refactorings.program import MODULES, Program
+from tests.simulation.refactorings.steps import STEPS, Look
+
+WAIT_SECONDS: Final = 3.0
+"""All that can run has run after this time."""
+
+
+class ViolationError(Exception):
+    """Its arguments are the rule and the case."""
+
+
+@dataclass
+class Waiting:
+    """A timer, a sent message, a job, or a job with its result. `kind` is its name in the check."""
+
+    kind: str
+    values: list[Written]
+    seen: tuple[object, ...] = ()
+
+
+class Asked(NamedTuple):
+    """A message with an idempotency key, and its reply."""
+
+    n: int
+    message: Written
+    reply: Written
+
+
+def run_seed(seed: int, *, traced: bool = False) -> Outcome:
+    """Runs one seed. A broken rule is returned in the outcome, not raised."""
+    world, verdict, failure = World(seed), "no failure", None
+    with world.separate_processes():
+        try:
+            run(world.live, seed=seed)
+        except ViolationError as error:
+            verdict, failure = error.args[0], ": ".join(error.args)
+    old, new, back = (each.source() for each in world.programs)
+    changes = [*unified_diff(old, new, "old", "new", n=2), *unified_diff(old, back, "old", "back", n=2)]
+    trace = [*old, *(line.rstrip() for line in changes), *world.trace] if traced else []
+    return Outcome(seed, verdict, failure, round(1000 * world.seconds), world.counts, False, frozenset(), trace)
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.draw = draw = Draw(seed)
+        self.programs = draw.old, draw.new, draw.back
+        self.member = self.client = draw.old
+        self.cluster = Cluster()
+        self.clients: dict[Program, Client] = {}
+        self.states: dict[str, State] = {}
+        self.waiting: dict[int, Waiting] = {}
+        self.asked: list[Asked] = []
+        self.worked: list[tuple[Program, Written, object]] = []
+        self.counts = Counter(draw.changes)
+        self.trace: list[str] = []
+        self.seconds = 0.0
+        self.test: object = None
+
+    @contextmanager
+    def separate_processes(self) -> Generator[None]:
+        """Gives each simulated process its own modules and its own subclasses of ApplicationError."""
+        iterate = vars(SimulatedLoop)["_run_what_is_ready"]
+
+        def switch(loop: SimulatedLoop) -> None:
+            sys.modules.update((self.client if loop is self.test else self.member).modules)
+            iterate(loop)
+
+        def errors(kind: type) -> list[type]:
+            loaded = list(
+                (self.client if asyncio.get_running_loop() is self.test else self.member).types.values()
+            )
+            subclasses: list[type] = type.__subclasses__(kind)
+            return [each for each in subclasses if each.__module__ not in MODULES or each in loaded]
+
+        for program in self.programs:
+            program.load()
+        logging.disable(logging.CRITICAL)
+        try:
+            with (
+                patch.object(SimulatedLoop, "_run_what_is_ready", switch),
+                patch.object(ApplicationError, "__subclasses__", classmethod(errors)),
+            ):
+                yield
+        finally:
+            logging.disable(logging.NOTSET)
+            STEPS.clear()
+            for name in MODULES:
+                del sys.modules[name]
+
+    def set_up(self, system: DistributedActorSystem) -> None:
+        program = self.member
+        for number, name in program.old_names():
+            system.register_type(program.types[number], name)
+        for role in ("state", "inbox"):
+            system.replicate(role, program.types[program.the(role)])
+        system.worker(program.types[program.the("job")], self.work, concurrency=10)
+
+    async def live(self) -> None:
+        self.test = loop = asyncio.get_running_loop()
+        _, new, back = self.programs
+        self.system = await self.cluster.start(1, self.set_up)
+        for program in (new, back, new):
+            await self.write()
+            self.member = program
+            self.trace.append(f"=== deploy {program.label}")
+            await self.cluster.restart("n1")
+            await self.read()
+        self.seconds = loop.time()
+
+    # ------------------------------------------------------------------------------------------------ messages
+
+    def fresh(self, program: Program, role: str, n: int | None = None) -> Written:
+        return Written(program, self.draw.value(program, program.the(role), n))
+
+    def step(self, function: Any) -> int:
+        """A number for a message. The actor calls the function for it."""
+        STEPS[n := next(self.draw.numbers)] = function
+        return n
+
+    async def ask(self, client: Program, name: str, message: object, key: str | None = None) -> object:
+        """The meaning of the reply or the ApplicationError; or the error of Casty. `message` is a meaning."""
+        self.client = client
+        sys.modules.update(client.modules)
+        if client not in self.clients:
+            self.clients[client] = connected = self.cluster.connect(name=client.label)
+            for number, old_name in client.old_names():
+                connected.register_type(client.types[number], old_name)
+        sent = message if isinstance(message, Look) else client.build(message)
+        try:
+            reply = await self.clients[client].ref(name).ask(sent, idempotency_key=key)
+        except (ApplicationError, CastyError) as error:
+            reply = error
+        self.trace.append(f"{client.label} client asks {name} {sent!r}: {reply!r}")
+        return client.meaning(reply)
+
+    async def do(self, name: str, function: Any) -> object:
+        """Runs the function in an actor, for a client of the member's version."""
+        return await self.ask(
+            self.member, name, self.fresh(self.member, "message", self.step(function)).meaning
+        )
+
+    async def operate(self, op: str) -> None:
+        await self.system.ref("$replicas", node="n1").ask({"op": op, "name": "inbox"})
+
+    def judge(self, what: str, reading: Reading, expected: object, found: object) -> bool:
+        """Whether it was read. `found` is an exception if not."""
+        is_read = not isinstance(found, Exception)
+        self.counts[f"{what}: {'read' if is_read else 'refused'}"] += 1
+        label, show = reading.reader.label, reading.reader.expression
+        case = f"version {label}\nexpects {show(expected)}\nand has {show(found)}"
+        if is_read and found != expected:
+            raise ViolationError(f"{what}: another meaning", case)
+        if not is_read and reading.is_promised:
+            raise ViolationError(f"{what}: refused in spite of the manual", case)
+        return is_read
+
+    # ------------------------------------------------------------------------------- what a version writes
+
+    async def write(self) -> None:
+        for name in [*self.states, f"state/{len(self.states)}"]:
+            for _ in range(self.draw.rng.randint(0, 2) if name in self.states else 2):
+                await self.set_rows(name)
+        for client in self.programs[:2]:
+            for _ in range(2):
+                await self.converse(client)
+        await self.leave("jobs", "inbox/early", lambda ctx, job: ctx.enqueue(job))
+        await asyncio.sleep(0.1)  # it has begun, and its result will wait
+        await self.operate("pause")
+        for _ in range(2):
+            await self.leave("jobs", "inbox/late", lambda ctx, job: ctx.enqueue(job))
+            await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
+            receiver = f"inbox/{next(self.draw.numbers)}"  # behind another message, it could not be read
+            await self.leave("waiting messages", "inbox", lambda ctx, sent, to=receiver: ctx.ref(to).send(sent))
+        await asyncio.sleep(WAIT_SECONDS)
+
+    async def set_rows(self, name: str) -> None:
+        """Sets a row in some attributes, and in all those of a new actor. It looks at no other row."""
+        program, draw, state = self.member, self.draw, self.states.get(name, {})
+        parts, rows = program.attributes, dict[int, Row]()
+        for number, part in parts.items():
+            if not state or draw.rng.random() < 0.5:
+                key = None if part.holder in ("", "list") else draw.value(program, part.key)
+                rows[number] = key, draw.value(program, part.hint)
+
+        async def put(actor: Any, *_: object) -> None:
+            for number, (key, value) in rows.items():
+                part, built = parts[number], program.build(value)
+                if key is None:
+                    setattr(actor, part.name, [built] if part.holder else built)
+                else:
+                    getattr(actor, part.name)[program.build(key)] = built
+
+        reading = Reading(program)
+        reading.is_promised = not any(may_collide(parts[number]) for number in rows)
+        if state:
+            reading.of_state(state)
+        found = await self.do(name, put)
+        shown = {parts[number].name: program.expression(row) for number, row in rows.items()}
+        self.trace.append(f"  it sets {shown}")
+        if self.judge("a write", reading, None, found):
+            self.states[name] = Reading(program).after_write(state, rows)
+
+    async def converse(self, client: Program) -> None:
+        """The client sends a message with an idempotency key, and gets a reply or an error."""
+        member, seen = self.member, list[object]()
+        reply = self.fresh(member, self.draw.rng.choice(("message", "error")))
+
+        async def answer(actor: object, message: object, ctx: Any) -> None:
+            seen.append(member.meaning(message))
+            if isinstance(built := member.build(reply.meaning), Exception):
+                raise built
+            ctx.reply(built)
+
+        message = self.fresh(client, "message", n := self.step(answer))
+        found = await self.ask(client, "inbox", message.meaning, str(n))
+        there, here = Reading(member, "message"), Reading(client, "reply")
+        if self.judge("a message", there, there.of(message), seen[0] if seen else found):
+            self.judge("a reply", here, here.of(reply), found)
+            self.asked.append(Asked(n, message, reply))
+            del STEPS[n]  # a second run would fail
+
+    async def leave(self, kind: str, name: str, store: Any) -> None:
+        """Lets an actor store a job or a message."""
+        program, waiting = self.member, Waiting(kind, [])
+
+        async def arrive(actor: object, message: Any, ctx: object) -> None:
+            values = [message]
+            if type(message) in (Done, Failed):
+                values = [message.job, message.result if type(message) is Done else message.error]
+            waiting.seen += tuple(map(self.member.meaning, values))
+
+        async def depart(actor: object, message: object, ctx: object) -> None:
+            if asyncio.iscoroutine(done := store(ctx, program.build(written.meaning))):
+                await done
+
+        self.waiting[n := self.step(arrive)] = waiting
+        waiting.values.append(written := self.fresh(program, "job" if kind == "jobs" else "message", n))
+        self.judge("a write", Reading(program), None, await self.do(name, depart))
+        self.trace.append(f"  it adds to the {kind}: {program.expression(written.meaning)}")
+
+    async def work(self, job: Any, ctx: JobContext) -> object:
+        program, waiting = self.member, self.waiting[job.n]
+        result = self.fresh(program, self.draw.rng.choice(("message", "error")))
+        self.trace.append(f"the worker gets {job!r}, and has the result {program.expression(result.meaning)}")
+        self.worked.append((program, waiting.values[0], program.meaning(job)))
+        await asyncio.sleep(0.5)
+        waiting.kind, waiting.values[1:] = "waiting messages", [result]
+        if isinstance(built := program.build(result.meaning), Exception):
+            raise built
+        return built
+
+    # -------------------------------------------------------------------------------- what a version reads
+
+    async def read(self) -> None:
+        """Reads all that is stored. The check must have reported exactly the kinds of things that fail."""
+        reported, failed = await self.findings(), set[str]()
+        await self.leave("timers", "inbox/timers", lambda ctx, message: ctx.send_after(0, message))
+        await self.operate("resume")
+        await asyncio.sleep(WAIT_SECONDS)
+        if any(each.kind == "jobs" for each in self.waiting.values()):
+            await self.cluster.advance(seconds=UNREADABLE_MILLIS[1] / 1000)
+        for program, job, found in self.worked:
+            self.judge("jobs", reading := Reading(program), reading.of(job), found)
+        self.worked.clear()
+        for n, waiting in list(self.waiting.items()):
+            reading = Reading(self.member)
+            expected = tuple(map(reading.of, waiting.values))
+            if self.judge(waiting.kind, reading, expected, waiting.seen or LookupError(f"{n} has not arrived")):
+                del self.waiting[n]
+            else:
+                failed.add(waiting.kind)
+        for name in self.states:
+            if not await self.look(name):
+                failed.add("actors")
+        for asked in self.asked:
+            if not await self.repeat(asked):
+                failed.add("idempotency keys")
+        if failed - reported:
+            raise ViolationError(
+                "the check has missed something", f"{sorted(failed - reported)} cannot be read"
+            )
+        if reported - failed:
+            raise ViolationError("the check raises a false alarm", f"all {sorted(reported - failed)} are read")
+
+    async def look(self, name: str) -> bool:
+        """Reads all attributes of an actor. Each key must find its row."""
+        program, reading, found = self.member, Reading(self.member), dict[int, object]()
+        expected = reading.of_state(self.states[name])
+
+        async def look(actor: object, *_: object) -> None:
+            for number, part in program.attributes.items():
+                found[number] = _rows(program, part.holder, getattr(actor, part.name))
+
+        error = await self.ask(program, name, Look(self.step(look)))
+        return self.judge("actors", reading, expected, error or found)
+
+    async def repeat(self, asked: Asked) -> bool:
+        """Asks again with the same key, in the member's version. The first reply must come."""
+        reading = Reading(self.member)
+        message = reading.of(asked.message)
+        if not reading.is_possible:
+            return False
+        reading.kind = "reply"
+        expected = reading.of(asked.reply)
+        found = await self.ask(self.member, "inbox", message, str(asked.n))
+        is_text = type(found) is ApplicationError  # the check accepts an error of which only the text is left
+        return self.judge("idempotency keys", reading, expected, found) or is_text
+
+    async def findings(self) -> set[str]:
+        """The kinds of things that the member's own check cannot read."""
+        check = parts_of(self.cluster.systems["n1"]).replicas.check
+        while not (status := check.status())["is_done"]:
+            await asyncio.sleep(0.1)
+        self.trace.append(f"the check reports {status['findings']}")
+        return {each["kind"] for each in status["findings"]}
+
+
+def _rows(program: Program, holder: str, value: Any) -> object:
+    """The meanings of the rows in an attribute, or what is wrong with it."""
+    if holder and type(value).__name__ != holder:
+        return f"a {type(value).__name__}"
+    if holder in ("", "list"):
+        return dict(zip([None], map(program.meaning, value if holder else [value]), strict=False))
+    if lost := [key for key in value if program.build(program.meaning(key)) not in value]:
+        return f"no rows for its own keys {lost}"
+    rows = {program.meaning(key): program.meaning(each) for key, each in value.items()}
+    return rows if len(rows) == len(value) else f"{len(value)} rows with {len(rows)} keys"

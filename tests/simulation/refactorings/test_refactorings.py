@@ -1,0 +1,42 @@
+"""Some programs, each with its own refactorings. A failing seed names the command that replays it."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.simulation.refactorings.run import run_seed
+from tests.support import SEEDS_FACTOR, seeds
+
+
+def require(seed: int) -> Counter[str]:
+    outcome = run_seed(seed)
+    if outcome.failure is not None:
+        replay = f"see the versions and the steps with: tools/simulate.py refactorings {seed}"
+        pytest.fail(f"seed {seed}: {outcome.failure}\n{replay}", pytrace=False)
+    return outcome.counts
+
+
+@seeds(12)
+def test_a_refactoring_works_or_is_reported_and_refused(seed: int) -> None:
+    """[ACTOR-59], [ACTOR-61]."""
+    require(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.seeds
+@pytest.mark.timeout(600)  # a loaded machine is no failure
+def test_each_kind_of_stored_thing_is_both_read_and_refused() -> None:
+    counts = sum(map(require, range(1000, 1000 + 60 * SEEDS_FACTOR)), Counter[str]())
+    kinds = (
+        "actors",
+        "timers",
+        "waiting messages",
+        "jobs",
+        "idempotency keys",
+        "a message",
+        "a reply",
+        "a write",
+    )
+    assert [kind for kind in kinds if not (counts[f"{kind}: read"] and counts[f"{kind}: refused"])] == []
