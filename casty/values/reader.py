@@ -25,7 +25,7 @@ from casty.values.packing import (
     unpack_checked,
     unpack_small,
 )
-from casty.values.stored import build_stored, has_migrate
+from casty.values.stored import build_stored, fitted_reply, has_migrate
 
 
 class ValueReader:
@@ -116,6 +116,8 @@ class ValueReader:
                 return self._decode_stored(codec, body[1])
             if self._has_marks:
                 self._unmark(codec, body[1])
+            elif self._moves is not None and body[1].keys() != codec.names:
+                return codec.build(fitted_reply(codec, body[1]))
             return codec.build(body[1], exact=self._exact)
         raise BodyError(f"{codec.name} is an enum")
 

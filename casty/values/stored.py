@@ -18,7 +18,7 @@ from casty.values.clocks import reads_clock
 from casty.values.dataclass_codec import DataclassCodec, deep_copy, listed
 from casty.values.field_types import field_types
 from casty.values.packing import is_array
-from casty.values.records import LOOSE, UNSET, record_fields
+from casty.values.records import EXTRA, LOOSE, UNSET, record_fields
 
 
 def has_migrate(cls: object) -> bool:
@@ -101,6 +101,21 @@ def build_stored(
     if unset is not None:
         codec.mark_unset(value, unset)
     return value
+
+
+def fitted_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any]:
+    """The fields of a reply, after the class's `migrate`. A client may ignore unknown ones.
+
+    Raises `SerializationError` if they look like a rename: a default would take the place of the value.
+    """
+    marks = {key: fields.pop(key) for key in (UNSET, LOOSE) if key in fields}
+    sent = list(fields)
+    if fields.keys() != codec.names and has_migrate(codec.cls):
+        fields = _migrated(codec, fields, sent)
+    unknown, missing = fields.keys() - codec.names - {EXTRA}, codec.names - fields.keys() - {EXTRA}
+    if unknown and missing:
+        raise _unreadable(codec, sent, "that looks like a rename")
+    return fields | marks
 
 
 def _may_differ(codec: DataclassCodec, fields: dict[str, Any]) -> bool:
