@@ -43,20 +43,19 @@ class Clients:
         leader can answer them while it commits nothing."""
         return sum(done.op != "get" and done.outcome == "ok" and done.called >= since for done in self.history)
 
-    async def progress(self, more: int = 20, seconds: float | None = None) -> None:
+    async def progress(self, more: int = 20) -> None:
         """Returns when `more` commands that start from now on have succeeded.
 
         Raises `ExpectationFailed` if that takes too long.
         """
         since = self._trace.now()
-        bound = self._timeout if seconds is None else seconds
         try:
-            async with asyncio.timeout(bound):
+            async with asyncio.timeout(self._timeout):
                 while self.committed(since) < more:
                     self._operation_done.clear()
                     await self._operation_done.wait()
         except TimeoutError:
-            text = f"{self.committed(since)} within {bound:.1f} s"
+            text = f"{self.committed(since)} within {self._timeout:.1f} s"
             raise ExpectationFailed(f"{more} commands to succeed", text) from None
 
     def expect_known(self) -> None:

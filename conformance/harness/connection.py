@@ -20,7 +20,7 @@ from conformance.harness.timeout import input_timeout
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Closed, Opened, Raw, Sent
 from conformance.trace.store import Trace
-from conformance.wire.describe import summary
+from conformance.wire.describe import summary, tree
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from conformance.wire.message import Message, PayloadError, Server, decode, encode, message
 from conformance.wire.msgpack_writer import is_tuple
@@ -269,7 +269,7 @@ class Connection:
         cast("asyncio.Transport", self._writer.transport).resume_reading()
 
     async def receive(self, *kinds: str, seconds: float | None = None, **fields: Any) -> Received:
-        """As `Inbox.hear`, on this connection."""
+        """As `Inbox.receive`, on this connection."""
         return await self.inbox.receive(*kinds, seconds=seconds, **fields)
 
     async def ping(self, id: int = 77) -> None:
@@ -365,11 +365,9 @@ class Connection:
 
 def field_range(frame: Frame, path: str) -> tuple[int, int]:
     """The start and end of a field in the frame; (0, 0) if there is no such field."""
-    from conformance.wire.describe import tree
-
-    for connection in tree(frame):
-        if connection.path == path:
-            return connection.start, connection.end
+    for line in tree(frame):
+        if line.path == path:
+            return line.start, line.end
     return 0, 0
 
 

@@ -11,15 +11,20 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import Literal
 
-from conformance._protocol import PROTOCOL_VERSION
+from conformance.harness.connection import split_address
 from conformance.harness.proxy.network import Network
 from conformance.trace.record import Closed, Record, Sent
 from conformance.trace.store import Trace
 from conformance.wire.frame import Frame
-from conformance.wire.message import encode, message
+from tests.conformance.valid_messages import built
 
 BOUND = 60.0
 """Seconds after which something that was expected is not coming."""
+VOTES = frozenset({7})
+
+
+def stream(*parts: Frame | bytes) -> bytes:
+    return b"".join(part if isinstance(part, bytes) else part.encode() for part in parts)
 
 
 class Socket:
@@ -30,7 +35,7 @@ class Socket:
         self._writer = writer
 
     def write(self, *parts: Frame | bytes) -> None:
-        self._writer.write(b"".join(part if isinstance(part, bytes) else part.encode() for part in parts))
+        self._writer.write(stream(*parts))
 
     async def drain(self) -> None:
         async with asyncio.timeout(BOUND):
@@ -38,7 +43,7 @@ class Socket:
 
     async def take(self, *parts: Frame | bytes) -> None:
         """Reads exactly these bytes next."""
-        wanted = b"".join(part if isinstance(part, bytes) else part.encode() for part in parts)
+        wanted = stream(*parts)
         async with asyncio.timeout(BOUND):
             assert await self._reader.readexactly(len(wanted)) == wanted
 
@@ -148,6 +153,14 @@ class Pair:
 
         return await self.trace.wait(fits, seconds=BOUND)
 
+    async def recorded(self, frame: Frame) -> None:
+        """Waits until this frame is in the trace, whatever its fate is."""
+        await self.trace.wait(lambda record: isinstance(record, Sent) and record.frame == frame, seconds=BOUND)
+
+    async def ended(self, how: str) -> None:
+        """Waits until a side has ended in this way."""
+        await self.trace.wait(lambda record: isinstance(record, Closed) and record.how == how, seconds=BOUND)
+
 
 @contextlib.asynccontextmanager
 async def pair(seed: int = 1) -> AsyncIterator[Pair]:
@@ -169,25 +182,12 @@ async def pair(seed: int = 1) -> AsyncIterator[Pair]:
 
 
 async def dial(address: str) -> Socket:
-    host, _, port = address.rpartition(":")
     async with asyncio.timeout(BOUND):
-        return Socket(*await asyncio.open_connection(host, int(port)))
+        return Socket(*await asyncio.open_connection(*split_address(address)))
 
 
 def hello(name: str, lane: str = "all") -> Frame:
-    return encode(
-        message(
-            "PEER_LIST.hello",
-            name,
-            version=PROTOCOL_VERSION,
-            cluster="casty",
-            store_id=bytes(16),
-            boot_id=bytes(16),
-            lane=lane,
-            address="127.0.0.1:1",
-            expected_size=3,
-        )
-    )
+    return built("PEER_LIST.hello", name, lane=lane)
 
 
 def vote(term: int, name: str = "n1") -> Frame:
@@ -196,9 +196,3 @@ def vote(term: int, name: str = "n1") -> Frame:
 
 def ping(number: int) -> Frame:
     return Frame(17, b"", b"\x81\xa2id" + number.to_bytes(1))
-
-
-async def turns(count: int = 20) -> None:
-    """Lets the loop turn: for what needs no clock, and must not happen."""
-    for _ in range(count):
-        await asyncio.sleep(0)

@@ -9,251 +9,169 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from conformance.harness.proxy.faults import (
-    Delay,
-    Drop,
-    Duplicate,
-    Fault,
-    Hold,
-    Throttle,
-)
+from conformance.harness.proxy.faults import Delay, Drop, Duplicate, Fault, Hold, Throttle
 from conformance.harness.proxy.relayed_connection import WAITING_BYTES_MAX
-from conformance.trace.record import Closed, Marked, Raw, Sent
+from conformance.trace.record import Marked, Raw, Sent
 from conformance.wire.frame import Frame
-from tests.conformance.relayed import BOUND, hello, pair, ping, turns, vote
-from tests.support import run
-
-VOTES = frozenset({7})
+from tests.conformance.relayed import BOUND, VOTES, hello, pair, ping, stream, vote
+from tests.support import run, settle
 
 
-def test_a_dropped_frame_is_missing_and_its_neighbours_are_not() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Drop(), "n1", "n2", VOTES))
-            near.write(ping(1), vote(3), ping(2))
-            await far.take(ping(1), ping(2))
-            assert [fate[2:] for fate in net.fates[1:]] == [
-                ("PING", "passed"),
-                ("VOTE_REQUEST", "dropped"),
-                ("PING", "passed"),
-            ]
-
-    run(main())
-
-
-def test_a_fault_ends_when_it_has_hit_often_enough() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Drop(), kinds=VOTES, times=2))
-            near.write(vote(1), vote(2), vote(3))
-            await far.take(vote(3))
-
-    run(main())
+async def test_a_fault_touches_only_its_source_target_and_kinds() -> None:
+    async with pair() as net:
+        near, far = await net.connect("n1")
+        other, other_far = await net.connect("n3")
+        net.network.add(Fault(Drop(), "n1", "n2", VOTES))
+        for end in (near, other):
+            end.write(ping(1), vote(1), ping(2))
+        await far.take(ping(1), ping(2))
+        await other_far.take(ping(1), vote(1), ping(2))
+        assert [fate for source, _, _, fate in net.fates[2:] if source == "n1"] == [
+            "passed",
+            "dropped",
+            "passed",
+        ]
+        far.write(vote(2))
+        await near.take(vote(2))
 
 
-def test_a_fault_touches_only_its_source_target_and_lane() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            raft, raft_end = await net.connect("n1", "raft")
-            actor, actor_end = await net.connect("n1", "actor")
-            other, other_end = await net.connect("n3", "raft")
-            net.network.add(Fault(Drop(), "n1", "n2", VOTES, lane="raft"))
-            for end in (raft, actor, other):
-                end.write(vote(1), ping(1))
-            await raft_end.take(ping(1))
-            await actor_end.take(vote(1), ping(1))
-            await other_end.take(vote(1), ping(1))
-            raft_end.write(vote(2))
-            await raft.take(vote(2))
-
-    run(main())
+async def test_a_held_frame_and_all_behind_it_wait_for_the_release() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        held = Fault(Hold(), kinds=VOTES)
+        net.network.add(held)
+        near.write(ping(1), vote(1), ping(2))
+        await far.take(ping(1))
+        near.write(vote(2), ping(3))
+        near.finish()
+        await net.ended("fin")
+        far.write(ping(9))
+        await near.take(ping(9))
+        assert await net.network.release(held) == 2
+        assert await far.rest() == (stream(vote(1), ping(2), vote(2), ping(3)), "fin")
 
 
-def test_a_held_frame_and_all_behind_it_wait_for_the_release() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            held = Fault(Hold(), kinds=VOTES)
-            net.network.add(held)
-            near.write(ping(1), vote(1), ping(2))
-            await far.take(ping(1))
-            near.write(vote(2), ping(3))
-            near.finish()
-            await net.trace.wait(lambda record: isinstance(record, Closed), seconds=BOUND)
-            far.write(ping(9))
-            await near.take(ping(9))
-            assert await net.network.release(held) == 2
-            assert await far.rest() == (stream(vote(1), ping(2), vote(2), ping(3)), "fin")
-
-    run(main())
+async def test_a_release_goes_on_holding_what_comes_later() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        held = Fault(Hold(), kinds=VOTES)
+        net.network.add(held)
+        near.write(vote(1))
+        await net.seen("held")
+        assert await net.network.release(held) == 1
+        await far.take(vote(1))
+        near.write(vote(2))
+        await net.recorded(vote(2))
+        assert await net.network.release(held) == 1
+        await far.take(vote(2))
 
 
-def test_a_release_goes_on_holding_what_comes_later() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            held = Fault(Hold(), kinds=VOTES)
-            net.network.add(held)
-            near.write(vote(1))
-            await net.seen("held")
-            assert await net.network.release(held) == 1
-            await far.take(vote(1))
-            near.write(vote(2))
-            await net.trace.wait(
-                lambda record: isinstance(record, Sent) and record.frame == vote(2), seconds=BOUND
-            )
-            assert await net.network.release(held) == 1
-            await far.take(vote(2))
-
-    run(main())
+async def test_healing_releases_what_is_held_and_ends_all_faults() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        net.network.add(Fault(Hold(), kinds=VOTES))
+        net.network.add(Fault(Drop(), kinds=frozenset({17})))
+        near.write(vote(1), ping(1), vote(2))
+        await net.recorded(vote(2))
+        net.network.heal()
+        near.write(ping(2))
+        await far.take(vote(1), vote(2), ping(2))
+        marks = [record.event for record in net.trace if isinstance(record, Marked)]
+        assert marks == ["fault", "fault", "heal", "heal"]
 
 
-def test_healing_releases_what_is_held_and_ends_all_faults() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Hold(), kinds=VOTES))
-            net.network.add(Fault(Drop(), kinds=frozenset({17})))
-            near.write(vote(1), ping(1), vote(2))
-            await net.trace.wait(
-                lambda record: isinstance(record, Sent) and record.frame == vote(2), seconds=BOUND
-            )
-            net.network.heal()
-            near.write(ping(2))
-            await far.take(vote(1), vote(2), ping(2))
-            marks = [record.event for record in net.trace if isinstance(record, Marked)]
-            assert marks == ["fault", "fault", "heal", "heal"]
-
-    run(main())
+async def test_a_delayed_frame_arrives_later_and_nothing_overtakes_it() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        net.network.add(Fault(Delay(0.05, 0.1), kinds=VOTES))
+        began = time.monotonic()
+        near.write(vote(1), ping(1), vote(2), ping(2))
+        await far.take(vote(1))
+        assert time.monotonic() - began >= 0.05
+        await far.take(ping(1), vote(2), ping(2))
+        delays = [record.detail for record in net.trace if isinstance(record, Sent) and record.detail]
+        assert len(delays) == 2
+        assert all(0.05 <= float(delay.removesuffix(" s")) <= 0.1 for delay in delays)
 
 
-def test_a_delayed_frame_arrives_later_and_nothing_overtakes_it() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Delay(0.05, 0.1), kinds=VOTES))
-            began = time.monotonic()
-            near.write(vote(1), ping(1), vote(2), ping(2))
-            await far.take(vote(1))
-            assert time.monotonic() - began >= 0.05
-            await far.take(ping(1), vote(2), ping(2))
-            delays = [record.detail for record in net.trace if isinstance(record, Sent) and record.detail]
-            assert len(delays) == 2
-            assert all(0.05 <= float(delay.removesuffix(" s")) <= 0.1 for delay in delays)
-
-    run(main())
+async def test_the_end_does_not_overtake_a_delayed_frame() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        net.network.add(Fault(Delay(0.05, 0.05), kinds=VOTES))
+        near.write(vote(1))
+        await net.seen("delayed")
+        near.reset()
+        assert await far.rest() == (vote(1).encode(), "reset")
 
 
-def test_the_end_does_not_overtake_a_delayed_frame() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Delay(0.05, 0.05), kinds=VOTES))
-            near.write(vote(1))
-            await net.seen("delayed")
-            near.reset()
-            assert await far.rest() == (vote(1).encode(), "reset")
-
-    run(main())
+async def test_a_throttled_frame_takes_its_time() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        net.network.add(Fault(Throttle(20_000), kinds=frozenset({1})))
+        frame = Frame(1, b"a", bytes(4000))
+        began = time.monotonic()
+        near.write(frame, ping(1))
+        await far.take(frame, ping(1))
+        assert 0.15 < time.monotonic() - began < BOUND / 2
 
 
-def test_a_duplicated_frame_arrives_again_at_once() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Duplicate(2), kinds=VOTES))
-            near.write(vote(1), ping(1))
-            await far.take(vote(1), vote(1), vote(1), ping(1))
-            assert [fate[2:] for fate in net.fates[1:]] == [("VOTE_REQUEST", "duplicated"), ("PING", "passed")]
-
-    run(main())
-
-
-def test_a_throttled_frame_takes_its_time() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            net.network.add(Fault(Throttle(20_000), kinds=frozenset({1})))
-            frame = Frame(1, b"a", bytes(4000))
-            began = time.monotonic()
-            near.write(frame, ping(1))
-            await far.take(frame, ping(1))
-            assert 0.15 < time.monotonic() - began < BOUND / 2
-
-    run(main())
+async def test_a_throttled_direction_stops_the_reading_from_its_sender() -> None:
+    async with pair() as net:
+        near, _ = await net.connect()
+        net.network.add(Fault(Throttle(10), kinds=frozenset({1})))
+        near.write(*(Frame(1, b"a", bytes(1 << 20)) for _ in range(40)))
+        await net.seen("throttled", "ACTOR_MSG")
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.5):
+                await near.drain()
+        read = sum(record.frame.size for record in net.trace if isinstance(record, Sent))
+        assert read <= WAITING_BYTES_MAX + (3 << 20)
 
 
-def test_a_throttled_direction_stops_the_reading_from_its_sender() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, _ = await net.connect()
-            net.network.add(Fault(Throttle(10), kinds=frozenset({1})))
-            near.write(*(Frame(1, b"a", bytes(1 << 20)) for _ in range(40)))
-            await net.seen("throttled", "ACTOR_MSG")
-            with pytest.raises(TimeoutError):
-                async with asyncio.timeout(0.5):
-                    await near.drain()
-            read = sum(record.frame.size for record in net.trace if isinstance(record, Sent))
-            assert read <= WAITING_BYTES_MAX + (3 << 20)
-
-    run(main())
+async def test_a_frame_of_which_a_part_has_gone_is_not_touched_any_more() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        data = vote(1).encode()
+        near.write(data[:10])
+        await far.take(data[:10])
+        net.network.add(Fault(Drop()))
+        near.write(data[10:], vote(2))
+        await net.seen("dropped")
+        await far.take(data[10:])
+        assert [fate[3] for fate in net.fates[1:]] == ["passed", "dropped"]
 
 
-def test_a_frame_of_which_a_part_has_gone_is_not_touched_any_more() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            data = vote(1).encode()
-            near.write(data[:10])
-            await far.take(data[:10])
-            net.network.add(Fault(Drop()))
-            near.write(data[10:], vote(2))
-            await net.seen("dropped")
-            await far.take(data[10:])
-            assert [fate[3] for fate in net.fates[1:]] == ["passed", "dropped"]
-
-    run(main())
+async def test_faults_add_up_in_the_order_of_their_addition() -> None:
+    async with pair() as net:
+        near, far = await net.connect()
+        for action in (Duplicate(), Delay(0, 0.001)):
+            net.network.add(Fault(action, kinds=VOTES))
+        near.write(vote(2), ping(1))
+        await far.take(vote(2), vote(2), ping(1))
+        sent = await net.seen("duplicated")
+        assert isinstance(sent, Sent) and sent.detail.startswith("delayed 0.00")
+        assert [fate for *_, fate in net.fates[1:]] == ["duplicated", "passed"]
 
 
-def test_faults_add_up_in_the_order_of_their_addition() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            near, far = await net.connect()
-            for action in (Delay(0, 0.001), Duplicate(), Drop()):
-                net.network.add(Fault(action, kinds=VOTES, times=None if action != Drop() else 0))
-            near.write(vote(2))
-            await far.take(vote(2), vote(2))
-            [sent] = [record for record in net.trace if isinstance(record, Sent) and record.frame == vote(2)]
-            assert sent.fate == "delayed"
-            assert sent.detail.endswith("s; duplicated 2 in all")
-
-    run(main())
-
-
-def test_garbage_meets_the_faults_that_ask_for_no_kind() -> None:
-    async def main() -> None:
-        async with pair() as net:
-            net.network.add(Fault(Drop(), kinds=VOTES))
-            net.network.add(Fault(Duplicate()))
-            near = await net.dial()
-            garbage = b"\x16\x00\x00\xff\xff\xff\xff" * 6
-            near.write(garbage)
-            far = await net.server.accept()
-            await far.take(garbage)
-            net.network.add(Fault(Drop(), target="n2"))
-            near.write(garbage)
-            await net.trace.wait(
-                lambda record: isinstance(record, Raw) and "dropped" in record.problem, seconds=BOUND
-            )
-            net.network.heal()
-            # A stream of which something is missing stays dead: what follows would be taken for something else.
-            near.write(garbage)
-            near.finish()
-            assert await far.rest() == (b"", "fin")
-
-    run(main())
+async def test_garbage_meets_the_faults_that_ask_for_no_kind() -> None:
+    async with pair() as net:
+        net.network.add(Fault(Drop(), kinds=VOTES))
+        net.network.add(Fault(Duplicate()))
+        near = await net.dial()
+        garbage = b"\x16\x00\x00\xff\xff\xff\xff" * 6
+        near.write(garbage)
+        far = await net.server.accept()
+        await far.take(garbage)
+        net.network.add(Fault(Drop(), target="n2"))
+        near.write(garbage)
+        await net.trace.wait(
+            lambda record: isinstance(record, Raw) and "dropped" in record.problem, seconds=BOUND
+        )
+        net.network.heal()
+        # A stream of which something is missing stays dead: what follows would be taken for something else.
+        near.write(garbage)
+        near.finish()
+        assert await far.rest() == (b"", "fin")
 
 
 @settings(max_examples=20)
@@ -277,7 +195,7 @@ def test_what_is_not_dropped_arrives_in_order_however_it_is_cut(
                     net.network.add(Fault(Delay(0, 0.0001), probability=0.5))
                 near.write(sent[start : places[number + 1]])
                 await near.drain()
-                await turns(3)
+                await settle()
             near.finish()
             got = await (await net.server.accept()).rest()
             records = [record for record in net.trace if isinstance(record, Sent)]
@@ -285,7 +203,3 @@ def test_what_is_not_dropped_arrives_in_order_however_it_is_cut(
             assert got == (stream(*(r.frame for r in records if r.fate != "dropped")), "fin")
 
     run(main())
-
-
-def stream(*frames: Frame) -> bytes:
-    return b"".join(frame.encode() for frame in frames)

@@ -7,15 +7,7 @@ from collections import Counter
 
 import pytest
 
-from conformance.harness.proxy.faults import (
-    Delay,
-    Drop,
-    Duplicate,
-    Fault,
-    Faults,
-    Throttle,
-    Way,
-)
+from conformance.harness.proxy.faults import Delay, Drop, Fault, Faults, Throttle, Way
 
 WAY = Way("n1", "n2", "all")
 
@@ -44,17 +36,14 @@ def test_delays_are_spread_over_their_range() -> None:
 
 
 def test_a_fault_says_what_it_is() -> None:
-    fault = Fault(Delay(0.1, 0.2), "n1", None, frozenset({7, 200}), "raft", 0.5, 3)
-    assert (
-        str(fault) == "Delay(low=0.1, high=0.2) n1→any VOTE_REQUEST,200 lane raft with probability 0.5 3 times"
-    )
+    fault = Fault(Delay(0.1, 0.2), "n1", None, frozenset({7, 200}), 0.5)
+    assert str(fault) == "Delay(low=0.1, high=0.2) n1→any VOTE_REQUEST,200 with probability 0.5"
 
 
 def test_senseless_faults_are_refused() -> None:
     for make in (
         lambda: Delay(2, 1),
         lambda: Delay(-1, 1),
-        lambda: Duplicate(0),
         lambda: Throttle(0),
         lambda: Fault(Drop(), probability=1.5),
     ):

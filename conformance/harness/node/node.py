@@ -8,7 +8,7 @@ from pathlib import Path
 
 from conformance.harness.node.contract import Description, Launch
 from conformance.harness.node.fork_server import ForkServer
-from conformance.harness.node.process import NodeProcess
+from conformance.harness.node.process import NodeProcess, last_words
 from conformance.trace.record import Marked
 from conformance.trace.store import Trace
 
@@ -136,8 +136,6 @@ class Node:
 
     def last_words(self, lines: int = 8) -> list[str]:
         """The last lines of its standard error, or the first ones of a crash."""
-        from conformance.harness.node.process import last_words
-
         return last_words(self.folder / "stderr.txt", lines)
 
     async def _bury(self) -> None:

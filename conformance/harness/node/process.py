@@ -114,10 +114,6 @@ class NodeProcess:
             remarks.append(f"it printed more than READY to standard output: {self.printed[:80]!r}")
         return remarks
 
-    def last_words(self, lines: int = 8) -> list[str]:
-        """The last lines of its standard error."""
-        return last_words(self.errors, lines)
-
     async def _read_on(self) -> None:
         while data := await self._pipes.output.read(STDOUT_MAX):
             self.printed = (self.printed + data)[:STDOUT_MAX]

@@ -15,7 +15,7 @@ from conformance.harness.peer.peer import Peer
 from conformance.outcome import ExpectationFailed
 from conformance.trace.store import Trace
 from conformance.wire.describe import said
-from conformance.wire.message import Entry, Server, encode_configuration, message
+from conformance.wire.message import Entry, Server, decode_configuration, encode_configuration, message
 from conformance.wire.value import pack
 
 EAGER_MS: Final = 200
@@ -317,7 +317,5 @@ class ScriptedCluster:
 
 def decode_members(entry: Entry) -> tuple[bytes, list[Server]]:
     """The cluster id and the members in entry 1."""
-    from conformance.wire.message import decode_configuration
-
     found = decode_configuration(entry.data)
     return found.cluster_id, list(found.voters)

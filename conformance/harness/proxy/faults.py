@@ -46,12 +46,7 @@ class Delay:
 
 @dataclass(frozen=True, slots=True)
 class Duplicate:
-    """Sends `copies` additional copies of the frame. Bytes that are no frames stay unchanged."""
-
-    copies: int = 1
-
-    def __post_init__(self) -> None:
-        _positive("copies", self.copies)
+    """Sends the frame twice. Bytes that are no frames stay unchanged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +56,8 @@ class Throttle:
     bytes_per_second: float
 
     def __post_init__(self) -> None:
-        _positive("bytes_per_second", self.bytes_per_second)
+        if not self.bytes_per_second > 0:
+            raise ValueError(f"bytes_per_second is {self.bytes_per_second}; expected more than 0")
 
 
 type Action = Drop | Hold | Delay | Duplicate | Throttle
@@ -71,17 +67,15 @@ type Action = Drop | Hold | Delay | Duplicate | Throttle
 class Fault:
     """An action and the frames that it affects. None means any. Two equal faults act separately.
 
-    `kinds` are frame types, which bytes that are no frames do not have. `lane` is the lane of the connection.
-    Each matching frame is affected with `probability`, at most `times` frames in all.
+    `kinds` are frame types, which bytes that are no frames do not have. Each matching frame is affected with
+    `probability`.
     """
 
     action: Action
     source: str | None = None
     target: str | None = None
     kinds: frozenset[int] | None = None
-    lane: str | None = None
     probability: float = 1.0
-    times: int | None = None
 
     def __post_init__(self) -> None:
         if not 0 <= self.probability <= 1:
@@ -92,10 +86,8 @@ class Fault:
         kinds = (
             "" if self.kinds is None else " " + ",".join(TYPE_NAMES.get(k, str(k)) for k in sorted(self.kinds))
         )
-        lane = f" lane {self.lane}" if self.lane else ""
         chance = f" with probability {self.probability}" if self.probability < 1 else ""
-        times = "" if self.times is None else f" {self.times} times"
-        return f"{self.action} {who}{kinds}{lane}{chance}{times}"
+        return f"{self.action} {who}{kinds}{chance}"
 
 
 class Way(NamedTuple):
@@ -146,18 +138,15 @@ class Faults:
         self._base = rng.getrandbits(64)
         self._added = 0
         self._serials: dict[Fault, int] = {}
-        self._hits: dict[Fault, int] = {}
         self._rngs: dict[tuple[Fault, Way], Random] = {}
 
     def add(self, fault: Fault) -> None:
         self._added += 1
         self._serials[fault] = self._added
-        self._hits[fault] = 0
 
     def remove(self, fault: Fault) -> None:
         """Removes the fault. Does nothing if it is not active."""
         self._serials.pop(fault, None)
-        self._hits.pop(fault, None)
         for key in [key for key in self._rngs if key[0] is fault]:
             del self._rngs[key]
 
@@ -166,43 +155,32 @@ class Faults:
 
     def may_touch(self, target: str) -> bool:
         """Whether any fault could affect frames to this node."""
-        return any(fault.target in (None, target) for fault in self._live())
+        return any(fault.target in (None, target) for fault in self._serials)
 
     def concern(self, way: Way) -> bool:
         """Whether any fault could affect frames in this direction."""
-        return any(_is_on(fault, way) for fault in self._live())
+        return any(_is_on(fault, way) for fault in self._serials)
 
     def concern_kind(self, way: Way, kind: int | None) -> bool:
         """Whether any fault could affect a frame of this type; None means bytes that are no frame."""
         return any(self._fitting(way, kind))
 
     def plan(self, way: Way, kind: int | None, data: bytes) -> Plan:
-        """The plan for this frame, or for bytes that are no frame if `kind` is None. Uses up random numbers
-        and `times`."""
+        """The plan for this frame, or for bytes that are no frame if `kind` is None. Uses up random
+        numbers."""
         plan = Plan(data)
         for fault in self._fitting(way, kind):
-            if self._hit(fault, way):
+            if fault.probability == 1 or self._random(fault, way).random() < fault.probability:
                 _apply(plan, fault, self._random(fault, way), is_frame=kind is not None)
                 if isinstance(fault.action, FINAL):
                     break
         return plan
 
-    def _live(self) -> Iterator[Fault]:
-        for fault, hits in self._hits.items():
-            if fault.times is None or hits < fault.times:
-                yield fault
-
     def _fitting(self, way: Way, kind: int | None) -> Iterator[Fault]:
-        for fault in tuple(self._live()):
+        for fault in self._serials:
             fits_kind = fault.kinds is None or kind in fault.kinds
             if fits_kind and _is_on(fault, way):
                 yield fault
-
-    def _hit(self, fault: Fault, way: Way) -> bool:
-        if fault.probability < 1 and self._random(fault, way).random() >= fault.probability:
-            return False
-        self._hits[fault] += 1
-        return True
 
     def _random(self, fault: Fault, way: Way) -> Random:
         if (fault, way) not in self._rngs:
@@ -211,8 +189,7 @@ class Faults:
 
 
 def _is_on(fault: Fault, way: Way) -> bool:
-    wanted = fault.source, fault.target, fault.lane
-    return all(want is None or want == name for want, name in zip(wanted, way, strict=True))
+    return fault.source in (None, way.source) and fault.target in (None, way.target)
 
 
 def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
@@ -227,16 +204,11 @@ def _apply(plan: Plan, fault: Fault, rng: Random, *, is_frame: bool) -> None:
             seconds = rng.uniform(low, high)
             plan.delay += seconds
             plan.note("delayed", f"{seconds:.6f} s")
-        case Duplicate(copies):
+        case Duplicate():
             if is_frame:
-                plan.data *= copies + 1
-                plan.note("duplicated", f"{copies + 1} in all")
+                plan.data *= 2
+                plan.note("duplicated")
         case Throttle(rate):
             plan.rate = rate
             plan.piece = max(1, int(rate / TRICKLES_A_SECOND))
             plan.note("throttled", f"{rate:g} bytes a second")
-
-
-def _positive(name: str, value: float) -> None:
-    if not value > 0:
-        raise ValueError(f"{name} is {value}; expected more than 0")

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 
-from conformance._protocol import FRAME_BYTES_MAX
 from conformance.harness.connection import dial_arguments, split_address
 from conformance.harness.proxy.endpoint import Endpoint
 from conformance.harness.proxy.faults import Faults
@@ -17,23 +16,16 @@ from conformance.harness.proxy.relayed_connection import Recorder, RelayedConnec
 class Relay:
     """Accepts connections to the node `listener` and forwards them to its address, `target`.
 
-    After a frame over `limit`, the rest of the stream is forwarded as bytes. `faults` decides what happens to
-    each frame.
+    After a frame over the protocol's limit, the rest of the stream is forwarded as bytes. `faults` decides
+    what happens to each frame.
     """
 
     def __init__(
-        self,
-        trace: Recorder,
-        listener: str,
-        target: str | None = None,
-        *,
-        faults: Faults | None = None,
-        limit: int = FRAME_BYTES_MAX,
+        self, trace: Recorder, listener: str, target: str | None = None, *, faults: Faults | None = None
     ) -> None:
         self.trace = trace
         self.listener = listener
         self.faults = faults
-        self.limit = limit
         self.connections: set[RelayedConnection] = set()
         self._server: asyncio.Server | None = None
         self.serve(target)

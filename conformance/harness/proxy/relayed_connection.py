@@ -41,7 +41,6 @@ class Host(Protocol):
     trace: Recorder
     listener: str
     faults: Faults | None
-    limit: int
 
     async def dial(self, endpoint: Endpoint) -> None: ...
     def forget(self, connection: RelayedConnection) -> None: ...
@@ -56,7 +55,6 @@ class RelayedConnection:
 
     def __init__(self, host: Host) -> None:
         self.faults = host.faults
-        self.limit = host.limit
         self.listener = host.listener
         self.dialler: str | None = None
         self.lane: str | None = None
@@ -232,7 +230,7 @@ class Direction:
         self.swallows = ""
         """Why this direction no longer delivers anything; empty while it does."""
         self._connection = connection
-        self._reader = FrameReader(connection.limit)
+        self._reader = FrameReader()
         self._fed = 0
         """Bytes of the stream that have arrived so far."""
         self._settled = 0
