@@ -7,16 +7,18 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import pytest
 
-from conformance.case import load
+from conformance.case import Case, load
+from conformance.harness.env import CaseEnv
+from conformance.outcome import Outcome
 from conformance.suite.lag import LagMeter
 from conformance.suite.runner import run_case
 from conformance.suite.settings import Settings
@@ -56,11 +58,23 @@ def suite(*arguments: str) -> list[str]:
     return [sys.executable, "-m", "conformance", *arguments]
 
 
+def settings_for(command: Sequence[str], out: Path, **changed: Any) -> Settings:
+    """The settings of a run without a baseline."""
+    return replace(Settings(command=tuple(command), out=out, expected_failures={}), **changed)
+
+
+def play(
+    run: Callable[[CaseEnv], Awaitable[None]], out: Path, case: Case | None = None, **changed: Any
+) -> Outcome:
+    """The outcome of `run` in the place of a case, by default E-01. It starts no node."""
+    return run_case(replace(case or load()["E-01"], run=run), settings_for(["true"], out, **changed))
+
+
 def case_runner(command: Sequence[str], out: Path) -> Callable[[str], str]:
     """Returns a function that runs one case against a node. It returns PASS, or the state with the reason."""
     about = subprocess.run([*command, "--describe"], capture_output=True, text=True, timeout=30, check=True)
     caps = frozenset(json.loads(about.stdout)["caps"])
-    settings = Settings(command=tuple(command), caps=caps, out=out, expected_failures={})
+    settings = settings_for(command, out, caps=caps)
 
     def run(id: str) -> str:
         outcome = run_case(load()[id], settings)
@@ -69,12 +83,14 @@ def case_runner(command: Sequence[str], out: Path) -> Callable[[str], str]:
     return run
 
 
-def conformance_run(out: Path, cases: Sequence[str], node: Sequence[str], *options: str) -> Ended:
-    """`conformance run`, one case at a time; nothing may be left of it."""
+def conformance_run(
+    out: Path, cases: Sequence[str], node: Sequence[str], *options: str, **variables: str
+) -> Ended:
+    """`conformance run`, one case at a time, with these variables in its environment; nothing may be left."""
     with marked() as mark:
         done = subprocess.run(
             suite("run", *cases, "--workers", "1", "--scale", "1", f"--out={out}", *options, "--", *node),
-            env=mark.environment,
+            env=mark.environment | variables,
             capture_output=True,
             text=True,
             timeout=200,

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from conformance._protocol import PROTOCOL_VERSION
 from conformance.trace.invariants import Violation, check
 from conformance.trace.record import Closed, Fate, Marked, Raw, Record, Sent
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Message, Server, encode, encode_configuration, message
+from tests.conformance.valid_messages import valid
 
 CLUSTER_ID = b"a cluster's name"
 
@@ -98,17 +98,8 @@ class Script:
 
     def _hello(self, name: str) -> Message:
         node = self.nodes[name]
-        return message(
-            "PEER_LIST.hello",
-            name,
-            version=PROTOCOL_VERSION,
-            cluster="casty",
-            store_id=node.server.store_id,
-            boot_id=node.boot_id,
-            lane="raft",
-            address="127.0.0.1:1",
-            expected_size=len(self.members),
-        )
+        ids = {"store_id": node.server.store_id, "boot_id": node.boot_id}
+        return valid("PEER_LIST.hello", name, **ids, expected_size=len(self.members))
 
     def raw(self, source: str, target: str, data: bytes) -> None:
         line = self._lines.get((source, target)) or self.new_line(source, target)
@@ -167,7 +158,7 @@ class Script:
         **fields: Any,
     ) -> Asked:
         """Entries of these terms after `prev`. Equal positions have equal entries, unless `salt` differs."""
-        entries = [self.entry(prev[0] + at, of, salt) for at, of in enumerate(terms, 1)]
+        fields.setdefault("entries", [self.entry(prev[0] + at, of, salt) for at, of in enumerate(terms, 1)])
         return self.ask(
             "APPEND_ENTRIES_REQ",
             source,
@@ -175,7 +166,6 @@ class Script:
             term=term,
             prev_log_index=prev[0],
             prev_log_term=prev[1],
-            entries=entries,
             leader_commit=commit,
             **fields,
         )

@@ -18,7 +18,7 @@ from conformance.harness.vectors import vectors
 from conformance.outcome import State
 from conformance.report.text import failure
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
+from tests.conformance.nodes import settings_for
 
 pytestmark = pytest.mark.processes
 
@@ -57,8 +57,7 @@ def part() -> list[str]:
 
 def play(id: str, command: tuple[str, ...], out: Path) -> None:
     """Runs a case with this command; fails with the text of the console."""
-    settings = Settings(command=command, caps=frozenset(CAPABILITIES), out=out, expected_failures={})
-    outcome = run_case(CATALOGUE[id], settings)
+    outcome = run_case(CATALOGUE[id], settings_for(command, out, caps=frozenset(CAPABILITIES)))
     if outcome.state is not State.PASS:
         pytest.fail(failure(CATALOGUE[id], outcome), pytrace=False)
 

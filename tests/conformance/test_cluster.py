@@ -15,8 +15,9 @@ from conformance.history.workload import Load
 from conformance.outcome import ExpectationFailed
 from conformance.trace.record import Fate, Marked, Sent
 from conformance.trace.store import Trace
-from conformance.wire.message import Server, encode, message
-from tests.conformance.test_history_client import Stand
+from conformance.wire.message import encode
+from tests.conformance.test_history_client import Stand, ok
+from tests.conformance.valid_messages import valid
 from tests.support import run
 
 SOON = 0.01
@@ -30,21 +31,15 @@ class Wires:
         self.observer = TraceObserver(self.trace, size, SOON)
 
     def say(self, kind: str, source: str, target: str, *, fate: Fate = "passed", **fields: Any) -> None:
-        frame = encode(message(kind, source, **fields))
+        frame = encode(valid(kind, source, **fields))
         self.trace.append(Sent(self.trace.now(), 1, source, target, frame, fate))
 
-    def follow(
-        self, follower: str, leader: str, term: int, *, success: bool = True, fate: Fate = "passed"
-    ) -> None:
-        fields: dict[str, Any] = {"term": term, "request_term": term, "seq": 1}
-        fields |= {"success": success, "match_index": 1}
-        self.say("APPEND_ENTRIES_RES", follower, leader, fate=fate, **fields)
+    def follow(self, follower: str, leader: str, term: int, **changes: Any) -> None:
+        self.say("APPEND_ENTRIES_RES", follower, leader, term=term, request_term=term, **changes)
 
     def ask_around(self, source: str, seq: int) -> None:
         for target in {"n1", "n2", "n3"} - {source}:
-            fields: dict[str, Any] = {"last_log_index": 1, "last_log_term": 1, "formation": False}
-            fields["members"] = [Server(name, bytes(16)) for name in ("n1", "n2", "n3")]
-            self.say("PRE_VOTE_REQUEST", source, target, term=1, seq=seq, **fields)
+            self.say("PRE_VOTE_REQUEST", source, target, seq=seq)
 
 
 def test_who_is_answered_with_success_by_a_majority_leads() -> None:
@@ -142,33 +137,24 @@ def test_a_history_that_does_not_fit_leaves_its_picture(tmp_path: Path) -> None:
     assert "<svg" in (tmp_path / "timeline.html").read_text()
 
 
-def test_progress_counts_what_was_begun_since_and_succeeded() -> None:
-    async def main() -> None:
-        trace = Trace()
-        done = Clients(trace, SOON)
-        done.history += [did("put", "r", 1, at=-1.0), did("put", "r", 2, "failed", at=1000.0)]
-        with pytest.raises(ExpectationFailed, match="expected 1 commands to succeed, got 0 within"):
-            await done.progress(1)
-        done.history.append(did("put", "r", 3, at=1000.0))
+async def test_progress_counts_what_was_begun_since_and_succeeded() -> None:
+    trace = Trace()
+    done = Clients(trace, SOON)
+    done.history += [did("put", "r", 1, at=-1.0), did("put", "r", 2, "failed", at=1000.0)]
+    with pytest.raises(ExpectationFailed, match="expected 1 commands to succeed, got 0 within"):
         await done.progress(1)
+    done.history.append(did("put", "r", 3, at=1000.0))
+    await done.progress(1)
 
-    run(main())
 
-
-def test_clients_work_until_the_block_is_left() -> None:
-    async def main() -> Clients:
-        trace = Trace()
-        answer = {"value": {"ok": True, "value": None, "index": 1, "term": 1}}
-        async with Stand("n1", lambda _, said: answer) as stand:
-            addresses = {"n1": stand.address}
-            load = Load(clients=2, pause=(0.0, 0.001))
-            async with run_clients(
-                addresses, trace, random.Random(1), scale=30.0, timeout=60.0, load=load
-            ) as done:
-                await done.progress(30)
-            return done
-
-    done = run(main())
+async def test_clients_work_until_the_block_is_left() -> None:
+    load = Load(clients=2, pause=(0.0, 0.001))
+    async with Stand("n1", lambda _, said: ok(None)) as stand:
+        addresses = {"n1": stand.address}
+        async with run_clients(
+            addresses, Trace(), random.Random(1), scale=30.0, timeout=60.0, load=load
+        ) as done:
+            await done.progress(30)
     assert done.committed(0.0) >= 30
     assert {operation.outcome for operation in done.history} == {"ok"}
     assert {operation.client for operation in done.history} == {1, 2}

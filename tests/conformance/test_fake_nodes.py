@@ -8,6 +8,8 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,7 +17,16 @@ import pytest
 
 from conformance.cli import main
 from conformance.suite.probe import time_scale
-from tests.conformance.nodes import conformance_run, fake_node, ignore_lag, marked, strays_of, suite, until
+from tests.conformance.nodes import (
+    Mark,
+    conformance_run,
+    fake_node,
+    ignore_lag,
+    marked,
+    strays_of,
+    suite,
+    until,
+)
 from tests.conformance.test_golden_failures import FAKE_NODES, SHORT_SCALE, SILENT, golden, played, told
 
 pytestmark = pytest.mark.processes
@@ -157,6 +168,26 @@ STARTS: Final = {
 """What comes before a command that a shell starts: in the background SIGINT is ignored."""
 
 
+@contextmanager
+def endless_run(
+    out: Path, mark: Mark, workers: str, where: str = "foreground"
+) -> Iterator[subprocess.Popen[str]]:
+    """A run in the middle of R-25, which waits far longer than a test may: its node never leads."""
+    options = ("--workers", workers, "--scale", "5", f"--out={out}")
+    command = suite("run", "E-01", "R-25", *options, "--", *fake_node("ignores_sigterm"))
+    with subprocess.Popen(
+        [sys.executable, "-c", STARTS[where], *command],
+        env=mark.environment,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    ) as process:
+        trace = out / "cases" / "R-25" / "wire.jsonl"
+        until(lambda: trace.exists() and '"from": "n1"' in trace.read_text(), "a word of the node")
+        yield process
+
+
 @pytest.mark.slow
 @pytest.mark.needs("proc")
 @pytest.mark.parametrize(
@@ -172,23 +203,8 @@ STARTS: Final = {
 def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
     tmp_path: Path, where: str, workers: str, number: signal.Signals
 ) -> None:
-    node = fake_node("ignores_sigterm")
-    command = suite(
-        "run", "E-01", "R-25", "--workers", workers, "--scale", "5", f"--out={tmp_path}", "--", *node
-    )
-    command = [sys.executable, "-c", STARTS[where], *command]
     with marked() as mark:
-        with subprocess.Popen(
-            command,
-            env=mark.environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-            start_new_session=True,
-        ) as process:
-            # R-25 waits for a leader that this node never becomes, far longer than a test may.
-            trace = tmp_path / "cases" / "R-25" / "wire.jsonl"
-            until(lambda: trace.exists() and '"from": "n1"' in trace.read_text(), "a word of the node")
+        with endless_run(tmp_path, mark, workers, where) as process:
             assert any("ignores_sigterm" in command for command in strays_of(mark))
             if number == signal.SIGINT:
                 os.killpg(process.pid, number)  # as a terminal does
@@ -208,17 +224,8 @@ def test_an_interrupted_run_leaves_no_process_and_keeps_what_there_is(
 @pytest.mark.needs("proc")
 @pytest.mark.timeout(120)
 def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
-    command = suite("run", "E-01", "R-25", "--workers", "2", "--scale", "5", f"--out={tmp_path}", "--")
     with marked() as mark:
-        with subprocess.Popen(
-            [*command, *fake_node("ignores_sigterm")],
-            env=mark.environment,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        ) as process:
-            trace = tmp_path / "cases" / "R-25" / "wire.jsonl"
-            until(lambda: trace.exists() and '"from": "n1"' in trace.read_text(), "a word of the node")
+        with endless_run(tmp_path, mark, "2") as process:
             for worker in (tmp_path / ".work").glob("*.worker"):
                 os.kill(int(worker.stem), signal.SIGKILL)
             # xdist starts others in their place, which have nothing left to play.
@@ -232,18 +239,10 @@ def test_a_worker_that_is_killed_is_the_suite_s_trouble(tmp_path: Path) -> None:
 
 def test_a_run_without_its_packages_says_what_to_install(tmp_path: Path) -> None:
     (tmp_path / "xdist.py").write_text("raise ModuleNotFoundError('No module named xdist', name='xdist')")
-    with marked() as mark:
-        environment = mark.environment
-        environment["PYTHONPATH"] = f"{tmp_path}:{environment.get('PYTHONPATH', '')}"
-        done = subprocess.run(
-            suite("run", "E-01", "--", *fake_node("deaf")),
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    assert (done.returncode, done.stdout) == (3, "")
-    assert done.stderr == "conformance: not installed: pytest-xdist; pip install pytest-xdist\n"
+    path = f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"
+    ended = conformance_run(tmp_path, ["E-01"], fake_node("deaf"), PYTHONPATH=path)
+    assert (ended.status, ended.out) == (3, "")
+    assert ended.err == "conformance: not installed: pytest-xdist; pip install pytest-xdist\n"
 
 
 @pytest.mark.slow
@@ -257,19 +256,8 @@ def test_a_missing_tool_is_a_reason_to_skip(tmp_path: Path, options: tuple[str, 
         found = shutil.which(program)
         assert found is not None
         (bare / program).symlink_to(found)
-    with marked() as mark:
-        environment = mark.environment
-        environment["PATH"] = str(bare)
-        done = subprocess.run(
-            suite(
-                "run", "P-06", "--workers=1", f"--out={tmp_path}", *options, "--", *fake_node("always_grants")
-            ),
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-    assert done.returncode == status
-    assert "1 × SKIP: strace is not installed" in done.stdout
+    ended = conformance_run(tmp_path, ["P-06"], fake_node("always_grants"), *options, PATH=str(bare))
+    assert ended.status == status
+    assert "1 × SKIP: strace is not installed" in ended.out
     told = "conformance: P-06 did not run, but the baseline requires it: SKIP: strace is not installed"
-    assert (told in done.stderr) is bool(options)
+    assert (told in ended.err) is bool(options)

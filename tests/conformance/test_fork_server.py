@@ -22,8 +22,7 @@ from conformance.harness.node.process import NodeProcess
 from conformance.outcome import ExpectationFailed, HarnessError, State
 from conformance.suite.probe import preload
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
-from tests.conformance.nodes import casty, conformance_run
+from tests.conformance.nodes import casty, conformance_run, settings_for
 
 pytestmark = pytest.mark.processes
 
@@ -124,19 +123,16 @@ def test_a_forked_process_is_like_a_new_one(form: str, script: Path, monkeypatch
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
-def test_a_signal_ends_only_the_node(
+async def test_a_signal_ends_only_the_node(
     number: signal.Signals, command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
-    async def play() -> None:
-        for _ in range(2):
-            process = await start(command, tmp_path, server)
-            process.signal(signal.SIGSTOP)
-            process.signal(number)
-            process.signal(signal.SIGCONT)
-            assert (await process.exited(SECONDS), await process.end()) == (-number, [])
-            assert facts_of(process)["is forked"]
-
-    asyncio.run(play())
+    for _ in range(2):
+        process = await start(command, tmp_path, server)
+        process.signal(signal.SIGSTOP)
+        process.signal(number)
+        process.signal(signal.SIGCONT)
+        assert (await process.exited(SECONDS), await process.end()) == (-number, [])
+        assert facts_of(process)["is forked"]
 
 
 def test_a_node_that_fails_has_its_status_and_its_last_words(
@@ -147,31 +143,25 @@ def test_a_node_that_fails_has_its_status_and_its_last_words(
     assert server.can_start(command)
 
 
-def test_a_second_node_at_the_same_time_is_not_forked(
+async def test_a_second_node_at_the_same_time_is_not_forked(
     command: list[str], server: ForkServer, tmp_path: Path
 ) -> None:
-    async def play() -> list[bool]:
-        processes = [await start(command, tmp_path / name, server) for name in ("n1", "n2")]
-        for process in processes:
-            await process.end()
-        return [facts_of(process)["is forked"] for process in processes]
-
-    assert asyncio.run(play()) == [True, False]
-
-
-def test_the_end_of_the_server_is_no_fault_of_the_node(
-    command: list[str], server: ForkServer, tmp_path: Path
-) -> None:
-    async def play() -> None:
-        process = await start(command, tmp_path, server)
-        os.kill(facts_of(process)["parent"], signal.SIGKILL)
-        with pytest.raises(HarnessError, match="the fork server has ended before its node"):
-            await process.end()
-        process = await start(command, tmp_path, server)
+    processes = [await start(command, tmp_path / name, server) for name in ("n1", "n2")]
+    for process in processes:
         await process.end()
-        assert not facts_of(process)["is forked"]
+    assert [facts_of(process)["is forked"] for process in processes] == [True, False]
 
-    asyncio.run(play())
+
+async def test_the_end_of_the_server_is_no_fault_of_the_node(
+    command: list[str], server: ForkServer, tmp_path: Path
+) -> None:
+    process = await start(command, tmp_path, server)
+    os.kill(facts_of(process)["parent"], signal.SIGKILL)
+    with pytest.raises(HarnessError, match="the fork server has ended before its node"):
+        await process.end()
+    process = await start(command, tmp_path, server)
+    await process.end()
+    assert not facts_of(process)["is forked"]
 
 
 @pytest.mark.parametrize("status", [0, 1, 9])
@@ -196,7 +186,7 @@ def test_a_fork_that_the_node_leaves_behind_fails_the_case(
         assert facts_of(node.process)["is forked"]
 
     case = replace(load()["E-01"], run=run)
-    settings = Settings(command=(*command, "--stray"), out=tmp_path, expected_failures={})
+    settings = settings_for([*command, "--stray"], tmp_path)
     outcome = run_case(case, settings, fork_server=server)
     assert (outcome.state, outcome.got.partition(":")[0]) == (State.FAIL, "it left a process behind")
     assert run_case(case, replace(settings, command=tuple(command)), fork_server=server).state is State.PASS
@@ -226,7 +216,7 @@ def test_only_the_first_plain_start_of_a_scripted_case_is_forked(
             seen.append(facts_of(node.process)["is forked"])
             await node.kill()
 
-    settings = Settings(command=tuple(command), out=tmp_path, expected_failures={})
+    settings = settings_for(command, tmp_path)
     outcome = run_case(replace(load()[id], layer=layer, run=run), settings, fork_server=server)
     assert (outcome.state, seen) == (State.PASS, [is_forked, False, False])
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from conformance.case import Case, Level, load
+from conformance.case import Level, load
 from conformance.cli import main
 from conformance.harness import process_reaper as reaper
 from conformance.harness.connection import Inbox
@@ -19,11 +18,10 @@ from conformance.harness.env import CaseEnv
 from conformance.outcome import ExpectationFailed, HarnessError, Inconclusive, Outcome, Skip, State
 from conformance.suite.executor import Exit, Run
 from conformance.suite.run import verdict
-from conformance.suite.runner import run_case
 from conformance.suite.selection import SelectionError, select
 from conformance.suite.settings import Settings
 from conformance.trace.invariants import INVARIANTS
-from tests.conformance.nodes import ignore_lag
+from tests.conformance.nodes import ignore_lag, play
 
 FULL = Settings(
     command=("node", "--id", "{node_id}"),
@@ -112,12 +110,6 @@ def test_the_verdict_names_what_decided() -> None:
     assert "no result about the node" in verdict("x/1", undecided, Exit.INTERRUPTED)
 
 
-def played(case: Case, run: Callable[[CaseEnv], Awaitable[None]], folder: Path, **changed: object) -> Outcome:
-    """The outcome of a case that does not start a node."""
-    settings = Settings(command=("true",), out=folder, expected_failures={})
-    return run_case(replace(case, run=run), replace(settings, **changed))  # type: ignore[arg-type]
-
-
 @pytest.mark.parametrize(("blocked", "state"), [(0.25, State.INCONCLUSIVE), (0.0, State.FAIL)])
 def test_a_late_suite_does_not_blame_the_node(
     tmp_path: Path, blocked: float, state: State, monkeypatch: pytest.MonkeyPatch
@@ -131,7 +123,7 @@ def test_a_late_suite_does_not_blame_the_node(
         asyncio.get_running_loop().call_soon(time.sleep, blocked)
         await inbox.receive("PING")
 
-    outcome = played(load()["E-01"], wait_in_vain, tmp_path)
+    outcome = play(wait_in_vain, tmp_path)
     assert outcome.state is state
     assert ("the suite itself was late" in outcome.reason) is bool(blocked)
     assert any("second try" in note for note in outcome.notes) is bool(blocked)
@@ -155,7 +147,7 @@ def test_how_a_play_ends_is_the_state(
         if error is not None:
             raise error
 
-    outcome = played(load()["E-01"], run, tmp_path)
+    outcome = play(run, tmp_path)
     assert (outcome.state, outcome.reason.startswith(reason)) == (state, True)
     assert bool(outcome.artifacts) == (tmp_path / "cases" / "E-01").exists() == state.has_evidence
 
@@ -166,7 +158,7 @@ def test_a_case_that_does_not_end_fails(tmp_path: Path, monkeypatch: pytest.Monk
     async def run(_: CaseEnv) -> None:
         await asyncio.Event().wait()
 
-    outcome = played(replace(load()["E-01"], seconds=0.1), run, tmp_path)
+    outcome = play(run, tmp_path, replace(load()["E-01"], seconds=0.1))
     assert (outcome.state, outcome.got) == (State.FAIL, "no end of it")
 
 
@@ -176,13 +168,12 @@ def test_the_baseline_and_the_level_say_what_a_failure_means(tmp_path: Path) -> 
 
     async def succeed(_: CaseEnv) -> None: ...
 
-    core = load()["E-01"]
-    strict = replace(core, level=Level.STRICT)
+    strict = replace(load()["E-01"], level=Level.STRICT)
     baseline = {"E-01": "issue 7"}
-    assert played(strict, fail, tmp_path).state is State.NONSTRICT
-    known = played(core, fail, tmp_path, expected_failures=baseline)
+    assert play(fail, tmp_path, strict).state is State.NONSTRICT
+    known = play(fail, tmp_path, expected_failures=baseline)
     assert (known.state, known.reason) == (State.XFAIL, "issue 7")
-    fixed = played(core, succeed, tmp_path, expected_failures=baseline)
+    fixed = play(succeed, tmp_path, expected_failures=baseline)
     assert (fixed.state, fixed.reason) == (State.XPASS, "the baseline says that it fails: issue 7")
 
 
@@ -190,15 +181,15 @@ def test_what_is_not_declared_is_not_played(tmp_path: Path) -> None:
     async def run(_: CaseEnv) -> None:
         raise AssertionError
 
-    outcome = played(replace(load()["E-01"], capabilities=frozenset({"tls"})), run, tmp_path)
+    outcome = play(run, tmp_path, replace(load()["E-01"], capabilities=frozenset({"tls"})))
     assert (outcome.state, outcome.reason) == (State.UNSUPPORTED, "not declared: tls")
 
 
 def test_a_passing_case_leaves_its_folder_only_when_asked_to(tmp_path: Path) -> None:
     async def run(_: CaseEnv) -> None: ...
 
-    assert played(load()["E-01"], run, tmp_path).artifacts == ""
-    kept = played(load()["E-01"], run, tmp_path, keep=True, repeat=2).artifacts
+    assert play(run, tmp_path).artifacts == ""
+    kept = play(run, tmp_path, keep=True, repeat=2).artifacts
     assert kept == str(tmp_path / "cases" / "E-01.0")
 
 

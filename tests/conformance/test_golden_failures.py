@@ -20,8 +20,7 @@ from conformance.case import load
 from conformance.outcome import Outcome
 from conformance.report.text import failure
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
-from tests.conformance.nodes import casty, fake_node
+from tests.conformance.nodes import casty, fake_node, settings_for
 from tests.mutants.table import SUITE
 from tests.mutants.table import load as mutants
 
@@ -61,15 +60,8 @@ def played(name: str, case_id: str, folder: Path) -> Outcome:
         mutant = next(each for each in mutants(SUITE) if each.name == name)
         mutant.write_to(folder / "mutant")
         command = ["env", f"PYTHONPATH={folder / 'mutant'}", "PYTHONSAFEPATH=1", *casty()]
-    settings = Settings(
-        command=tuple(command),
-        caps=CAPS,
-        seed="5eed",
-        scale=SHORT_SCALE if name in SILENT else 1.0,
-        out=folder / "out",
-        expected_failures={},
-    )
-    return run_case(load()[case_id], settings)
+    scale = SHORT_SCALE if name in SILENT else 1.0
+    return run_case(load()[case_id], settings_for(command, folder / "out", caps=CAPS, seed="5eed", scale=scale))
 
 
 def told(name: str, case_id: str, outcome: Outcome) -> str:

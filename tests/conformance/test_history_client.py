@@ -174,36 +174,30 @@ def test_what_is_not_answered_in_time_is_unknown_and_not_asked_again(monkeypatch
     assert (len(silent.asked), len(other.asked)) == (1, 0)
 
 
-def test_a_connection_lost_after_the_request_leaves_it_unknown() -> None:
-    def vanish(stand: Stand, _: Message) -> None:
-        stand.hangs_up = True
-
-    operation = do([Stand("n1", vanish)], lambda client: client.run("incr", "x", 1))
-    assert operation.outcome == "unknown"
-
-
-def test_a_node_that_cannot_be_reached_has_certainly_done_nothing() -> None:
+async def test_a_node_that_cannot_be_reached_has_certainly_done_nothing() -> None:
     """The client tries another node, and reports failed if it can reach none in time."""
-
-    async def main() -> Operation:
-        client = Client(1, {"n1": "127.0.0.1:9"}, time.monotonic, random.Random(1), timeout=0.1)
-        return await client.run("put", "x", 1)
-
-    operation = run(main())
+    client = Client(1, {"n1": "127.0.0.1:9"}, time.monotonic, random.Random(1), timeout=0.1)
+    operation = await client.run("put", "x", 1)
     assert operation.outcome == "failed"
     assert operation.returned is not None
 
 
-def test_a_refusal_for_good_is_not_repeated() -> None:
-    stand = Stand("n1", lambda _, said: no("bad_request", definite=True))
-    operation = do([stand], lambda client: client.run("incr", "x", 1))
-    assert (operation.outcome, len(stand.asked)) == ("failed", 1)
+def hang_up(stand: Stand, _: Message) -> None:
+    stand.hangs_up = True
 
 
-def test_an_unknown_outcome_that_was_told_is_not_repeated() -> None:
-    stand = Stand("n1", lambda _, said: no("uncertain", definite=False))
+@pytest.mark.parametrize(
+    ("answering", "outcome"),
+    [
+        (lambda *_: no("bad_request", definite=True), "failed"),
+        (lambda *_: no("uncertain", definite=False), "unknown"),
+        (hang_up, "unknown"),
+    ],
+)
+def test_a_refusal_for_good_and_an_unknown_outcome_are_not_repeated(answering: Answering, outcome: str) -> None:
+    stand = Stand("n1", answering)
     operation = do([stand], lambda client: client.run("incr", "x", 1))
-    assert (operation.outcome, len(stand.asked)) == ("unknown", 1)
+    assert (operation.outcome, len(stand.asked)) == (outcome, 1)
 
 
 # --------------------------------------------------------------------------------------------------- workloads
@@ -243,18 +237,15 @@ def test_too_many_clients_are_refused() -> None:
         Load(clients=CLIENTS_MAX + 1)
 
 
-def test_a_workload_ends_when_it_has_enough_and_finishes_what_it_began() -> None:
-    async def main() -> list[Operation]:
-        async with Stand("n1", lambda _, said: ok(None)) as stand:
-            return await run_workload(
-                {"n1": stand.address},
-                random.Random(1),
-                time.monotonic,
-                lambda history: len(history) >= 40,
-                attempt_seconds=LONG,
-            )
+async def test_a_workload_ends_when_it_has_enough_and_finishes_what_it_began() -> None:
+    def is_enough(history: list[Operation]) -> bool:
+        return len(history) >= 40
 
-    history = run(main())
+    async with Stand("n1", lambda _, said: ok(None)) as stand:
+        addresses = {"n1": stand.address}
+        history = await run_workload(
+            addresses, random.Random(1), time.monotonic, is_enough, attempt_seconds=LONG
+        )
     assert 40 <= len(history) < 40 + CLIENTS_MAX
     assert {operation.client for operation in history} == {1, 2, 3, 4}
     assert {operation.outcome for operation in history} == {"ok"}

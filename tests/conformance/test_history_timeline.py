@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from html.parser import HTMLParser
-
 from conformance.history.checker import check
 from conformance.history.operation import Operation
 from conformance.history.page import page
 from conformance.history.timeline import Band, bands, text
 from conformance.trace.record import Marked, Record
+from tests.conformance.pages import Outline
 
 STALE = [
     Operation(1, "put", "x", "<1>", 0.0, 0.5, "ok", None, "n1", 2, 1),
@@ -51,38 +50,10 @@ def test_the_text_has_a_line_for_everything_and_marks_what_is_impossible() -> No
     assert any("-- Drop() n1→n2" in line for line in lines)
 
 
-class Outline(HTMLParser):
-    """Checks that tags are closed in order, and collects their contents."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open: list[str] = []
-        self.classes: list[str] = []
-        self.links: list[str] = []
-        self.words: list[str] = []
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        given = dict(attrs)
-        self.classes += (given.get("class") or "").split()
-        self.links += [value or "" for name, value in attrs if name in ("src", "href")]
-        if tag != "meta":
-            self.open.append(tag)
-
-    def handle_startendtag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.classes += (dict(attrs).get("class") or "").split()
-
-    def handle_endtag(self, tag: str) -> None:
-        assert self.open.pop() == tag
-
-    def handle_data(self, data: str) -> None:
-        self.words.append(data)
-
-
 def test_the_page_is_whole_and_needs_nothing_else() -> None:
-    outline = Outline()
     html = page(STALE, MARKS, check(STALE, seconds=200), title="C-12 <stale>")
-    outline.feed(html)
-    assert (outline.open, outline.links) == ([], [])
+    outline = Outline(html)
+    assert outline.references == []
     assert outline.classes.count("impossible") == 2, "in the few and in the whole"
     assert outline.classes.count("head") == 1
     assert outline.classes.count("band") >= 5
@@ -92,6 +63,4 @@ def test_the_page_is_whole_and_needs_nothing_else() -> None:
 
 
 def test_a_page_of_nothing_is_a_page() -> None:
-    outline = Outline()
-    outline.feed(page([]))
-    assert (outline.open, outline.classes.count("ok")) == ([], 0)
+    assert "ok" not in Outline(page([])).classes

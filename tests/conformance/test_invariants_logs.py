@@ -48,16 +48,7 @@ def test_entry_one_packed_in_another_order(script: Script) -> None:
     lists = {"newcomers": [], "learners": [], "outgoing": [], "voters": voters}
     other = msgpack.packb({**lists, "cluster_id": CLUSTER_ID})
     entries = [{"term": 1, "kind": "members", "data": other}]
-    script.ask(
-        "APPEND_ENTRIES_REQ",
-        "n2",
-        "n3",
-        term=2,
-        prev_log_index=0,
-        prev_log_term=0,
-        entries=entries,
-        leader_commit=1,
-    )
+    script.append("n2", "n3", 2, commit=1, entries=entries)
 
 
 @breaks_nothing(lambda: formed(3, "n3", leader="n3"))

@@ -29,10 +29,10 @@ from conformance.model.server import RaftServer
 from conformance.model.steps import KINDS
 from conformance.outcome import State
 from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
 from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Configuration, Entry, Message, Server, encode_configuration, message
 from conformance.wire.value import pack
+from tests.conformance.nodes import settings_for
 
 SERVERS = N1, N2, N3, N4, N5 = tuple(Server(f"n{number}", bytes(16)) for number in range(1, 6))
 FIRST = Entry(1, "members", encode_configuration(bytes(16), SERVERS[:4], learners=[N5]))
@@ -166,7 +166,7 @@ def test_a_failure_is_shrunk_and_played_again(tmp_path: Path) -> None:
         source = path.read_text().replace("is_granted = is_up_to_date and ", "is_granted = ")
         (tmp_path / path.name).write_text(source)
     case, command = load()["Z-01"], (sys.executable, str(tmp_path / "node.py"))
-    settings = Settings(command=command, out=tmp_path / "found", expected_failures={})
+    settings = settings_for(command, tmp_path / "found")
     found = run_case(case, settings)
     assert found.state is State.FAIL and found.rules in (["VOTE-3"], ["PREVOTE-2"])
     assert any("VOTE_REQUEST" in step for step in found.steps) and "vote_granted" in found.hexdump

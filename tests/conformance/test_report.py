@@ -9,7 +9,6 @@ import re
 import subprocess
 import sys
 import xml.etree.ElementTree as ET
-from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +25,7 @@ from conformance.report.page import page
 from conformance.report.results import badge, read_results
 from conformance.report.text import failure, printable
 from tests.conformance.nodes import casty, conformance_run, fake_node, suite
+from tests.conformance.pages import Outline
 from tests.conformance.schemas import mistakes
 from tests.support.needs import browser
 
@@ -106,43 +106,9 @@ def test_the_badge(counts: dict[str, int], status: int, message: str, colour: st
     assert made == {"schemaVersion": 1, "label": "casty conformance", "message": message, "color": colour}
 
 
-class _Reader(HTMLParser):
-    """Checks that elements are closed in order, and collects the references of the page."""
-
-    VOID = frozenset({"meta", "input", "br", "path", "rect", "circle", "line"})
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.open: list[str] = []
-        self.references: list[str] = []
-        self.ids: list[str] = []
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        if tag not in self.VOID:
-            self.open.append(tag)
-        for name, value in attrs:
-            if name in ("href", "src"):
-                self.references.append(value or "")
-            if name == "id":
-                self.ids.append(value or "")
-
-    def handle_endtag(self, tag: str) -> None:
-        if tag not in self.VOID:
-            assert self.open.pop() == tag, f"line {self.getpos()}"
-
-
-def read(text: str) -> _Reader:
-    reader = _Reader()
-    reader.feed(text)
-    reader.close()
-    assert reader.open == []
-    assert len(reader.ids) == len(set(reader.ids))
-    return reader
-
-
 def test_the_page_needs_nothing_else_and_leads_to_what_is_there(folder: Path) -> None:
     text = (folder / "report.html").read_text(encoding="utf-8")
-    reader = read(text)
+    reader = Outline(text)
     assert {reference.startswith("#") for reference in reader.references} == {True, False}
     for reference in reader.references:
         if reference.startswith("#"):
@@ -167,7 +133,7 @@ def test_whatever_a_node_says_is_only_shown(folder: Path, found: dict[str, Any])
     hostile = found["outcomes"][1] | dict.fromkeys(("got", "expected", "reason", "hexdump", "frame"), HOSTILE)
     only = {"cases": {"E-06": found["cases"]["E-06"]}, "outcomes": [hostile]}
     text = page(found | only | {"impl": HOSTILE, "trouble": [HOSTILE]}, folder)
-    read(text)
+    Outline(text)
     assert "<script>alert" not in text
     assert "\x1b" not in text and "\x00" not in text
     text.encode()
@@ -219,7 +185,7 @@ def test_a_failure_names_the_rules_that_were_broken() -> None:
 
 def test_without_its_artifacts_a_failure_is_still_told(tmp_path: Path, found: dict[str, Any]) -> None:
     text = page(found, tmp_path)
-    read(text)
+    Outline(text)
     assert "wanted</b>VOTE_RESPONSE with vote_granted=false" in text
     assert "Messages between the nodes" not in text
 
@@ -240,7 +206,7 @@ def test_runs_are_compared(folder: Path, found: dict[str, Any], tmp_path: Path, 
     assert rows["R-14"] == ["UNSUPPORTED", "·"]
     assert "E-01" not in rows and "E-01" in table([found, better], is_whole=True)
     text = output.read_text(encoding="utf-8")
-    read(text)
+    Outline(text)
     assert '<tr class="differs"><td class="mono">E-06</td>' in text
     assert "fake-node/always_grants and theirs/2" in text
     assert "theirs/2 (2)" in comparison([better, better])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,7 +18,7 @@ from conformance.trace.packet import SEGMENT_BYTES_MAX, Conversation, Endpoint, 
 from conformance.trace.pcap import LISTENER_PORT, convert, write_capture
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header, Trace, TraceError
-from conformance.wire.frame import Frame, FrameReader
+from conformance.wire.frame import Frame
 
 HEADER = Header(datetime(2026, 1, 2, 3, 4, 5, 678_901, tzinfo=UTC), ("n1", "n2", "n3"))
 SMALL, LARGE = Frame(7, b"n1", b"\x81\xa4term\x05"), Frame(1, b"an-actor", bytes(200_001))
@@ -100,16 +101,12 @@ def captured(path: Path, records: list[Record] = RECORDS) -> Path:
 def test_the_frames_come_back_out_of_the_packets(tmp_path: Path) -> None:
     found = list(packets(captured(tmp_path / "wire.pcap")))
     joined = streams(found)
-    wanted: dict[tuple[str, str], list[Frame]] = {}
+    wanted: defaultdict[tuple[str, str], bytes] = defaultdict(bytes)
     for record in RECORDS:
-        if isinstance(record, Sent):
-            wanted.setdefault((HOSTS[record.source], HOSTS[record.target]), []).append(record.frame)
-    for hosts, frames in wanted.items():
-        reader = FrameReader()
-        reader.feed(joined[hosts])
-        assert [reader.next_frame() for _ in frames] == frames
-        assert reader.rest == b""
-    assert joined[HOSTS[None], HOSTS["n2"]] == b"GET / HTTP/1.1\r\n\r\n"
+        if isinstance(record, Sent | Raw):
+            data = record.frame.encode() if isinstance(record, Sent) else record.data
+            wanted[HOSTS[record.source], HOSTS[record.target]] += data
+    assert {hosts: data for hosts, data in joined.items() if data} == wanted
 
 
 def test_packets_have_the_time_of_their_record_and_the_ports_of_their_connection(tmp_path: Path) -> None:
@@ -231,22 +228,9 @@ def test_tshark_reads_it_without_a_remark(name: str, tmp_path: Path) -> None:
     path = captured(tmp_path / name)
 
     def lines(*options: str) -> list[str]:
-        checks = [
-            "-o",
-            "tcp.check_checksum:TRUE",
-            "-o",
-            "ip.check_checksum:TRUE",
-            "-o",
-            "tcp.analyze_sequence_numbers:TRUE",
-        ]
-        done = subprocess.run(
-            ["tshark", "-r", str(path), *checks, *options],
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=50,
-        )
-        return done.stdout.splitlines()
+        checks = ("tcp.check_checksum", "ip.check_checksum", "tcp.analyze_sequence_numbers")
+        command = ["tshark", "-r", str(path), *(f"-o{check}:TRUE" for check in checks), *options]
+        return subprocess.check_output(command, text=True, timeout=50).splitlines()
 
     wanted = len(list(packets(captured(tmp_path / "count.pcap"))))
     assert len(lines()) == wanted

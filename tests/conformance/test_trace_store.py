@@ -18,7 +18,6 @@ from conformance.trace.json_lines import from_line, line_parts
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import Header, Trace, TraceError, read_header, read_trace
 from conformance.wire.frame import Frame
-from tests.support import run
 
 FRAME = Frame(7, b"n1", b"\x81\xa4term\x05")
 RECORDS: list[Record] = [
@@ -229,21 +228,18 @@ def test_a_trace_in_memory_is_a_sequence() -> None:
     assert 0 <= trace.now() <= trace.now()
 
 
-def test_waiting_finds_what_is_there_and_what_will_come() -> None:
-    async def main() -> None:
-        trace = Trace()
-        trace.append(RECORDS[0])
-        assert await trace.wait(lambda record: record == RECORDS[0], seconds=1) is RECORDS[0]
-        waiting = asyncio.create_task(trace.wait(lambda record: isinstance(record, Sent), seconds=10))
-        later = asyncio.create_task(trace.wait(lambda record: isinstance(record, Marked), seconds=10, start=1))
-        await asyncio.sleep(0)
-        for record in RECORDS[1:]:
-            trace.append(record)
-        assert (await waiting, await later) == (RECORDS[2], RECORDS[-1])
-        with pytest.raises(TimeoutError, match=r"within 0.01 s; the last was Marked\(time=2.0"):
-            await trace.wait(lambda _: False, seconds=0.01)
-
-    run(main())
+async def test_waiting_finds_what_is_there_and_what_will_come() -> None:
+    trace = Trace()
+    trace.append(RECORDS[0])
+    assert await trace.wait(lambda record: record == RECORDS[0], seconds=1) is RECORDS[0]
+    waiting = asyncio.create_task(trace.wait(lambda record: isinstance(record, Sent), seconds=10))
+    later = asyncio.create_task(trace.wait(lambda record: isinstance(record, Marked), seconds=10, start=1))
+    await asyncio.sleep(0)
+    for record in RECORDS[1:]:
+        trace.append(record)
+    assert (await waiting, await later) == (RECORDS[2], RECORDS[-1])
+    with pytest.raises(TimeoutError, match=r"within 0.01 s; the last was Marked\(time=2.0"):
+        await trace.wait(lambda _: False, seconds=0.01)
 
 
 def test_a_trace_that_keeps_nothing_still_tells_and_writes(tmp_path: Path) -> None:

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,19 +13,12 @@ import pytest
 from conformance.case import load
 from conformance.harness.connection import Inbox
 from conformance.harness.env import CaseEnv
-from conformance.outcome import ExpectationFailed, Outcome, State, blaming
+from conformance.outcome import ExpectationFailed, State, blaming
 from conformance.suite import artifacts, watchdog
-from conformance.suite.runner import run_case
-from conformance.suite.settings import Settings
 from conformance.trace.record import Record
 from conformance.wire.message import encode, message
-from tests.conformance.nodes import conformance_run, fake_node
+from tests.conformance.nodes import conformance_run, fake_node, play
 from tests.conformance.traces import formed
-
-
-def played(run: Callable[[CaseEnv], Awaitable[None]], folder: Path, id: str = "E-01") -> Outcome:
-    settings = Settings(command=("true",), out=folder, expected_failures={})
-    return run_case(replace(load()[id], run=run), settings)
 
 
 def conflict(code: str = "COMMITTED_CONFLICT") -> list[Record]:
@@ -44,7 +36,7 @@ def test_a_broken_invariant_ends_the_case(tmp_path: Path, monkeypatch: pytest.Mo
             env.trace.append(record)
         await asyncio.Event().wait()
 
-    outcome = played(run, tmp_path)
+    outcome = play(run, tmp_path)
     assert outcome.state is State.FAIL
     assert outcome.got.startswith("n2 sent COMMITTED_CONFLICT to n1")
 
@@ -54,7 +46,7 @@ def test_another_error_proves_nothing(tmp_path: Path) -> None:
         for record in conflict("TWO_LEADERS"):
             env.trace.append(record)
 
-    assert played(run, tmp_path).state is State.PASS
+    assert play(run, tmp_path).state is State.PASS
 
 
 @pytest.mark.parametrize("limit", ["RECORDS_PER_SECOND", "FRAME_BYTES_MAX"])
@@ -71,7 +63,7 @@ def test_a_flood_ends_the_case_and_not_the_disk(
                 env.trace.append(last)
             await asyncio.sleep(0)
 
-    outcome = played(run, tmp_path)
+    outcome = play(run, tmp_path)
     assert (outcome.state, outcome.reason[:24]) == (State.INCONCLUSIVE, "the case was ended after")
     assert all(file.stat().st_size < 8000 for file in Path(outcome.artifacts).glob("wire.*"))
     assert "the file is full" in repr([*artifacts.records(Path(outcome.artifacts))][-1])
@@ -85,7 +77,7 @@ def test_a_trace_that_is_not_checked_in_time_is_no_pass(
     async def run(env: CaseEnv) -> None:
         env.note("not checked")
 
-    outcome = played(run, tmp_path)
+    outcome = play(run, tmp_path)
     assert (outcome.state, "were not checked" in outcome.reason) == (State.INCONCLUSIVE, True)
 
 
@@ -100,7 +92,7 @@ def test_a_long_log_loses_its_middle_while_the_node_writes(tmp_path: Path) -> No
             file.write(b"last\n")
         raise ExpectationFailed("yes", "no")
 
-    kept = (Path(played(run, tmp_path).artifacts) / "nodes" / "n1" / "stderr.txt").read_bytes()
+    kept = (Path(play(run, tmp_path).artifacts) / "nodes" / "n1" / "stderr.txt").read_bytes()
     assert (kept[:7], kept[-6:], len(kept) < 3 * watchdog.LOG_END_BYTES) == (b"first\nx", b"xlast\n", True)
 
 
@@ -154,7 +146,7 @@ def test_the_best_evidence_decides_the_blame(
             env.trace.append(record)
         await step()
 
-    outcome = played(run, tmp_path, id)
+    outcome = play(run, tmp_path, load()[id])
     assert (outcome.state, outcome.rules, outcome.suspects) == (state, rules.split(), suspects.split())
 
 

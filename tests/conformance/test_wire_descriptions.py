@@ -9,15 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from conformance._protocol import PROTOCOL_VERSION
 from conformance.wire.batch import Batch, stamp
 from conformance.wire.describe import details, hexdump, said, summary, tree
 from conformance.wire.frame import Frame
 from conformance.wire.message import Entry, Message, Peer, Server, decode, encode, encode_configuration, message
 from conformance.wire.msgpack_writer import Ext
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, pack
-from tests.conformance.mistakes import built
 from tests.conformance.strategies import KINDS, VALUES, examples, messages
+from tests.conformance.valid_messages import built, valid
 
 MEMBERS = (Server("n1", bytes(16)), Server("n2", bytes(16)))
 CHANGE = encode_configuration(
@@ -27,7 +26,6 @@ CHANGE = encode_configuration(
     learners=(Server("n3", bytes(16)),),
 )
 """n2 gets a new disk, and n3 learns."""
-VOTE: dict[str, Any] = {"seq": 1, "last_log_index": 9, "last_log_term": 2, "members": MEMBERS}
 DATA = bytes(range(0x40, 0x40 + 75))
 
 
@@ -42,18 +40,7 @@ DATA = bytes(range(0x40, 0x40 + 75))
         (message("LOOKUP_RES", "c", id=7, found=False), "actor=c id=7 found=false"),
         (message("LOOKUP_RES", "c", id=7, found=True, actor_class="s:C"), "actor=c id=7 found=true class=s:C"),
         (
-            message(
-                "PEER_LIST.hello",
-                "n1",
-                version=PROTOCOL_VERSION,
-                cluster="casty",
-                store_id=bytes(16),
-                boot_id=b"\xff" * 16,
-                lane="raft",
-                address="h:1",
-                expected_size=3,
-                member=False,
-            ),
+            valid("PEER_LIST.hello", boot_id=b"\xff" * 16, member=False),
             "lane=raft cluster='casty' size=3 address=h:1 client store=00000000… boot=ffffffff…",
         ),
         (message("PEER_LIST.peers", "n1", peers=(Peer("n2", "h:2"),)), "+1 peer n2=h:2"),
@@ -69,126 +56,39 @@ DATA = bytes(range(0x40, 0x40 + 75))
             message("ASK_RES", "", id=1, code="ACTOR_FAILED", error_type="E", text="a\nb"),
             "id=1 ACTOR_FAILED E 'a\\nb'",
         ),
+        (valid("VOTE_REQUEST", formation=True), "term=5 last=(9,4) formation members=n1,n2,n3 seq=1"),
+        (valid("PRE_VOTE_REQUEST"), "term=5 last=(9,4) members=n1,n2,n3 seq=1"),
+        (valid("VOTE_RESPONSE"), "term=5 vote_granted=true seq=1"),
         (
-            message("VOTE_REQUEST", "n1", term=3, formation=True, **VOTE),
-            "term=3 last=(9,2) formation members=n1,n2 seq=1",
+            valid("PRE_VOTE_RESPONSE", term=6, vote_granted=False),
+            "term=6 vote_granted=false request_term=5 seq=1",
+        ),
+        (valid("APPEND_ENTRIES_REQ"), "term=5 prev=(7,2) +2 entries 8..9 commit=7 seq=2"),
+        (
+            valid("APPEND_ENTRIES_REQ", entries=[Entry(2, "noop", b"")]),
+            "term=5 prev=(7,2) +1 entry 8 commit=7 seq=2",
         ),
         (
-            message("PRE_VOTE_REQUEST", "n1", term=3, formation=False, **VOTE),
-            "term=3 last=(9,2) members=n1,n2 seq=1",
-        ),
-        (
-            message("VOTE_RESPONSE", "n2", term=3, request_term=3, seq=1, vote_granted=True),
-            "term=3 vote_granted=true seq=1",
-        ),
-        (
-            message("PRE_VOTE_RESPONSE", "n2", term=4, request_term=3, seq=1, vote_granted=False),
-            "term=4 vote_granted=false request_term=3 seq=1",
-        ),
-        (
-            message(
+            valid(
                 "APPEND_ENTRIES_REQ",
-                "n1",
-                term=3,
-                seq=5,
-                prev_log_index=7,
-                prev_log_term=2,
-                entries=(Entry(2, "noop", b""), Entry(3, "command", b"x")),
-                leader_commit=7,
-            ),
-            "term=3 prev=(7,2) +2 entries 8..9 commit=7 seq=5",
-        ),
-        (
-            message(
-                "APPEND_ENTRIES_REQ",
-                "n1",
-                term=3,
-                seq=5,
-                prev_log_index=7,
-                prev_log_term=2,
-                entries=(Entry(2, "noop", b""),),
-                leader_commit=7,
-            ),
-            "term=3 prev=(7,2) +1 entry 8 commit=7 seq=5",
-        ),
-        (
-            message(
-                "APPEND_ENTRIES_REQ",
-                "n1",
-                term=3,
-                seq=5,
-                prev_log_index=7,
-                prev_log_term=2,
                 entries=(Entry(2, "command", b""), Entry(3, "members", CHANGE), Entry(3, "members", b"")),
-                leader_commit=7,
             ),
-            "term=3 prev=(7,2) +3 entries 8..10 configuration 9: (voters n1,n2/01010101; "
-            "outgoing n1,n2/00000000; learners n3) configuration 10: (invalid) commit=7 seq=5",
+            "term=5 prev=(7,2) +3 entries 8..10 configuration 9: (voters n1,n2/01010101; "
+            "outgoing n1,n2/00000000; learners n3) configuration 10: (invalid) commit=7 seq=2",
         ),
         (message("TIMEOUT_NOW", "n1", term=3), "term=3"),
+        (valid("APPEND_ENTRIES_REQ", entries=()), "term=5 prev=(7,2) heartbeat commit=7 seq=2"),
+        (valid("APPEND_ENTRIES_RES"), "term=5 success=true match=9 seq=1"),
         (
-            message(
-                "APPEND_ENTRIES_REQ",
-                "n1",
-                term=3,
-                seq=5,
-                prev_log_index=0,
-                prev_log_term=0,
-                entries=(),
-                leader_commit=0,
-            ),
-            "term=3 prev=(0,0) heartbeat commit=0 seq=5",
+            valid("APPEND_ENTRIES_RES", success=False, match_index=0, conflict_index=4, conflict_term=1),
+            "term=5 success=false conflict=(4,1) seq=1",
         ),
         (
-            message("APPEND_ENTRIES_RES", "n2", term=3, request_term=3, seq=5, success=True, match_index=9),
-            "term=3 success=true match=9 seq=5",
-        ),
-        (
-            message(
-                "APPEND_ENTRIES_RES",
-                "n2",
-                term=3,
-                request_term=3,
-                seq=5,
-                success=False,
-                match_index=0,
-                conflict_index=4,
-                conflict_term=1,
-            ),
-            "term=3 success=false conflict=(4,1) seq=5",
-        ),
-        (
-            message(
-                "INSTALL_SNAPSHOT_REQ",
-                "n1",
-                term=5,
-                seq=3,
-                last_included_index=90,
-                last_included_term=4,
-                members=MEMBERS,
-                configuration=CHANGE,
-                size=1011,
-                checksum=7,
-                offset=5,
-                data=b"hello ",
-                done=True,
-            ),
-            "term=5 last=(90,4) configuration=(voters n1,n2/01010101; outgoing n1,n2/00000000; learners n3) "
+            valid("INSTALL_SNAPSHOT_REQ", configuration=CHANGE, size=1011, offset=5, data=b"hello "),
+            "term=5 last=(9,5) configuration=(voters n1,n2/01010101; outgoing n1,n2/00000000; learners n3) "
             "offset=5 +6 of 1,011 bytes done seq=3",
         ),
-        (
-            message(
-                "INSTALL_SNAPSHOT_RES",
-                "n2",
-                term=5,
-                request_term=5,
-                seq=3,
-                last_included_index=90,
-                offset=6,
-                installed=False,
-            ),
-            "term=5 last=90 installed=false offset=6 seq=3",
-        ),
+        (valid("INSTALL_SNAPSHOT_RES", installed=False), "term=5 last=9 installed=false offset=1 seq=1"),
         (message("ERROR", "", code="BAD_PAYLOAD", rule="PAYLOAD-2", text="oh"), "BAD_PAYLOAD PAYLOAD-2 'oh'"),
         (message("PING", "", id=4, pong=False), "id=4"),
         (message("PING", "", id=4, pong=True), "id=4 pong"),
@@ -261,19 +161,8 @@ TREE = f"""\
 def test_a_frame_as_a_tree() -> None:
     """Entry 1 is opened, the values of unknown fields are not; paths are those of problems."""
     data = encode_configuration(bytes(16), MEMBERS[:1])
-    frame = encode(
-        message(
-            "APPEND_ENTRIES_REQ",
-            "n1",
-            term=1,
-            seq=2,
-            prev_log_index=0,
-            prev_log_term=0,
-            entries=(Entry(1, "members", data),),
-            leader_commit=300,
-            more=(1, Ext(99, b"?")),
-        )
-    )
+    first = {"term": 1, "prev_log_index": 0, "prev_log_term": 0, "entries": [Entry(1, "members", data)]}
+    frame = built("APPEND_ENTRIES_REQ", **first, leader_commit=300, more=(1, Ext(99, b"?")))
     assert [str(line) for line in tree(frame)] == TREE.splitlines()
 
 
@@ -286,18 +175,12 @@ def test_the_configuration_in_a_snapshot_is_in_its_tree() -> None:
 BATCH = Batch(stamp(2, 1), stamp(2, 4), 1700, [(b"a", b"b")], {b"k": None}).encode()
 
 
-def appended(*data: bytes) -> Message:
-    """An AppendEntries with commands from index 8 on."""
-    entries = tuple(Entry(3, "command", each) for each in data)
-    fields = {"term": 3, "seq": 5, "prev_log_index": 7, "prev_log_term": 2, "leader_commit": 7}
-    return message("APPEND_ENTRIES_REQ", "n1", entries=entries, **fields)
-
-
 def test_a_batch_is_in_the_summary_and_the_tree() -> None:
     """REQUEST-1, REPLICA-2: a user's value is none, also after a recovery."""
-    sent = appended(BATCH, b"\xc1\xc1" + bytes(8) + pack(1), pack(1), b"\xc1")
+    commands = (BATCH, b"\xc1\xc1" + bytes(8) + pack(1), pack(1), b"\xc1")
+    sent = valid("APPEND_ENTRIES_REQ", entries=[Entry(3, "command", data) for data in commands])
     batches = "batches 8 (2.4 after 2.1, 2 writes), 11 (invalid)"
-    assert details(sent) == f"term=3 prev=(7,2) +4 entries 8..11 {batches} commit=7 seq=5"
+    assert details(sent) == f"term=5 prev=(7,2) +4 entries 8..11 {batches} commit=7 seq=2"
     shown = {line.path: line.text for line in tree(encode(sent)) if ".data." in line.path}
     assert shown["entries[0].data.time"] == "1700"
     assert "entries[0].data.ranges[0].stop" in shown
@@ -383,16 +266,7 @@ def test_bytes_with_carets(start: int, end: int, expected: str) -> None:
 
 def test_of_many_bytes_the_middle_is_left_out() -> None:
     lines = hexdump(bytes(1000), 16, 500).splitlines()
-    assert [line[:4] for line in lines if "|" in line] == [
-        "0000",
-        "0010",
-        "0020",
-        "0030",
-        "01d0",
-        "01e0",
-        "01f0",
-        "0200",
-    ]
+    assert [int(line[:4], 16) for line in lines if "|" in line] == [*range(0, 64, 16), *range(464, 528, 16)]
     assert "     … 400 bytes" in lines
 
 

@@ -6,15 +6,13 @@ import tracemalloc
 from itertools import pairwise
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from conformance.wire.frame import Frame, FrameError, FrameReader
 
 FRAMES = [Frame(17, b"", b"\x82"), Frame(1, "zähler".encode(), b""), Frame(200, b"x" * 300, b"y" * 70_000)]
 STREAM = b"".join(frame.encode() for frame in FRAMES)
-SHORT = FRAMES[:2]
-SHORT_STREAM = b"".join(frame.encode() for frame in SHORT)
 
 
 def read(reader: FrameReader) -> list[Frame]:
@@ -36,25 +34,15 @@ def test_what_no_layout_holds_is_not_written(frame: Frame) -> None:
         frame.encode()
 
 
-@pytest.mark.parametrize("cut", range(len(SHORT_STREAM) + 1))
-def test_a_stream_may_be_cut_anywhere(cut: int) -> None:
-    reader = FrameReader()
-    reader.feed(SHORT_STREAM[:cut])
-    before = read(reader)
-    assert reader.offset == sum(frame.size for frame in before)
-    assert reader.rest == SHORT_STREAM[reader.offset : cut]
-    reader.feed(SHORT_STREAM[cut:])
-    assert before + read(reader) == SHORT
-    assert (reader.offset, reader.rest) == (len(SHORT_STREAM), b"")
-
-
 @given(st.lists(st.integers(0, len(STREAM)), max_size=8))
-def test_a_stream_may_be_cut_more_than_once(cuts: list[int]) -> None:
+@example([*range(400)])  # each byte of each header
+def test_a_stream_may_be_cut_anywhere(cuts: list[int]) -> None:
     reader, found = FrameReader(), list[Frame]()
-    edges = [0, *sorted(cuts), len(STREAM)]
-    for start, end in pairwise(edges):
+    for start, end in pairwise([0, *sorted(cuts), len(STREAM)]):
         reader.feed(STREAM[start:end])
         found += read(reader)
+        assert reader.offset == sum(frame.size for frame in found)
+        assert reader.rest == STREAM[reader.offset : end]
     assert found == FRAMES
 
 

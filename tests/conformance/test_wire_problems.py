@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 
 from conformance._protocol import ACTOR_MSG, ASK_REQ, PING
+from conformance._rules import RULES
 from conformance.wire.frame import Frame
 from conformance.wire.message import (
     Entry,
     Message,
+    PayloadError,
     check,
     decode,
     encode,
@@ -19,7 +21,16 @@ from conformance.wire.message import (
 )
 from conformance.wire.msgpack_writer import Ext, Pairs, Raw
 from conformance.wire.value import pack
-from tests.conformance.mistakes import CONFIGURATION, FIELDS, MEMBERS, built, only_problem
+from tests.conformance.valid_messages import CONFIGURATION, FIELDS, MEMBERS, built
+
+
+def only_problem(frame: Frame, first: bool | None = None) -> PayloadError:
+    [problem] = check(frame, first=first)
+    with pytest.raises(PayloadError) as caught:
+        decode(frame, first=first)
+    assert str(caught.value) == str(problem)
+    assert problem.rule in RULES
+    return problem
 
 
 @pytest.mark.parametrize("kind", FIELDS)
@@ -150,123 +161,68 @@ def test_bytes_that_are_no_msgpack(
     assert (error.start - frame.payload_start, error.end - frame.payload_start) == range
 
 
-@pytest.mark.parametrize(
-    ("frame", "path", "rule", "expected"),
-    [
-        (built("ASK_RES", code="X"), "", "PAYLOAD-2", "either value or code, got both"),
-        (built("ASK_RES", value=...), "", "PAYLOAD-2", "either value or code, got neither"),
-        (built("VOTE_REQUEST", members=[]), "members", "PAYLOAD-3", "1 to 64 servers, got 0"),
-        (
-            built("VOTE_REQUEST", members=MEMBERS[::-1][1:]),
-            "members[1].node_id",
-            "PAYLOAD-3",
-            "a node id after 'n2' in the order of bytes, got 'n1'",
-        ),
-        (
-            built("VOTE_REQUEST", members=[["n 1", bytes(16)]]),
-            "members[0].node_id",
-            "HELLO-5",
-            "a node id [A-Za-z0-9._:-]{1,64}, got 'n 1'",
-        ),
-        (
-            built("APPEND_ENTRIES_REQ", prev_log_term=5, entries=[Entry(4, "noop", b"")]),
-            "entries[0].term",
-            "APPEND-9",
-            "a term of at least 5, that of the entry before, got 4",
-        ),
-        (
-            built("APPEND_ENTRIES_REQ", entries=[Entry(5, "noop", b""), Entry(6, "noop", b"")]),
-            "entries[1].term",
-            "APPEND-9",
-            "a term of at most 5, the request's, got 6",
-        ),
-        (
-            built(
-                "APPEND_ENTRIES_REQ",
-                prev_log_index=0,
-                prev_log_term=0,
-                entries=[Entry(5, "members", encode_configuration(bytes(16), MEMBERS, learners=MEMBERS[:1]))],
-            ),
-            "entries[0].data.learners",
-            "FORM-8",
-            "no servers in entry 1, got 1",
-        ),
-        (
-            built(
-                "APPEND_ENTRIES_REQ",
-                entries=[Entry(5, "members", encode_configuration(bytes(16), MEMBERS, outgoing=MEMBERS[::-1]))],
-            ),
-            "entries[0].data.outgoing[1].node_id",
-            "PAYLOAD-3",
-            "a node id after 'n3' in the order of bytes, got 'n2'",
-        ),
-        (
-            built("INSTALL_SNAPSHOT_REQ", configuration=CONFIGURATION[:-1]),
-            "configuration.newcomers",
-            "PAYLOAD-2",
-            "a value, got the end",
-        ),
-        (
-            built("APPEND_ENTRIES_REQ", prev_log_index=0, prev_log_term=0, entries=[Entry(5, "noop", b"")]),
-            "entries[0].kind",
-            "FORM-8",
-            "kind members at index 1, got noop",
-        ),
-        (
-            built("APPEND_ENTRIES_REQ", entries=[Entry(5, "noop", b"x")]),
-            "entries[0].data",
-            "FORM-8",
-            "no data in a noop, got 1 bytes",
-        ),
-        (
-            built(
-                "APPEND_ENTRIES_REQ",
-                prev_log_index=0,
-                prev_log_term=0,
-                entries=[
-                    Entry(
-                        5,
-                        "members",
-                        pack({"cluster_id": 1, "voters": [], "outgoing": [], "learners": [], "newcomers": []}),
-                    )
-                ],
-            ),
-            "entries[0].data.cluster_id",
-            "PAYLOAD-4",
-            "a bin of 16 bytes, got 1",
-        ),
-        (
-            built("INSTALL_SNAPSHOT_REQ", last_included_term=6),
-            "last_included_term",
-            "SNAP-10",
-            "a term of at most 5, the request's, got 6",
-        ),
-        (
-            built("INSTALL_SNAPSHOT_REQ", last_included_index=0),
-            "last_included_index",
-            "SNAP-11",
-            "at least 1, got 0",
-        ),
-        (
-            built("INSTALL_SNAPSHOT_REQ", data=bytes(2**20 + 1)),
-            "data",
-            "SNAP-11",
-            "at most 1,048,576 bytes, got 1,048,577 bytes",
-        ),
-        (
-            built("APPEND_ENTRIES_REQ", prev_log_index=0, prev_log_term=2, entries=[]),
-            "prev_log_term",
-            "APPEND-9",
-            "term 0 at index 0, got 2",
-        ),
-        (built("PEER_LIST.hello", address="h"), "address", "HELLO-5", "host:port or [v6]:port, got 'h'"),
-        (built("PEER_LIST.hello", expected_size=0), "expected_size", "HELLO-5", "at least 1, got 0"),
-    ],
-)
-def test_fields_that_make_no_sense_together(frame: Frame, path: str, rule: str, expected: str) -> None:
-    error = check(frame)[0]
-    assert (error.stage, error.code, error.path, error.rule) == ("value", "BAD_PAYLOAD", path, rule)
-    assert f"expected {expected} (bytes {error.start} to {error.end}; BAD_PAYLOAD, {rule})" in str(error)
+def appended(*entries: Entry, **changes: Any) -> Frame:
+    """A request of term 5, after entry 7 of term 2."""
+    return built("APPEND_ENTRIES_REQ", entries=entries, **changes)
+
+
+def first(entry: Entry) -> Frame:
+    """A request with entry 1."""
+    return appended(entry, prev_log_index=0, prev_log_term=0)
+
+
+def members(**lists: Any) -> Entry:
+    return Entry(5, "members", encode_configuration(bytes(16), MEMBERS, **lists))
+
+
+NO_ID = pack({"cluster_id": 1, "voters": [], "outgoing": [], "learners": [], "newcomers": []})
+SENSELESS = {
+    "PAYLOAD-2 : either value or code, got both": built("ASK_RES", code="X"),
+    "PAYLOAD-2 : either value or code, got neither": built("ASK_RES", value=...),
+    "PAYLOAD-3 members: 1 to 64 servers, got 0": built("VOTE_REQUEST", members=[]),
+    "PAYLOAD-3 members[1].node_id: a node id after 'n2' in the order of bytes, got 'n1'": built(
+        "VOTE_REQUEST", members=MEMBERS[::-1][1:]
+    ),
+    "HELLO-5 members[0].node_id: a node id [A-Za-z0-9._:-]{1,64}, got 'n 1'": built(
+        "VOTE_REQUEST", members=[["n 1", bytes(16)]]
+    ),
+    "APPEND-9 entries[0].term: a term of at least 5, that of the entry before, got 4": appended(
+        Entry(4, "noop", b""), prev_log_term=5
+    ),
+    "APPEND-9 entries[1].term: a term of at most 5, the request's, got 6": appended(
+        Entry(5, "noop", b""), Entry(6, "noop", b"")
+    ),
+    "FORM-8 entries[0].data.learners: no servers in entry 1, got 1": first(members(learners=MEMBERS[:1])),
+    "PAYLOAD-3 entries[0].data.outgoing[1].node_id: a node id after 'n3' in the order of bytes, got 'n2'": (
+        appended(members(outgoing=MEMBERS[::-1]))
+    ),
+    "PAYLOAD-2 configuration.newcomers: a value, got the end": built(
+        "INSTALL_SNAPSHOT_REQ", configuration=CONFIGURATION[:-1]
+    ),
+    "FORM-8 entries[0].kind: kind members at index 1, got noop": first(Entry(5, "noop", b"")),
+    "FORM-8 entries[0].data: no data in a noop, got 1 bytes": appended(Entry(5, "noop", b"x")),
+    "PAYLOAD-4 entries[0].data.cluster_id: a bin of 16 bytes, got 1": first(Entry(5, "members", NO_ID)),
+    "SNAP-10 last_included_term: a term of at most 5, the request's, got 6": built(
+        "INSTALL_SNAPSHOT_REQ", last_included_term=6
+    ),
+    "SNAP-11 last_included_index: at least 1, got 0": built("INSTALL_SNAPSHOT_REQ", last_included_index=0),
+    "SNAP-11 data: at most 1,048,576 bytes, got 1,048,577 bytes": built(
+        "INSTALL_SNAPSHOT_REQ", data=bytes(2**20 + 1)
+    ),
+    "APPEND-9 prev_log_term: term 0 at index 0, got 2": appended(prev_log_index=0),
+    "HELLO-5 address: host:port or [v6]:port, got 'h'": built("PEER_LIST.hello", address="h"),
+    "HELLO-5 expected_size: at least 1, got 0": built("PEER_LIST.hello", expected_size=0),
+}
+"""Frames by the rule, the path, what was expected, and what stands there."""
+
+
+@pytest.mark.parametrize("told", SENSELESS)
+def test_fields_that_make_no_sense_together(told: str) -> None:
+    error = check(SENSELESS[told])[0]
+    assert f"{error.rule} {error.path}: {error.expected}, got {error.got}" == told
+    assert (error.stage, error.code) == ("value", "BAD_PAYLOAD")
+    place = f"(bytes {error.start} to {error.end}; BAD_PAYLOAD, {error.rule})"
+    assert str(error).endswith(f"expected {error.expected}, got {error.got} {place}")
 
 
 @pytest.mark.parametrize(

@@ -52,11 +52,16 @@ def test_there_are_vectors() -> None:
 
 @for_each("vector", VALID, ids=id_of)
 def test_a_valid_vector_means_what_its_json_says(vector: Vector) -> None:
+    """A canonical one is also written byte by byte."""
     frame = frame_of(vector)
     assert frame is not None
     assert frame.encode() == wire_of(vector)
     message = decode(frame, first=is_first(vector))
     assert (frame.type, message.name) == (vector["frame"]["type"], vector["frame"]["name"])
+    assert check(frame, first=is_first(vector)) == []
+    assert encode(message) == frame or not vector["canonical"]
+    assert "\n" not in summary(message)
+    assert [line.path for line in tree(frame)[:2]] == ["type", "name_length"]
     payload = vector["frame"]["payload"]
     if message.kind == "HEARTBEAT":
         assert message["payload"] == frame.payload
@@ -67,23 +72,6 @@ def test_a_valid_vector_means_what_its_json_says(vector: Vector) -> None:
     else:
         expected = known_fields(message, from_json(payload))
         assert exact_fields(message) == {name: exact(value) for name, value in expected.items()}
-
-
-@for_each("vector", [v for v in VALID if v["canonical"]], ids=id_of)
-def test_a_canonical_vector_is_written_byte_by_byte(vector: Vector) -> None:
-    frame = frame_of(vector)
-    assert frame is not None
-    assert encode(decode(frame, first=is_first(vector))) == frame
-
-
-@for_each("vector", VALID, ids=id_of)
-def test_nothing_is_wrong_with_a_valid_vector(vector: Vector) -> None:
-    frame = frame_of(vector)
-    assert frame is not None
-    assert check(frame, first=is_first(vector)) == []
-    message = decode(frame, first=is_first(vector))
-    assert "\n" not in summary(message)
-    assert [line.path for line in tree(frame)[:2]] == ["type", "name_length"]
 
 
 @for_each("vector", [v for v in INVALID if v["id"] not in BEYOND_A_CODEC], ids=id_of)
