@@ -61,7 +61,7 @@ def _parser() -> _Parser:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    _show(_with_input(commands.add_parser("show", help="one line per frame (the default)")))
+    _with_format(_with_input(commands.add_parser("show", help="one line per frame (the default)")))
     _live(commands.add_parser("live", help="relay connections between nodes and show their frames"))
     _decode(commands.add_parser("decode", help="show frames given as hex, field by field"))
     _encode(commands.add_parser("encode", help="write the frame that a JSON object describes, as hex"))
@@ -127,8 +127,6 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     return parser
 
 
-def _show(parser: argparse.ArgumentParser) -> None:
-    _with_format(parser)
 
 
 def _live(parser: argparse.ArgumentParser) -> None:

@@ -16,8 +16,9 @@ from conformance._protocol import ACTOR_MSG
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import PackedError, read
 from conformance.wire.msgpack_writer import is_list
-from tests.tools.wire_dump.odd_values import odd_value
-from tests.tools.wire_dump.valid_frames import conversation, large_frame, valid_frames
+from tests.tools.wire_dump.valid_frames import odd_value
+from tests.tools.wire_dump.packets import Packet, block, enhanced, interface, ipv4, ipv6, old_packet, pcap, section, segment, simple_packet
+from tests.tools.wire_dump.valid_frames import conversation, large_frame, some_frames
 from wire_dump.json_frames import frame_of, payload_object
 
 _NASTY: Final = (
@@ -108,28 +109,17 @@ def _worse_payload(rng: random.Random, frame: Frame) -> bytes:
     if frame.type == ACTOR_MSG:
         return _packed(odd_value(rng))
     found: Any = payload_object(frame.payload)
-    if not isinstance(found, dict) or "$raw" in found:
+    if not isinstance(found, dict) or not found or any(key.startswith("$") for key in found):
         return worse(rng, frame.payload, 1)
     value = cast("dict[str, Any]", found)
     name = rng.choice(list(value))
-    if name == "members":
-        value[name] = rng.choice(
-            ([], value[name][::-1], value[name] * 40, value[name][:1] * 2, [["n 1", {"$bin": "00" * 16}]])
-        )
-        return _packed(value)
-    if name == "version":
-        value[name] = rng.choice((0, 2, "1"))
-        return _packed(value)
-    if name in ("message", "value") and rng.random() < 0.9:
-        value[name] = odd_value(rng)
-        return _packed(value)
-    if isinstance(value[name], int) and rng.random() < 0.5:
-        value[name] = rng.choice(_INTEGERS)
-        return _packed(value)
-    if isinstance(value[name], list) and value[name] and rng.random() < 0.7:
-        value[name][-1] = _worse_element(rng, value[name][-1])
-        return _packed(value)
     match rng.randrange(5):
+        case _ if name in ("message", "value") and rng.random() < 0.9:
+            value[name] = odd_value(rng)
+        case _ if isinstance(value[name], int) and rng.random() < 0.5:
+            value[name] = rng.choice(_INTEGERS)
+        case _ if isinstance(value[name], list) and value[name] and rng.random() < 0.7:
+            value[name][-1] = _worse_element(rng, value[name][-1])
         case 0:
             del value[name]
         case 1:
@@ -151,7 +141,7 @@ def _packed(value: Any) -> bytes:
 
 def _worse_element(rng: random.Random, element: Any) -> Any:
     """Changes a part of a struct."""
-    if isinstance(element, dict):
+    if isinstance(element, dict) and element and "$" not in "".join(element):
         struct = cast("dict[str, Any]", element)
         name = rng.choice(list(struct))
         changed: dict[str, Any] = {name: rng.choice((*_OTHERS, *_INTEGERS))}
@@ -161,41 +151,15 @@ def _worse_element(rng: random.Random, element: Any) -> Any:
     return element
 
 
-_INTEGERS: Final[tuple[Any, ...]] = (
-    0,
-    1,
-    2,
-    3,
-    4,
-    300,
-    {"$int": str((1 << 63) - 1)},
-    {"$int": str((1 << 64) - 1)},
-)
-_OTHERS: Final[tuple[Any, ...]] = (
-    None,
-    True,
-    -1,
-    1.5,
-    "x",
-    "long " * 20,
-    [],
-    {},
-    [[]],
-    {"$bin": "00"},
-    {"$int": str(1 << 63)},
-)
+_INTEGERS: Final = (*range(5), 300, (1 << 63) - 1, (1 << 64) - 1)
+_OTHERS: Final[tuple[Any, ...]] = (None, True, -1, 1.5, "x", "long " * 20, [], {}, [[]], {"$bin": "00"}, 1 << 63)
 
 
 def _segment(rng: random.Random, data: bytes, sequence: int, flags: int, *, back: bool) -> bytes:
     port = 50000 + (rng.random() < 0.1)
     ports = (8001, port) if back else (port, 8001)
-    head = struct.pack(
-        ">HHIIBBHHH", *ports, sequence & 0xFFFFFFFF, rng.randrange(1 << 32), 0x50, flags, 65535, 0, 0
-    )
-    ends = (b"\x0a\0\0\2", b"\x0a\0\0\1") if back else (b"\x0a\0\0\1", b"\x0a\0\0\2")
-    if rng.random() < 0.15:
-        return struct.pack(">IHBB", 6 << 28, 20 + len(data), 6, 64) + ends[0] * 4 + ends[1] * 4 + head + data
-    return struct.pack(">BBHHHBBH", 0x45, 0, 40 + len(data), 1, 0, 64, 6, 0) + ends[0] + ends[1] + head + data
+    content = segment(data, sequence, flags, ports=ports, acknowledged=rng.randrange(1 << 32))
+    return ipv6(content, back=back) if rng.random() < 0.15 else ipv4(content, back=back)
 
 
 def packets(rng: random.Random, stream: bytes) -> list[bytes]:
@@ -244,41 +208,31 @@ _LINKS: Final[tuple[tuple[int, bytes], ...]] = (
 
 def capture(rng: random.Random, stream: bytes) -> bytes:
     """A pcap file."""
-    order = rng.choice("<>")
     link, head = rng.choice(_LINKS)
-    out = [struct.pack(order + "IHHiIII", rng.choice((0xA1B2C3D4, 0xA1B23C4D)), 2, 4, 0, 0, 65535, link)]
-    for number, packet in enumerate(packets(rng, stream)):
-        data = head + packet
-        data = data[: rng.randrange(len(data))] if rng.random() < 0.03 else data
-        out.append(struct.pack(order + "IIII", number, 0, len(data), len(data)) + data)
-    return b"".join(out)
+    found: list[Packet] = []
+    for second, packet in enumerate(packets(rng, stream)):
+        captured = rng.randrange(len(head + packet) + 1) if rng.random() < 0.03 else None
+        found.append(Packet((head + packet)[:captured], second * 1_000_000_000))
+    return pcap(found, link, order=rng.choice("<>"), nano=rng.random() < 0.5)
 
 
 def capture_ng(rng: random.Random, stream: bytes) -> bytes:
     """A pcapng file."""
     order = rng.choice("<>")
-
-    def block(kind: int, body: bytes) -> bytes:
-        body += bytes(-len(body) % 4)
-        size = struct.pack(order + "I", len(body) + 12)
-        return struct.pack(order + "I", kind) + size + body + size
-
     link, head = rng.choice(_LINKS)
     options = rng.choice((b"", struct.pack(order + "HHB3x", 9, 1, 9), struct.pack(order + "HHq", 14, 8, 5)))
-    out = [block(0x0A0D0D0A, struct.pack(order + "IHHq", 0x1A2B3C4D, 1, 0, -1))]
-    out.append(block(1, struct.pack(order + "HHI", link, 0, rng.choice((0, 60))) + options))
+    out = [section(order), interface(link, order, rng.choice((0, 60)), options)]
     for number, packet in enumerate(packets(rng, stream)):
         data = head + packet
-        sizes = (len(data), len(data))
         match rng.randrange(8):
             case 0:
-                out.append(block(3, struct.pack(order + "I", len(data)) + data))
+                out.append(simple_packet(data, order))
             case 1:
-                out.append(block(2, struct.pack(order + "HHIIII", 0, 0, 0, number, *sizes) + data))
+                out.append(old_packet(data, order))
             case 2:
-                out.append(block(rng.randrange(4, 99), data))
+                out.append(block(rng.randrange(4, 99), data, order))
             case _:
-                out.append(block(6, struct.pack(order + "IIIII", 0, 0, number, *sizes) + data))
+                out.append(enhanced(Packet(data, 1000 * number), order))
     return b"".join(out)
 
 
@@ -339,7 +293,7 @@ def hex_text(rng: random.Random, stream: bytes) -> bytes:
 
 def damaged_input(rng: random.Random) -> bytes:
     """A damaged input in a random format."""
-    frames = valid_frames(rng)
+    frames = some_frames(rng)
     stream = b"".join(worse_frame(rng, frame) if rng.random() < 0.5 else frame.encode() for frame in frames)
     if rng.random() < 0.15:
         stream = worse(rng, stream, 2)

@@ -7,6 +7,7 @@ produces a broken line. Its seed and number create it again.
 
 from __future__ import annotations
 
+import pytest
 import argparse
 import io
 import json
@@ -25,7 +26,7 @@ from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow
 from conformance.wire.message import check as problems_of
 from tests.tools.wire_dump.damage import damaged_input, worse
-from tests.tools.wire_dump.valid_frames import valid_frames
+from tests.tools.wire_dump.valid_frames import some_frames
 from wire_dump.commands import stats
 from wire_dump.commands.stats import Totals
 from wire_dump.errors import FilterError, UsageError
@@ -106,14 +107,10 @@ _LOW: Final = (
 @contextmanager
 def _lower_limits() -> Generator[None]:
     """Lowers the limits so that small inputs reach them."""
-    before = [getattr(module, name) for module, name, _ in _LOW]
-    for module, name, value in _LOW:
-        setattr(module, name, value)
-    try:
+    with pytest.MonkeyPatch.context() as patch:
+        for module, name, value in _LOW:
+            patch.setattr(module, name, value)
         yield
-    finally:
-        for (module, name, _), value in zip(_LOW, before, strict=True):
-            setattr(module, name, value)
 
 
 def _read_further(rng: random.Random, events: list[Event]) -> None:
@@ -150,7 +147,7 @@ def expression(rng: random.Random) -> None:
 
 def written(rng: random.Random) -> None:
     """Reads damaged JSON and --names."""
-    text = json.dumps(frame_object(rng.choice(valid_frames(rng))))
+    text = json.dumps(frame_object(rng.choice(some_frames(rng))))
     try:
         frame_of(json.loads(worse(rng, text.encode(), rng.randint(1, 2)).decode("utf-8", "replace")))
         parse_names(worse(rng, b"n1=127.0.0.1:1,n2=2", 1).decode("utf-8", "replace"))

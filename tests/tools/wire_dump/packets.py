@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+from tests.tools.wire_dump.samples import hello
 import io
 import struct
 from collections.abc import Iterable, Sequence
@@ -40,12 +42,12 @@ def segment(
 
 
 def ipv4(
-    content: bytes, *, back: bool = False, fragment: int = 0, protocol: int = 6, total: int | None = None
+    content: bytes, *, back: bool = False, identity: int = 1, fragment: int = 0, protocol: int = 6, total: int | None = None
 ) -> bytes:
     """An IPv4 packet."""
     size = 20 + len(content) if total is None else total
     ends = (THERE, HERE) if back else (HERE, THERE)
-    return struct.pack(">BBHHHBBH4s4s", 0x45, 0, size, 1, fragment, 64, protocol, 0, *ends) + content
+    return struct.pack(">BBHHHBBH4s4s", 0x45, 0, size, identity, fragment, 64, protocol, 0, *ends) + content
 
 
 def ipv6(content: bytes, *, back: bool = False, following: int = 6) -> bytes:
@@ -97,21 +99,39 @@ def enhanced(packet: Packet, order: str = "<", number: int = 0, ticks_a_second: 
     return block(6, head + there, order)
 
 
-def events(data: bytes, *, resync: bool = False) -> list[Event]:
-    """All the events of an input."""
-    return list(source_of(Input(io.BytesIO(data)), resync=resync).events)
+def simple_packet(data: bytes, order: str) -> bytes:
+    """A packet of pcapng without a time."""
+    return block(3, struct.pack(order + "I", len(data)) + data, order)
 
 
-def events_and_source(data: bytes, *, resync: bool = False) -> tuple[list[Event], Source]:
-    """All the events of an input, and what they were read from."""
-    source = source_of(Input(io.BytesIO(data)), resync=resync)
-    return list(source.events), source
+def old_packet(data: bytes, order: str) -> bytes:
+    """The block that later versions replaced."""
+    return block(2, struct.pack(order + "HHIIII", 0, 7, 0, 0, len(data), len(data)) + data, order)
 
 
-def opened(data: bytes, *, resync: bool = False) -> tuple[list[Event], str]:
+def events(data: bytes, **options: Any) -> list[Event]:
+    """All the events of an input; the options are those of `source_of`."""
+    return list(source_of(Input(io.BytesIO(data)), **options).events)
+
+
+
+
+def opened(data: bytes) -> tuple[list[Event], str]:
     """All the events of an input, and what was not read of it."""
-    found, source = events_and_source(data, resync=resync)
-    return found, source.unread.text()
+    source = source_of(Input(io.BytesIO(data)))
+    return list(source.events), source.unread.text()
+
+
+def seen(data: bytes, **options: Any) -> list[Seen]:
+    """The events of an input that are frames."""
+    return [event for event in events(data, **options) if isinstance(event, Seen)]
+
+
+def all_frames(data: bytes) -> list[bytes]:
+    """The frames of an input that has no trouble, and of which everything is read."""
+    found, unread = opened(data)
+    assert (troubles(found), unread) == ([], "")
+    return frames(found)
 
 
 def frames(found: Iterable[Event]) -> list[bytes]:
@@ -138,6 +158,10 @@ class Talk:
         self._add(segment(sequence=self.next[True], flags=SYN | ACK, ports=(8001, 50000)), back=True)
         self.next = {back: number + 1 for back, number in self.next.items()}
         return self
+
+    def greet(self) -> Talk:
+        """The handshake, the hello of n1, and that of n2 in answer."""
+        return self.open().say(hello("n1")).say(hello("n2"), back=True)
 
     def say(self, data: bytes, *, back: bool = False, captured: int | None = None) -> Talk:
         """The next bytes of a direction in one segment."""

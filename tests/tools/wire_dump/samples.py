@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.conformance.golden import INVALID, VALID, wire_of
+from tests.conformance.valid_messages import built
 import json
 from pathlib import Path
 from typing import Any, Final
@@ -13,34 +15,17 @@ from tests.support import ROOT
 DATA: Final = Path(__file__).with_name("data")
 
 
-def vectors(kind: str) -> dict[str, dict[str, Any]]:
-    """The golden vectors below `valid` or `invalid`, by their ids."""
-    found: dict[str, dict[str, Any]] = {}
-    for path in sorted((ROOT / "spec" / "vectors" / kind).glob("*.json")):
-        found |= {vector["id"]: vector for vector in json.loads(path.read_text())["vectors"]}
-    return found
 
 
-def wire_of(vector: dict[str, Any]) -> bytes:
-    """A vector's bytes."""
-    return bytes.fromhex(vector["wire"]) if "wire" in vector else b"".join(map(bytes.fromhex, vector["chunks"]))
+def golden(id: str) -> bytes:
+    """The bytes of the golden vector with this id."""
+    return next(wire_of(vector) for vector in (*VALID, *INVALID) if vector["id"] == id)
 
 
-def hello(node: str, *, lane: str = "raft", port: int = 8001) -> bytes:
+def hello(node: str) -> bytes:
     """A node's hello."""
-    return encode(
-        message(
-            "PEER_LIST.hello",
-            node,
-            version=PROTOCOL_VERSION,
-            cluster="casty",
-            store_id=node.encode().ljust(16),
-            boot_id=bytes(16),
-            lane=lane,
-            address=f"10.0.0.{node[-1]}:{port}",
-            expected_size=3,
-        )
-    ).encode()
+    address = f"10.0.0.{node[-1]}:8001"
+    return built("PEER_LIST.hello", node, store_id=node.encode().ljust(16), address=address).encode()
 
 
 def heartbeat(node: str, seq: int, *, term: int = 1, commit: int = 0) -> bytes:
@@ -61,8 +46,6 @@ def vote_request(node: str, seq: int, *, term: int) -> bytes:
     return encode(message("VOTE_REQUEST", node, term=term, seq=seq, **fields)).encode()
 
 
-def vote(node: str, seq: int, *, granted: bool = True) -> bytes:
+def vote(node: str, seq: int) -> bytes:
     """A vote."""
-    return encode(
-        message("VOTE_RESPONSE", node, term=1, request_term=1, seq=seq, vote_granted=granted)
-    ).encode()
+    return built("VOTE_RESPONSE", node, term=1, request_term=1, seq=seq).encode()

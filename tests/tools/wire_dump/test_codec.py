@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.tools.wire_dump.running import Tool
 import io
 import json
 from typing import Any
@@ -10,7 +11,8 @@ import pytest
 
 from conformance.wire.message import check
 from tests.support import for_each
-from tests.tools.wire_dump.samples import vectors, wire_of
+from tests.conformance.golden import INVALID, VALID, Vector, id_of, wire_of
+from tests.tools.wire_dump.packets import seen
 from wire_dump.cli import main
 from wire_dump.errors import JsonError
 from wire_dump.json_frames import frame_object, frame_of
@@ -18,41 +20,34 @@ from wire_dump.read.events import Seen
 from wire_dump.read.input import Input
 from wire_dump.read.sources import Kind, source_of
 
-VALID, INVALID = vectors("valid"), vectors("invalid")
-CANONICAL = [id for id, vector in VALID.items() if vector.get("canonical") and len(wire_of(vector)) < 1 << 20]
+CANONICAL = [vector for vector in VALID if vector["canonical"] and len(wire_of(vector)) < 1 << 20]
 
 
-def only_frame(wire: bytes) -> Any:
-    [event] = source_of(Input(io.BytesIO(wire)), kind=Kind.RAW).events
-    assert isinstance(event, Seen)
-    return event.frame
 
 
-@for_each("id", CANONICAL)
-def test_every_canonical_vector_comes_back_from_json_byte_for_byte(id: str) -> None:
+@for_each("vector", CANONICAL, ids=id_of)
+def test_every_canonical_vector_comes_back_from_json_byte_for_byte(vector: Vector) -> None:
     """All types, all extension values; and the JSON is the vectors' own form."""
-    wire = wire_of(VALID[id])
-    found = frame_object(only_frame(wire))
+    wire = wire_of(vector)
+    [event] = seen(wire, kind=Kind.RAW)
+    found = frame_object(event.frame)
     assert frame_of(json.loads(json.dumps(found))).encode() == wire
-    written = VALID[id]["frame"]
+    written = vector["frame"]
     if "$msgpack" not in json.dumps(written["payload"]):
         assert found["payload"] == written["payload"]
 
 
 def test_the_vectors_have_every_type() -> None:
     """Both ways for every type."""
-    kinds = {VALID[id]["frame"]["type"] for id in CANONICAL}
+    kinds = {vector["frame"]["type"] for vector in CANONICAL}
     assert kinds >= set(range(1, 20)) - {9, 10, 11}
 
 
-@for_each("id", INVALID)
-def test_invalid_vectors_keep_their_error_or_their_bytes(id: str) -> None:
+@for_each("vector", INVALID, ids=id_of)
+def test_invalid_vectors_keep_their_error_or_their_bytes(vector: Vector) -> None:
     """A payload that is not msgpack keeps its bytes. Any other payload keeps its error."""
-    wire = wire_of(INVALID[id])
-    found = [
-        event for event in source_of(Input(io.BytesIO(wire)), kind=Kind.RAW).events if isinstance(event, Seen)
-    ]
-    assert found or INVALID[id]["stage"] == "frame"
+    found = seen(wire_of(vector), kind=Kind.RAW)
+    assert found or vector["stage"] == "frame"
     for event in found:
         again = frame_of(json.loads(json.dumps(frame_object(event.frame))))
         assert bool(check(again)) == bool(check(event.frame))
@@ -91,35 +86,30 @@ def test_a_name_too_long_is_refused() -> None:
         frame_of({"type": 1, "name": "x" * 65_536})
 
 
-def run(*arguments: str, capsys: pytest.CaptureFixture[str]) -> tuple[int, str, str]:
-    status = main(arguments)
-    captured = capsys.readouterr()
-    return status, captured.out, captured.err
 
 
-VOTE = '{"type": "VR", "name": "n1", "payload": {}}'
 
 
-def test_encode_writes_hex_and_names_the_rules_that_a_frame_breaks(capsys: pytest.CaptureFixture[str]) -> None:
+def test_encode_writes_hex_and_names_the_rules_that_a_frame_breaks(tool: Tool) -> None:
     """It writes the frame all the same: tests need frames that are wrong."""
     whole = '{"type": "PING", "name": "", "payload": {"id": 0, "pong": false}}'
-    assert run("encode", whole, capsys=capsys) == (0, "1100000000000b82a2696400a4706f6e67c2\n", "")
-    status, out, err = run("encode", whole.replace("false", "0"), capsys=capsys)
+    assert tool("encode", whole) == (0, "1100000000000b82a2696400a4706f6e67c2\n", "")
+    status, out, err = tool("encode", whole.replace("false", "0"))
     assert (status, out) == (1, "1100000000000b82a2696400a4706f6e6700\n")
     assert "PING.pong: expected true or false, got 0" in err
-    status, out, err = run("encode", '{"type": PING}', capsys=capsys)
+    status, out, err = tool("encode", '{"type": PING}')
     assert (status, out) == (64, "")
     assert err.splitlines()[-1].endswith("^") and "column 10" in err
-    assert run("encode", "[" * 100_000, capsys=capsys)[0] == 64
+    assert tool("encode", "[" * 100_000)[0] == 64
 
 
-def test_the_exit_status_of_decode(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_exit_status_of_decode(tool: Tool) -> None:
     """0 for frames, 1 for one that breaks a rule, 2 for bytes that are none."""
-    status, out, _ = run("decode", "11 00 00", "00 00 00 0b82a2696400a4706f6e67c2", capsys=capsys)
+    status, out, _ = tool("decode", "11 00 00", "00 00 00 0b82a2696400a4706f6e67c2")
     assert status == 0
     assert "pong = false" in out
-    assert run("decode", "1100000000000b82a2696400a4706f6e67c0", capsys=capsys)[0] == 1
-    assert run("decode", "110000", capsys=capsys)[0] == 2
-    status, out, _ = run("decode", "11000000 0g", capsys=capsys)
+    assert tool("decode", "1100000000000b82a2696400a4706f6e67c0")[0] == 1
+    assert tool("decode", "110000")[0] == 2
+    status, out, _ = tool("decode", "11000000 0g")
     assert status == 2
     assert "'0g' in line 1, column 10" in out

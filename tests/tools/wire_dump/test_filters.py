@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.conformance.valid_messages import built
 import pytest
 
 from conformance.wire.frame import Frame
@@ -15,18 +16,7 @@ from wire_dump.select.fields import ABOUT, ALIASES, SPECIFIED, shown, values
 from wire_dump.select.filters import parse
 
 ENTRIES = [Entry(2, "noop", b""), Entry(3, "command", b"x")]
-APPEND = encode(
-    message(
-        "APPEND_ENTRIES_REQ",
-        "n1",
-        term=3,
-        seq=7,
-        prev_log_index=1,
-        prev_log_term=2,
-        entries=ENTRIES,
-        leader_commit=1,
-    )
-)
+APPEND = built("APPEND_ENTRIES_REQ", term=3, prev_log_index=1, entries=ENTRIES)
 ASK = encode(message("ASK_REQ", "$kv", id=1, message={"op": "put", "key": "x", "deep": [{"a": 1}, {"a": 2}]}))
 ADD = encode(message("ACTOR_MSG", "counter", message=Dataclass("shop:Add", {"amount": 2.5})))
 VOTE = encode(message("VOTE_RESPONSE", "n2", term=3, request_term=3, seq=1, vote_granted=True))

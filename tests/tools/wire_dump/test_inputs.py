@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.conformance.golden import VALID, wire_of
+from tests.tools.wire_dump.packets import seen
 import io
 import json
 import subprocess
@@ -16,7 +18,7 @@ from conformance.trace.store import Trace
 from conformance.wire.frame import Frame, FrameReader
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import Talk, events, frames, pcap, troubles
-from tests.tools.wire_dump.samples import heartbeat, hello, vectors, wire_of
+from tests.tools.wire_dump.samples import heartbeat, hello
 from wire_dump.errors import SourceError, UsageError
 from wire_dump.read import traces
 from wire_dump.read.events import Event, Seen
@@ -75,10 +77,7 @@ def test_a_stream_of_frames_is_read() -> None:
     """Frames and nothing else; unknown types are skipped by their lengths, if it is said what it is."""
     assert frames(events(SAID)) == [hello("n1"), heartbeat("n1", 1)]
     strange = b"\xc8\0\0\0\0\0\1x" + SAID
-    assert frames(source_of(Input(io.BytesIO(strange)), kind=Kind.RAW).events)[1:] == [
-        hello("n1"),
-        heartbeat("n1", 1),
-    ]
+    assert frames(events(strange, kind=Kind.RAW))[1:] == [hello("n1"), heartbeat("n1", 1)]
     assert frames(events(b"\xff" * 20 + SAID + heartbeat("n1", 2), resync=True))[-1] == heartbeat("n1", 2)
 
 
@@ -92,10 +91,7 @@ def test_an_incomplete_last_frame_is_reported() -> None:
 def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     """What was written is there; the line that is not whole is named."""
     trace = Trace(tmp_path / "trace.jsonl", nodes=("n1", "n2"))
-    reader = FrameReader()
-    reader.feed(SAID)
-    first, second = reader.next_frame(), reader.next_frame()
-    assert first is not None and second is not None
+    first, second = (event.frame for event in seen(SAID))
     trace.append(Opened(0.0, 1, "n1", "n2", "raft"))
     trace.append(Sent(0.1, 1, "n1", "n2", first))
     trace.append(Sent(0.2, 1, "n1", "n2", second, "dropped", "by a fault"))
@@ -125,9 +121,9 @@ def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
 def test_an_input_of_another_format_than_the_option_is_reported(kind: Kind, expected: str, got: str) -> None:
     """The error names the real format, without a traceback."""
     data = b"\xaf\xa5Be\x87\xb6w\x196\xb6\xbf\xc2\n"
-    [trouble] = troubles(source_of(Input(io.BytesIO(data)), kind=kind).events)
+    [trouble] = troubles(events(data, kind=kind))
     assert trouble.expected == expected and got in trouble.got
-    assert troubles(source_of(Input(io.BytesIO(data[:3])), kind=kind).events)
+    assert troubles(events(data[:3], kind=kind))
 
 
 def test_connections_without_an_opened_record_need_bounded_memory(
@@ -143,7 +139,7 @@ def test_connections_without_an_opened_record_need_bounded_memory(
 
 def test_the_first_bytes_show_the_format() -> None:
     """No frame of the golden vectors is taken for text."""
-    valid = [wire_of(vector) for vector in vectors("valid").values()]
+    valid = [wire_of(vector) for vector in VALID]
     assert {kind_of(wire[:4096]) for wire in valid if wire} == {Kind.RAW}
     assert kind_of(json.dumps({"casty-trace": 1}).encode()) is Kind.TRACE
     assert kind_of(b"") is Kind.HEX or events(b"") == []
@@ -163,11 +159,9 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
 def test_names_come_from_hellos_and_from_the_command_line() -> None:
     """The listener's is known from its answer; before that, a frame waits."""
     talk = Talk().open().say(heartbeat("n1", 1)).say(heartbeat("n1", 2))
-    unnamed = source_of(Input(io.BytesIO(talk.file())))
-    assert {event.target for event in unnamed.events if isinstance(event, Seen)} == {"10.0.0.2:8001"}
+    assert {event.target for event in seen(talk.file())} == {"10.0.0.2:8001"}
     for given in ("n7=10.0.0.2:8001", "n7=8001"):
-        named = source_of(Input(io.BytesIO(talk.file())), names=parse_names(given))
-        assert {event.target for event in named.events if isinstance(event, Seen)} == {"n7"}
+        assert {event.target for event in seen(talk.file(), names=parse_names(given))} == {"n7"}
     for wrong in ("n1", "n1=", "n1=host:port"):
         with pytest.raises(UsageError, match="expected NODE=HOST:PORT"):
             parse_names(wrong)
@@ -175,22 +169,15 @@ def test_names_come_from_hellos_and_from_the_command_line() -> None:
 
 def test_gossip_names_silent_listeners() -> None:
     """A hello's own address, and those of others in a peer list."""
-    first = Talk().open().say(hello("n2", port=8001), back=True)
+    first = Talk().open().say(hello("n2"), back=True)
     second = Talk(9000).open().say(heartbeat("n1", 1))
-    packets = [*first.packets, *second.packets]
-    named = [event for event in events(pcap(packets)) if isinstance(event, Seen)]
-    assert named[-1].target == "n2"
+    assert seen(pcap([*first.packets, *second.packets]))[-1].target == "n2"
 
 
 def test_standard_input_can_be_read() -> None:
     """And is shown as it comes."""
-    done = subprocess.run(
-        [sys.executable, str(ROOT / "tools" / "wire-dump"), "-", "-o", "fields=type,seq"],
-        input=SAID,
-        capture_output=True,
-        check=False,
-        timeout=200,
-    )
+    command = [sys.executable, str(ROOT / "tools" / "wire-dump"), "-", "-o", "fields=type,seq"]
+    done = subprocess.run(command, input=SAID, capture_output=True, check=False, timeout=200)
     assert done.stdout.decode() == "PEER_LIST\t\nAPPEND_ENTRIES_REQ\t1\n"
     assert (done.returncode, done.stderr) == (0, b"")
 
@@ -198,10 +185,7 @@ def test_standard_input_can_be_read() -> None:
 def test_marks_get_node_ids() -> None:
     """Once its hello was heard; what is about no node stays so."""
     naming = Naming(Names())
-    reader = FrameReader()
-    reader.feed(hello("n2"))
-    said = reader.next_frame()
-    assert said is not None
+    said = seen(hello("n2"))[0].frame
     told: list[Event] = [
         Opened(0.0, 1, "10.0.0.1:5", "10.0.0.2:8001", None),
         Seen(0.1, 1, "10.0.0.2:8001", None, said, 0),

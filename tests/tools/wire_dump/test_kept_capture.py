@@ -13,6 +13,14 @@ They were recorded with version 1 of the protocol. Version numbers and entry 1 a
 
 from __future__ import annotations
 
+from conformance.wire.batch import Batch, stamp
+from conformance.wire.message import Entry
+from tests.conformance.valid_messages import built
+from tests.tools.wire_dump.packets import Talk, events, seen
+from tests.tools.wire_dump.samples import golden, heartbeat, hello, vote
+from wire_dump.read.capture import Packet, Unread, read_pcap
+from wire_dump.read.input import Input
+from wire_dump.read.pcapng import read_pcapng
 import subprocess
 from collections import Counter
 from pathlib import Path
@@ -35,14 +43,11 @@ type Conversation = tuple[tuple[str, tuple[bytes, ...]], ...]
 def conversations(path: Path) -> Counter[Conversation]:
     """The frames of each connection, by direction; times and segmentation aside."""
     found: dict[int, dict[str, list[bytes]]] = {}
-    source = open_source(str(path))
-    for event in source.events:
+    for event in events(path.read_bytes()):
         assert not isinstance(event, Trouble)
         if isinstance(event, Seen):
-            found.setdefault(event.connection, {}).setdefault(event.source or "", []).append(
-                event.frame.encode()
-            )
-    source.data.close()
+            ends = found.setdefault(event.connection, {})
+            ends.setdefault(event.source or "", []).append(event.frame.encode())
     return Counter(
         tuple(sorted((node, tuple(frames)) for node, frames in ends.items())) for ends in found.values()
     )
@@ -89,14 +94,21 @@ def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
     return [line.split("\t") for line in done.stdout.splitlines()]
 
 
+def captured(folder: Path, *segments: bytes) -> Path:
+    """A capture of one connection with these segments."""
+    talk = Talk().open()
+    for data in segments:
+        talk.say(data)
+    (folder / "talk.pcap").write_bytes(talk.end().file())
+    return folder / "talk.pcap"
+
+
 @pytest.mark.needs("tshark")
 def test_the_dissector_finds_the_same_frames() -> None:
     """Types and payloads, frame by frame, in the order of the capture."""
-    source = open_source(str(CAPTURE))
     ours = [
-        (str(event.frame.type), event.frame.payload.hex()) for event in source.events if isinstance(event, Seen)
+        (str(event.frame.type), event.frame.payload.hex()) for event in seen(CAPTURE.read_bytes())
     ]
-    source.data.close()
     theirs = [
         pair
         for types, payloads in dissected(CAPTURE, "casty.type", "casty.payload")
@@ -109,9 +121,7 @@ def test_the_dissector_finds_the_same_frames() -> None:
 @pytest.mark.needs("tshark")
 def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
     """Numbers, bools, texts, bytes, and what is wrong."""
-    source = open_source(str(CAPTURE))
-    messages = [event.decoded for event in source.events if isinstance(event, Seen)]
-    source.data.close()
+    messages = [event.decoded for event in seen(CAPTURE.read_bytes())]
     granted = sum(getattr(each, "fields", {}).get("vote_granted") is True for each in messages)
     assert sum(map(len, dissected(CAPTURE, "casty.term", only="casty.vote_granted == 1"))) == granted > 0
     assert dissected(CAPTURE, "casty.kind", only='casty.kind == "noop"') == [["noop"], ["noop,command"]]
@@ -124,39 +134,20 @@ def test_the_dissector_s_filters_use_the_names_of_the_specification() -> None:
 @pytest.mark.needs("tshark")
 def test_the_dissector_reassembles_frames_and_reports_errors(tmp_path: Path) -> None:
     """Frames cut anywhere are put together; malformed ones are marked."""
-    from tests.tools.wire_dump.packets import Talk
-    from tests.tools.wire_dump.samples import heartbeat, hello, vote
-
-    said = (
-        hello("n1")
-        + heartbeat("n1", 1)
-        + vote("n1", 2).replace(b"\xc3", b"\x01")
-        + b"\xc8\0\0\0\0\0\1x"
-        + vote("n1", 3)
-    )
-    talk = Talk().open()
-    for at in range(0, len(said), 50):
-        talk.say(said[at : at + 50])
-    (tmp_path / "cut.pcap").write_bytes(talk.end().file())
-    types = [type for row in dissected(tmp_path / "cut.pcap", "casty.type") for type in row[0].split(",")]
+    wrong, unknown = vote("n1", 2).replace(b"\xc3", b"\x01"), b"\xc8\0\0\0\0\0\1x"
+    said = hello("n1") + heartbeat("n1", 1) + wrong + unknown + vote("n1", 3)
+    path = captured(tmp_path, *(said[at : at + 50] for at in range(0, len(said), 50)))
+    types = [type for row in dissected(path, "casty.type") for type in row[0].split(",")]
     assert types == ["4", "12", "8", "200", "8"]
-    assert len(dissected(tmp_path / "cut.pcap", "casty.type", only="casty.malformed")) == 1
-    assert len(dissected(tmp_path / "cut.pcap", "casty.type", only="casty.unknown_type")) == 1
+    assert len(dissected(path, "casty.type", only="casty.malformed")) == 1
+    assert len(dissected(path, "casty.type", only="casty.unknown_type")) == 1
 
 
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
     """MEMBERS-1, MEMBERS-2: in entries and in snapshots. A snapshot also names the first members."""
-    from tests.tools.wire_dump.packets import Talk
-    from tests.tools.wire_dump.samples import hello, vectors, wire_of
-
-    entry, snapshot = (wire_of(vectors("valid")[id]) for id in ("APPEND-NEWCOMERS", "SNAPSHOT-LATER-MEMBERS"))
-    invalid = wire_of(vectors("invalid")["BAD-SNAPSHOT-CONFIGURATION-NO-MSGPACK"])
-    talk = Talk().open().say(hello("n1"))
-    for frame in (entry, snapshot, invalid):
-        talk.say(frame)
-    path = tmp_path / "members.pcap"
-    path.write_bytes(talk.end().file())
+    ids = ("APPEND-NEWCOMERS", "SNAPSHOT-LATER-MEMBERS", "BAD-SNAPSHOT-CONFIGURATION-NO-MSGPACK")
+    path = captured(tmp_path, hello("n1"), *map(golden, ids))
     assert dissected(path, "casty.node_id", only="casty.newcomers") == [
         ["n1,n2,n3,n3"],
         [",".join(["n1,n2,n3"] * 3)],
@@ -167,21 +158,11 @@ def test_the_dissector_opens_configurations(tmp_path: Path) -> None:
 @pytest.mark.needs("tshark")
 def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> None:
     """REQUEST-1, REPLICA-2, SESSION-8: only the entry with 0xc1 alone is malformed."""
-    from conformance.wire.batch import Batch, stamp
-    from conformance.wire.message import Entry, encode, message
-    from tests.tools.wire_dump.packets import Talk
-    from tests.tools.wire_dump.samples import hello, vectors, wire_of
-
     keys = {b"aevent/x": bytes(17), b"s" + b"\x07" * 16: None}
     data = (Batch(b"", stamp(2, 1), 1700, [(b"rshop\0", b"rshop\1")], keys).encode(), b"\x01", b"\xc1")
-    entries = tuple(Entry(3, "command", each) for each in data)
-    fields = {"term": 3, "seq": 5, "prev_log_index": 7, "prev_log_term": 2, "leader_commit": 7}
-    talk = Talk().open().say(hello("n1"))
-    talk.say(encode(message("APPEND_ENTRIES_REQ", "n1", entries=entries, **fields)).encode())
-    for id in ("HELLO-LIGHT", "REQUESTS-OBSERVE", "RESPONSES-SESSION"):
-        talk.say(wire_of(vectors("valid")[id]))
-    path = tmp_path / "requests.pcap"
-    path.write_bytes(talk.end().file())
+    append = built("APPEND_ENTRIES_REQ", entries=[Entry(3, "command", each) for each in data])
+    ids = ("HELLO-LIGHT", "REQUESTS-OBSERVE", "RESPONSES-SESSION")
+    path = captured(tmp_path, hello("n1"), append.encode(), *map(golden, ids))
     writes = "delete from row shop,actor event/x = bin of 17,delete session 07070707..."
     assert dissected(path, "casty.time", "casty.write", only="casty.stamp") == [["1700", writes]]
     query = 'address="$counter/a" message=dataclass ["counter:Get", {}]'
@@ -199,10 +180,6 @@ def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> N
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
 def test_tshark_reads_the_same_times_and_lengths_of_packets(form: str, tmp_path: Path) -> None:
     """The oracle for both file formats."""
-    from wire_dump.read.capture import Packet, Unread, read_pcap
-    from wire_dump.read.input import Input
-    from wire_dump.read.pcapng import read_pcapng
-
     path = CAPTURE
     if form == "pcapng":
         convert(TRACE, tmp_path / "relay.pcapng")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from wire_dump.read import fragments
+from tests.tools.wire_dump.packets import ACK, all_frames
 import random
 import struct
 import subprocess
@@ -33,7 +35,8 @@ from wire_dump.read.links import LINK_NAMES
 from wire_dump.read.packet import LAYERS_MAX
 
 SAID = [hello("n1"), heartbeat("n1", 1)]
-SEGMENTS = [segment(sequence=9, flags=SYN), segment(SAID[0], 10), segment(SAID[1], 10 + len(SAID[0]))]
+CONTENTS = [(b"", 9, SYN), (SAID[0], 10, ACK), (SAID[1], 10 + len(SAID[0]), ACK)]
+SEGMENTS = [segment(*each) for each in CONTENTS]
 IP4 = [ipv4(content) for content in SEGMENTS]
 IP6 = [ipv6(content) for content in SEGMENTS]
 MACS = bytes.fromhex("001b21000001 001b21000002")
@@ -41,8 +44,12 @@ NAMED = [MACS + ethernet(packet)[12:] for packet in IP4]
 ETHERNET = [ethernet(packet) for packet in IP4]
 
 
-def wrapped(packets: Sequence[bytes], wrap: Callable[[bytes], bytes]) -> list[bytes]:
-    return [wrap(packet) for packet in packets]
+def behind(head: bytes, packets: Sequence[bytes]) -> list[bytes]:
+    return [head + packet for packet in packets]
+
+
+def in_pppoe(protocol: bytes, packets: Sequence[bytes]) -> list[bytes]:
+    return [b"\x11\0\0\7" + struct.pack(">H", 2 + len(packet)) + protocol + packet for packet in packets]
 
 
 def on_ethernet(kind: int, head: bytes, packets: Sequence[bytes]) -> list[bytes]:
@@ -67,6 +74,11 @@ def with_extension(number: int, head: bytes, packets: Sequence[bytes]) -> list[b
     return [ipv6(bytes([6]) + head + packet[40:], following=number) for packet in packets]
 
 
+def in_pptp(packet: bytes) -> bytes:
+    """Behind the key and the numbers of enhanced GRE, and a header of PPP."""
+    return struct.pack(">HHII", 4 + len(packet), 7, 1, 2) + b"\xff\x03" + PPP4 + packet
+
+
 def options(packet: bytes) -> bytes:
     """The IPv4 packet with 8 bytes of options."""
     total = struct.unpack(">H", packet[2:4])[0] + 8
@@ -76,7 +88,8 @@ def options(packet: bytes) -> bytes:
 PPP4, PPP6 = b"\x00\x21", b"\x00\x57"
 LABELS = struct.pack(">II", 16 << 12 | 64, 17 << 12 | 0x100 | 64)
 NFLOG = b"\x02\0\0\0" + struct.pack("<HHI", 8, 1, 0) + struct.pack("<HH4s", 8, 10, b"x\0\0\0")
-JUMBO = bytes([0, 0xC2, 4])
+CHAIN = bytes([43, 0]) + bytes(6) + bytes([6, 1]) + bytes(14)
+"""Hop-by-hop options, then a routing header."""
 
 # Where tshark is no oracle, because it does not take the packet for what it is without being told so.
 ALONE = {
@@ -96,11 +109,11 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
     "raw, OpenBSD's own number": (14, IP6),
     "IPv4 alone": (228, IP4),
     "IPv6 alone": (229, IP6),
-    "null, little": (0, wrapped(IP4, lambda packet: b"\x02\0\0\0" + packet)),
-    "null, big, IPv6": (0, wrapped(IP6, lambda packet: b"\0\0\0\x1e" + packet)),
-    "loop": (108, wrapped(IP4, lambda packet: b"\0\0\0\x02" + packet)),
+    "null, little": (0, behind(b"\x02\0\0\0", IP4)),
+    "null, big, IPv6": (0, behind(b"\0\0\0\x1e", IP6)),
+    "loop": (108, behind(b"\0\0\0\x02", IP4)),
     "ethernet": (1, ETHERNET),
-    "ethernet, with its checksum": (1, wrapped(ETHERNET, lambda frame: frame + b"\x12\x34\x56\x78")),
+    "ethernet, with its checksum": (1, [frame + b"\x12\x34\x56\x78" for frame in ETHERNET]),
     "ethernet, IPv6": (1, [ethernet(packet, 0x86DD) for packet in IP6]),
     "VLANs": (1, [ethernet(packet, vlans=[0x88A8, 0x8100, 0x9100]) for packet in IP4]),
     "IEEE 802.3 with SNAP": (
@@ -108,39 +121,26 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
         [bytes(12) + struct.pack(">H", 8 + len(p)) + b"\xaa\xaa\x03\0\0\0\x08\x00" + p for p in IP4],
     ),
     "an aggregated label of a bridge": (1, on_ethernet(0x893F, bytes(6) + b"\x08\x00", IP4)),
-    "cooked": (113, wrapped(IP4, lambda packet: bytes(14) + b"\x08\x00" + packet)),
-    "cooked 2": (276, wrapped(IP4, lambda packet: b"\x08\x00" + bytes(18) + packet)),
-    "PPP": (9, wrapped(IP4, lambda packet: PPP4 + packet)),
-    "PPP with address and control": (9, wrapped(IP6, lambda packet: b"\xff\x03" + PPP6 + packet)),
-    "PPP with a short protocol": (9, wrapped(IP4, lambda packet: b"\x21" + packet)),
-    "PPP like HDLC": (50, wrapped(IP4, lambda packet: b"\xff\x03" + PPP4 + packet)),
-    "PPP of pppd, with a direction": (204, wrapped(IP4, lambda packet: b"\x01\xff\x03" + PPP4 + packet)),
-    "HDLC of Cisco": (104, wrapped(IP4, lambda packet: b"\x0f\x00\x08\x00" + packet)),
-    "PPPoE": (
-        1,
-        [
-            ethernet(b"\x11\0\0\7" + struct.pack(">H", 2 + len(packet)) + PPP4 + packet, 0x8864)
-            for packet in IP4
-        ],
-    ),
-    "PPPoE as a link": (
-        51,
-        [b"\x11\0\0\7" + struct.pack(">H", 2 + len(packet)) + PPP6 + packet for packet in IP6],
-    ),
-    "ENC": (109, wrapped(IP4, lambda packet: struct.pack("<III", 2, 0, 0) + packet)),
-    "IPNET": (226, wrapped(IP4, lambda packet: b"\1\2" + bytes(22) + packet)),
-    "NFLOG": (239, wrapped(IP4, lambda packet: NFLOG + struct.pack("<HH", 4 + len(packet), 9) + packet)),
+    "cooked": (113, behind(bytes(14) + b"\x08\x00", IP4)),
+    "cooked 2": (276, behind(b"\x08\x00" + bytes(18), IP4)),
+    "cooked, VLAN": (113, behind(bytes(14) + b"\x81\x00\x00\x07\x08\x00", IP4)),
+    "cooked 2, VLAN": (276, behind(b"\x81\x00" + bytes(18) + b"\x00\x07\x08\x00", IP4)),
+    "PPP": (9, behind(PPP4, IP4)),
+    "PPP with address and control": (9, behind(b"\xff\x03" + PPP6, IP6)),
+    "PPP with a short protocol": (9, behind(b"\x21", IP4)),
+    "PPP like HDLC": (50, behind(b"\xff\x03" + PPP4, IP4)),
+    "PPP of pppd, with a direction": (204, behind(b"\x01\xff\x03" + PPP4, IP4)),
+    "HDLC of Cisco": (104, behind(b"\x0f\x00\x08\x00", IP4)),
+    "PPPoE": (1, on_ethernet(0x8864, b"", in_pppoe(PPP4, IP4))),
+    "PPPoE as a link": (51, in_pppoe(PPP6, IP6)),
+    "ENC": (109, behind(struct.pack("<III", 2, 0, 0), IP4)),
+    "IPNET": (226, behind(b"\1\2" + bytes(22), IP4)),
+    "NFLOG": (239, [NFLOG + struct.pack("<HH", 4 + len(packet), 9) + packet for packet in IP4]),
     "NFLOG in the other byte order": (
         239,
-        wrapped(
-            IP4,
-            lambda packet: b"\x02\0\0\0" + struct.pack(">HHIHH", 8, 1, 0, 4 + len(packet), 9) + packet,
-        ),
+        [b"\x02\0\0\0" + struct.pack(">HHIHH", 8, 1, 0, 4 + len(packet), 9) + packet for packet in IP4],
     ),
-    "PKTAP around raw IP": (
-        258,
-        wrapped(IP4, lambda packet: struct.pack("<III", 108, 1, 12) + bytes(96) + packet),
-    ),
+    "PKTAP around raw IP": (258, behind(struct.pack("<III", 108, 1, 12) + bytes(96), IP4)),
     "MPLS": (1, on_ethernet(0x8847, LABELS, IP4)),
     "MPLS, IPv6": (1, on_ethernet(0x8847, LABELS, IP6)),
     "MPLS with a control word": (
@@ -158,28 +158,19 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
     "ERSPAN I": (101, in_ip(47, b"\0\0\x88\xbe", ETHERNET)),
     "ERSPAN II": (101, in_ip(47, b"\x10\0\x88\xbe\0\0\0\1\x10\x07\0\1\0\0\0\0", ETHERNET)),
     "ERSPAN III": (101, in_ip(47, b"\x10\0\x22\xeb\0\0\0\1\x20\x07\0\1" + bytes(8), ETHERNET)),
-    "PPP in GRE": (
-        101,
-        [
-            ipv4(
-                b"\x30\x81\x88\x0b"
-                + struct.pack(">HHII", 4 + len(packet), 7, 1, 2)
-                + b"\xff\x03"
-                + PPP4
-                + packet,
-                protocol=47,
-            )
-            for packet in IP4
-        ],
-    ),
+    "PPP in GRE": (101, in_ip(47, b"\x30\x81\x88\x0b", [*map(in_pptp, IP4)])),
     "VXLAN": (101, in_udp(4789, b"\x08\0\0\0\0\0\x07\0", ETHERNET)),
     "GENEVE": (101, in_udp(6081, b"\x01\0\x65\x58\0\0\x07\0" + bytes(4), ETHERNET)),
     "Ethernet in IP": (101, in_ip(97, b"\x30\0", ETHERNET)),
     "MPLS in IP": (101, in_ip(137, LABELS, IP4)),
-    "IPv4 options": (101, wrapped(IP4, options)),
+    "IPv4 options": (101, [*map(options, IP4)]),
     "IPv4 with an authentication header": (101, in_ip(51, bytes([6, 4]) + bytes(22), SEGMENTS)),
     "hop-by-hop options": (101, with_extension(0, b"\0\1\4\0\0\0\0", IP6)),
     "destination options": (101, with_extension(60, b"\0\1\4\0\0\0\0", IP6)),
+    "two extension headers, TCP options": (
+        229,
+        [ipv6(CHAIN + segment(*each, options=bytes(12)), following=0) for each in CONTENTS],
+    ),
     "a routing header": (101, with_extension(43, b"\0\0\0\0\0\0\0", IP6)),
     "IPv6 with an authentication header": (101, with_extension(51, b"\4" + bytes(22), IP6)),
     "a fragment that is the whole": (101, with_extension(44, bytes(7), IP6)),
@@ -192,8 +183,7 @@ CASES: dict[str, tuple[int, list[bytes]]] = {
 def test_every_link_and_tunnel_gives_the_same_frames(name: str) -> None:
     """Nothing is left out, nothing is added."""
     link, packets = CASES[name]
-    found, unread = opened(pcap(map(Packet, packets), link))
-    assert (frames(found), unread) == (SAID, "")
+    assert all_frames(pcap(map(Packet, packets), link)) == SAID
 
 
 @for_each("name", CASES)
@@ -227,24 +217,10 @@ def test_tshark_finds_the_same_bytes_in_every_link_and_tunnel(tmp_path: Path) ->
 
 def fragmented(packet: bytes, size: int) -> list[bytes]:
     """The IPv4 packet in fragments of so many bytes."""
-    content, identity = packet[20:], packet[26:28]
-    parts = [(at, content[at : at + size]) for at in range(0, len(content), size)]
+    content, identity = packet[20:], int.from_bytes(packet[26:28])
     return [
-        struct.pack(
-            ">BBHHHBBH4s4s",
-            0x45,
-            0,
-            20 + len(part),
-            int.from_bytes(identity),
-            at // 8 | (0x2000 if at + size < len(content) else 0),
-            64,
-            6,
-            0,
-            HERE,
-            THERE,
-        )
-        + part
-        for at, part in parts
+        ipv4(content[at : at + size], identity=identity, fragment=at // 8 | 0x2000 * (at + size < len(content)))
+        for at in range(0, len(content), size)
     ]
 
 
@@ -276,8 +252,6 @@ def test_fragments_are_reassembled_in_any_order(seed: int, cut: Callable[[bytes,
 
 def test_fragments_of_incomplete_packets_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the end, when too many packets are unfinished, and where one has too many parts."""
-    from wire_dump.read import fragments
-
     parts = fragmented(IP4[1], 24)
     missing = f"{len(parts) - 1} IP fragments without the others of their packets"
     assert opened(pcap(map(Packet, parts[1:])))[1] == missing

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from functools import partial
+from tests.tools.wire_dump.packets import seen
+from tests.tools.wire_dump.running import Tool
 import asyncio
 import re
 import signal
@@ -87,9 +90,7 @@ async def test_live_shows_and_records_frames_without_changes(tmp_path: Path) -> 
         + [("n1 → n2", "APPEND_ENTRIES_REQ"), ("n2 → n1", "APPEND_ENTRIES_RES")] * 2
     )
     for name in ("live.pcap", "live.jsonl"):
-        source = open_source(str(tmp_path / name))
-        kept = [(event.source, event.frame.encode()) for event in source.events if isinstance(event, Seen)]
-        source.data.close()
+        kept = [(event.source, event.frame.encode()) for event in seen((tmp_path / name).read_bytes())]
         assert b"".join(frame for node, frame in kept if node == "n2") == heard
         assert len(kept) == 6
 
@@ -119,15 +120,12 @@ async def test_a_full_disk_ends_live_with_a_message() -> None:
 
 async def replayed(tmp_path: Path, term: int, *options: str) -> tuple[str, int]:
     """A recording of two questions and their answers, sent again to a node of some term."""
-    talk = Talk().open().say(hello("n1")).say(hello("n2"), back=True)
+    talk = Talk().greet()
     for seq in (1, 2):
         talk.say(heartbeat("n1", seq)).say(answer("n2", seq), back=True)
     (tmp_path / "talk.pcap").write_bytes(talk.file())
 
-    async def other(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await node(reader, writer, term=term)
-
-    async with await asyncio.start_server(other, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(partial(node, term=term), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         command = [TOOL, "replay", str(tmp_path / "talk.pcap"), "--from", "n1", "--to", f"127.0.0.1:{port}"]
         process = await asyncio.create_subprocess_exec(
@@ -154,16 +152,8 @@ async def test_replay_names_the_fields_that_differ(tmp_path: Path) -> None:
     assert out.endswith("3 frames sent, 3 answers, 4 differences\n")
 
 
-def test_a_port_in_use_is_reported() -> None:
-    """69, and no traceback."""
+def test_a_port_in_use_is_reported(tool: Tool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
-        port = taken.getsockname()[1]
-        done = subprocess.run(
-            [sys.executable, TOOL, "live", f"{port}=127.0.0.1:1"],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=BOUND,
-        )
-    assert done.returncode == 69
-    assert "cannot listen" in done.stderr and "Traceback" not in done.stderr
+        told = tool("live", f"{taken.getsockname()[1]}=127.0.0.1:1")
+    assert told.status == 69
+    assert "cannot listen" in told.err

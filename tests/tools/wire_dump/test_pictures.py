@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.tools.wire_dump.packets import seen
+from tests.conformance.valid_messages import built
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +19,7 @@ from conformance.wire.frame import Frame, FrameReader
 from conformance.wire.message import decode, encode, message
 from conformance.wire.value import Dataclass
 from tests.support import DOCS
-from tests.tools.wire_dump.samples import DATA, vectors, wire_of
+from tests.tools.wire_dump.samples import DATA, golden
 from wire_dump.cli import main
 
 TRACE = DATA / "trace.jsonl"
@@ -31,22 +33,12 @@ def test_the_timeline_of_a_failover_names_leaders_deaths_and_commits() -> None:
     """In the order in which they happened."""
     records = list(read_trace(TRACE))
     told = turns(records)
-    names = [text for _, text in told]
     first, second = [node for node, text in told if text.startswith("leader of term")]
-    assert tuple(text for text in names if text.startswith(("leader", "killed"))) == (
-        "leader of term 1",
-        "killed",
-        "leader of term 2",
-    )
+    changes = [text for _, text in told if text.startswith(("leader", "killed"))]
+    assert changes == ["leader of term 1", "killed", "leader of term 2"]
     assert (first, "killed") in told and first != second
     chips = [chip for row in build_timeline(records).rows for chip in row.chips.values()]
-    assert [chip for chip in chips if chip.startswith("commit")] == [
-        "commit 1",
-        "commit 2",
-        "commit 2",
-        "commit 3",
-        "commit 4",
-    ]
+    assert [chip for chip in chips if chip.startswith("commit")] == [f"commit {n}" for n in (1, 2, 2, 3, 4)]
     assert build_timeline(records).nodes == ["n1", "n2", "n3", "client"]
 
 
@@ -154,12 +146,8 @@ def test_captures_without_marks_show_who_fell_silent() -> None:
     timeline = build_timeline(
         [*records, Opened(0.3, 2, "n1", "n2", None), peers, replace(sent, time=0.5, connection=2)]
     )
-    assert [row.roles["n1"] for row in timeline.rows if "n1" in row.roles] == [
-        "leader",
-        "down",
-        "absent",
-        "leader",
-    ]
+    roles = [row.roles["n1"] for row in timeline.rows if "n1" in row.roles]
+    assert roles == ["leader", "down", "absent", "leader"]
 
 
 def test_the_command_writes_both_forms(tmp_path: Path) -> None:
@@ -180,14 +168,8 @@ def test_the_readme_s_picture_is_one_of_ours() -> None:
 
 def test_changes_of_the_members_and_transfers_are_labelled() -> None:
     """MEMBERS-8, TRANSFER-1: the lists, with the store if a node has two."""
-    labels: list[str] = []
-    for id in ("APPEND-JOINT", "APPEND-LEARNERS", "TIMEOUT-NOW"):
-        reader = FrameReader()
-        reader.feed(wire_of(vectors("valid")[id]))
-        found = reader.next_frame()
-        assert found is not None
-        labels.append(caption(decode(found))[0])
-    assert labels == [
+    said = b"".join(map(golden, ("APPEND-JOINT", "APPEND-LEARNERS", "TIMEOUT-NOW")))
+    assert [caption(decode(event.frame))[0] for event in seen(said)] == [
         "AppendEntries entries 101–102 (voters n1,n2,n3/09090909; outgoing n1,n2,n3/03030303)",
         "AppendEntries entry 101 (voters n1,n2,n3; learners n4,n5)",
         "TimeoutNow term 5: campaign",

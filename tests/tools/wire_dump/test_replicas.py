@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.conformance.valid_messages import valid
+from tests.tools.wire_dump.running import Tool
 import asyncio
 import json
 import re
@@ -44,9 +46,7 @@ async def send_mail(job: Mail, ctx: JobContext) -> int:
 
 
 def append(batch: bytes) -> Message:
-    entry = Entry(1, "command", batch)
-    fields = {"prev_log_index": 6, "prev_log_term": 1, "leader_commit": 6}
-    return message("APPEND_ENTRIES_REQ", "n1", term=1, seq=1, entries=[entry], **fields)
+    return valid("APPEND_ENTRIES_REQ", prev_log_index=6, entries=[Entry(5, "command", batch)], leader_commit=6)
 
 
 async def reserve(self: Scripted, ctx: Context) -> int:
@@ -134,9 +134,6 @@ async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: p
     assert "bin " not in text
 
 
-def shown(frame: Message, capsys: pytest.CaptureFixture[str], *options: str) -> str:
-    assert main(["decode", encode(frame).encode().hex(), *options]) == 0
-    return capsys.readouterr().out
 
 
 def batch_of(id: str) -> bytes:
@@ -145,14 +142,14 @@ def batch_of(id: str) -> bytes:
     return bytes.fromhex(vector["entries"][0]["data"])
 
 
-def test_the_tool_counts_the_writes_and_lists_them_on_request(capsys: pytest.CaptureFixture[str]) -> None:
-    frame = append(batch_of("STORE-KINDS"))
-    assert "+1 entry 7 batches 7 (2.9 after none, 20 writes) commit=6" in shown(frame, capsys, "-d1")
-    lines = [line.strip() for line in shown(frame, capsys, "-d2").splitlines()]
+def test_the_tool_counts_the_writes_and_lists_them_on_request(tool: Tool) -> None:
+    frame, jobs = (encode(append(batch_of(id))).encode().hex() for id in ("STORE-KINDS", "STORE-JOBS"))
+    assert "+1 entry 7 batches 7 (2.9 after none, 20 writes) commit=6" in tool("decode", frame, "-d1").out
+    lines = [line.strip() for line in tool("decode", frame, "-d2").out.splitlines()]
     assert "message 2.4 from event/x to payments at 1970-01-01T00:00:01.000Z: ['add', 5]" in lines
     assert "last token = 7" in lines
     assert "outcome of job 2.1: casty:Failed(job=shop:Charge(cents=250), error=shop:SoldOut('tea', left=0)" in (
-        shown(append(batch_of("STORE-JOBS")), capsys, "-d2")
+        tool("decode", jobs, "-d2").out
     )
 
 
@@ -206,14 +203,12 @@ FRAMES = {
 
 @pytest.mark.parametrize("text", FRAMES)
 def test_requests_and_responses_are_decoded_unless_they_are_redacted(
-    text: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    text: str, tool: Tool
 ) -> None:
     """REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2."""
-    file = tmp_path / "frame"
-    file.write_bytes(encode(FRAMES[text]).encode())
-    assert main([str(file)]) == 0
-    assert text.replace("PAY", "shop:Pay(card='4111')") in capsys.readouterr().out
-    assert main([str(file), "--redact", "it/a.card", "-d3"]) == 0
-    said = capsys.readouterr().out
-    assert FRAMES[text].kind in said
-    assert "4111" not in said
+    frame = encode(FRAMES[text]).encode()
+    plain, hidden = tool(frame), tool(frame, "--redact", "it/a.card", "-d3")
+    assert (plain.status, hidden.status) == (0, 0)
+    assert text.replace("PAY", "shop:Pay(card='4111')") in plain.out
+    assert FRAMES[text].kind in hidden.out
+    assert "4111" not in hidden.out

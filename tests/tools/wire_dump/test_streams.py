@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from tests.tools.wire_dump.packets import all_frames, seen
+from tests.tools.wire_dump.samples import golden
 import random
 
 import pytest
@@ -9,7 +11,7 @@ import pytest
 from conformance.wire.describe import details
 from conformance.wire.message import decode
 from tests.tools.wire_dump.packets import RST, Packet, Talk, events, frames, ipv4, pcap, segment, troubles
-from tests.tools.wire_dump.samples import answer, heartbeat, hello, vectors, wire_of
+from tests.tools.wire_dump.samples import answer, heartbeat, hello
 from wire_dump.read import connections, reassembly
 from wire_dump.read.events import Seen
 from wire_dump.read.frame_search import Search
@@ -22,32 +24,30 @@ SAID = hello("n1") + b"".join(BEATS)
 
 @pytest.mark.parametrize("seed", range(30))
 def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
-    """Segments cut anywhere, swapped, sent again, overlapping; sequence numbers that wrap round."""
+    """Segments cut anywhere, swapped, sent again with other boundaries; sequence numbers that wrap round."""
     rng = random.Random(seed)
-    start = rng.choice([1, 1000, (1 << 32) - 200, (1 << 32) - 1])
+    start = rng.choice([1, 1000, 1 << 31, (1 << 32) - 200, (1 << 32) - 1])
     talk = Talk(start).open()
     base, at, parts = talk.next[False], 0, []
     while at < len(SAID):
         size = rng.randint(1, 90)
         parts.append((max(0, at - rng.randint(0, 20)), at + size))
         at += size
-    parts += rng.choices(parts, k=8)
+    parts += [(begin, end + rng.choice((0, 200))) for begin, end in rng.choices(parts, k=8)]
     order = sorted(range(len(parts)), key=lambda index: index % (len(parts) - 8) + rng.uniform(0, 6))
     for index in order:
         begin, end = parts[index]
         talk.again(SAID[begin:end], base + begin)
-    talk.next[False] += len(SAID)
-    found = events(talk.end().file())
-    assert frames(found) == [hello("n1"), *BEATS]
-    assert troubles(found) == []
+    talk.skip(len(SAID))
+    assert all_frames(talk.end().file()) == [hello("n1"), *BEATS]
 
 
 def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
     """Each frame has the offset in its own direction."""
     talk = (
-        Talk().open().say(hello("n1")).say(hello("n2"), back=True).say(BEATS[0]).say(answer("n2", 0), back=True)
+        Talk().greet().say(BEATS[0]).say(answer("n2", 0), back=True)
     )
-    found = [event for event in events(talk.file()) if isinstance(event, Seen)]
+    found = seen(talk.file())
     assert [(event.source, event.target, event.offset) for event in found] == [
         ("n1", "n2", 0),
         ("n2", "n1", 0),
@@ -58,16 +58,16 @@ def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
 
 def test_a_light_client_differs_from_the_member_with_its_node_id() -> None:
     """CLIENT-3."""
-    light = wire_of(vectors("valid")["HELLO-LIGHT"])
+    light = golden("HELLO-LIGHT")
     talk = Talk().open().say(light).say(hello("web"), back=True).say(heartbeat("web", 0))
-    found = [event for event in events(talk.file()) if isinstance(event, Seen)]
+    found = seen(talk.file())
     assert [event.source for event in found] == ["web/light", "web", "web/light"]
     assert "light client" in details(decode(found[0].frame))
 
 
 def test_a_gap_loses_only_frames_in_its_direction() -> None:
     """Reading goes on where three plausible headers stand in a row."""
-    talk = Talk().open().say(hello("n1")).say(hello("n2"), back=True).skip(1000).say(BEATS[0])
+    talk = Talk().greet().skip(1000).say(BEATS[0])
     talk.later(2).say(answer("n2", 0), back=True).say(BEATS[1]).say(answer("n2", 1), back=True).say(BEATS[2])
     found = events(talk.file())
     expected = [hello("n1"), hello("n2"), answer("n2", 0), answer("n2", 1), *BEATS[:3]]
@@ -79,15 +79,8 @@ def test_a_gap_loses_only_frames_in_its_direction() -> None:
 
 def test_a_gap_within_a_frame_loses_only_that_frame() -> None:
     """Its header said where the next one begins."""
-    talk = (
-        Talk()
-        .open()
-        .say(hello("n1"))
-        .say(BEATS[0][:20])
-        .skip(len(BEATS[0]) - 30)
-        .say(BEATS[0][-10:] + BEATS[1])
-    )
-    found = events(talk.end().file())
+    talk = Talk().open().say(hello("n1")).say(BEATS[0][:20]).skip(len(BEATS[0]) - 30)
+    found = events(talk.say(BEATS[0][-10:] + BEATS[1]).end().file())
     assert frames(found) == [hello("n1"), BEATS[1]]
     assert troubles(found)[0].next.startswith("this frame is skipped")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.tools.wire_dump.packets import all_frames
 import itertools
 import time
 
@@ -66,8 +67,7 @@ PROBES = {
 def test_a_capture_may_begin_with_a_keep_alive(garbage: bytes, probes: int) -> None:
     """RFC 9293, 3.8.4: its number is one below the next, with one byte of garbage or none."""
     probe, said = at(-1, garbage), back(acknowledged=0)
-    found, unread = opened(pcap([*[probe, said] * probes, *beats(0, 3)]))
-    assert (frames(found), troubles(found), unread) == (BEATS[:3], [], "")
+    assert all_frames(pcap([*[probe, said] * probes, *beats(0, 3)])) == BEATS[:3]
 
 
 @pytest.mark.parametrize("garbage", PROBES.values(), ids=PROBES)
@@ -92,21 +92,9 @@ def test_single_bytes_are_not_mistaken_for_keep_alives() -> None:
 def test_a_window_of_zero_is_probed_with_the_next_byte() -> None:
     """Which is sent again with the others once there is room."""
     packets = [*beats(0, 1), at(SIZE, BEATS[1][:1]), at(SIZE, BEATS[1][:1]), *beats(1, 3)]
-    found, unread = opened(pcap(packets))
-    assert (frames(found), troubles(found), unread) == (BEATS[:3], [], "")
+    assert all_frames(pcap(packets)) == BEATS[:3]
 
 
-@pytest.mark.parametrize("start", [START, 1 << 31, (1 << 32) - SIZE - 3, (1 << 32) - 1])
-def test_retransmissions_with_other_boundaries_count_once(start: int) -> None:
-    """Shorter, longer, overlapping on both sides, also where the numbers wrap round."""
-    data = b"".join(BEATS[:6])
-    cuts = [(0, 50), (30, 90), (200, 330), (80, 210), (0, 90), (90, 340), (330, len(data)), (0, len(data))]
-    talk = Talk(start).open()
-    for begin, end in cuts:
-        talk.again(data[begin:end], talk.next[False] + begin)
-    talk.next[False] += len(data)
-    found, unread = opened(talk.end().file())
-    assert (frames(found), troubles(found), unread) == (BEATS[:6], [], "")
 
 
 @pytest.mark.parametrize("accepted", [True, False])
@@ -114,8 +102,7 @@ def test_data_on_the_syn_counts_once(accepted: bool) -> None:
     """TCP fast open: where the server did not take it, it is sent again."""
     again = [] if accepted else [at(0, BEATS[0])]
     packets = [at(-1, BEATS[0], flags=SYN), back(-1, flags=SYN | ACK), *again, *beats(1, 3)]
-    found, unread = opened(pcap(packets))
-    assert (frames(found), troubles(found), unread) == (BEATS[:3], [], "")
+    assert all_frames(pcap(packets)) == BEATS[:3]
 
 
 def test_a_simultaneous_open_is_one_connection() -> None:
@@ -136,7 +123,7 @@ def test_a_syn_captured_after_its_data_begins_no_new_connection() -> None:
 
 def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
     """The device `any`: each packet twice, at once or a little later, handshake and end included."""
-    talk = Talk().open().say(hello("n1")).say(hello("n2"), back=True)
+    talk = Talk().greet()
     for beat in BEATS:
         talk.say(beat).say(answer("n2", 1), back=True)
     packets = talk.end().end(back=True).packets
@@ -152,17 +139,14 @@ def test_a_stream_captured_on_two_interfaces_counts_once() -> None:
         data += b"".join(enhanced(packet, number=number % 2) for number, packet in enumerate(twice))
         found, unread = opened(data)
         assert (frames(found), troubles(found), unread) == (once, [], "")
-        assert [type(event) for event in found if isinstance(event, Opened | Closed)] == [
-            Opened,
-            Closed,
-            Closed,
-        ]
+        ends = [type(event) for event in found if isinstance(event, Opened | Closed)]
+        assert ends == [Opened, Closed, Closed]
 
 
 @pytest.mark.parametrize("flags", [FIN | ACK, RST, RST | ACK])
 def test_a_retransmission_after_the_end_is_not_a_new_connection(flags: int) -> None:
     """Data and FIN, in both directions."""
-    talk = Talk().open().say(hello("n1")).say(hello("n2"), back=True).say(BEATS[0])
+    talk = Talk().greet().say(BEATS[0])
     data = talk.packets[2:]
     talk.end(flags=flags)
     if flags & FIN:
@@ -302,5 +286,4 @@ def test_alternating_directions_are_read() -> None:
 def test_any_order_of_four_segments_gives_the_same_frames(order: tuple[int, ...]) -> None:
     """After a handshake."""
     packets = [at(-1, b"", flags=SYN), *(beats(number, number + 1)[0] for number in order)]
-    found, unread = opened(pcap(packets))
-    assert (frames(found), troubles(found), unread) == (BEATS[:4], [], "")
+    assert all_frames(pcap(packets)) == BEATS[:4]

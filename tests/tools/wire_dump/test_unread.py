@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.tools.wire_dump.running import Tool
 import gzip
 import json
 from pathlib import Path
@@ -10,7 +11,6 @@ import pytest
 
 from tests.tools.wire_dump.packets import Packet, Talk, ethernet, ipv4, pcap, section
 from tests.tools.wire_dump.samples import DATA, heartbeat, hello
-from tests.tools.wire_dump.test_commands import Told
 from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, Unread
 
 SAID = Talk().open().say(hello("n1")).say(heartbeat("n1", 1))
@@ -45,72 +45,63 @@ FILES = {
 @pytest.mark.parametrize("name", FILES)
 @pytest.mark.parametrize("compressed", [False, True])
 def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
-    name: str, compressed: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    name: str, compressed: bool, tmp_path: Path, tool: Tool
 ) -> None:
     """For each command that reads an input; `check` takes an input without frames for unreadable."""
     data, status, expected = FILES[name]
-    path = tmp_path / "input"
-    path.write_bytes(gzip.compress(data) if compressed and data else data)
-    for command in (
-        ["show"],
-        ["show", "-o", "json"],
-        ["stats"],
-        ["follow"],
-        ["graph", "-o", tmp_path / "g.svg"],
-    ):
-        told = Told(capsys, command[0], path, *command[1:])
+    capture = gzip.compress(data) if compressed and data else data
+    picture = ["graph", "-o", str(tmp_path / "g.svg")]
+    for command in (["show"], ["show", "-o", "json"], ["stats"], ["follow"], picture):
+        told = tool(command[0], capture, *command[1:])
         assert told.status == status, command
         if expected:
-            assert told.err.startswith(f"wire-dump: {path}: {expected}"), command
+            assert told.err.startswith(f"wire-dump: {tool.file}: {expected}"), command
             assert told.err.count("\n") == 1
         else:
             assert told.err == ""
-    checked = Told(capsys, "check", path)
+    checked = tool("check", capture)
     assert checked.status == (0 if name in ("some", "all") else 2)
     assert bool(checked.err) == bool(expected)
 
 
 def test_compressed_data_that_ends_early_is_not_empty(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    tool: Tool
 ) -> None:
     """The first line says what is wrong with it, and the last one must not contradict."""
-    path = tmp_path / "some.pcap.gz"
-    path.write_bytes(gzip.compress(SAID.file())[:15])
-    told = Told(capsys, path)
-    assert (told.status, told.err) == (2, f"wire-dump: {path}: no frame was found\n")
+    capture = gzip.compress(SAID.file())[:15]
+    told = tool(capture)
+    assert (told.status, told.err) == (2, f"wire-dump: {tool.file}: no frame was found\n")
 
 
-def test_a_partly_read_input_is_not_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_partly_read_input_is_not_an_error(tool: Tool) -> None:
     """With -c, what comes later is not known; a filter that nothing passes is no sign of an unreadable file."""
-    path = tmp_path / "some.pcap"
-    path.write_bytes(pcap([*UDP[:1], *SAID.packets, *UDP]))
-    first = Told(capsys, path, "-c", 1)
-    assert first.status == 0 and first.err.startswith(f"wire-dump: {path}: not read: ")
-    none = Told(capsys, path, "-f", "type == PING")
+    capture = pcap([*UDP[:1], *SAID.packets, *UDP])
+    first = tool(capture, "-c", 1)
+    assert first.status == 0 and first.err.startswith(f"wire-dump: {tool.file}: not read: ")
+    none = tool(capture, "-f", "type == PING")
     assert (none.status, none.out) == (0, "") and "4 packets of UDP" in none.err
-    assert Told(capsys, path, "-c", 0).status == 0
+    assert tool(capture, "-c", 0).status == 0
 
 
-def test_decode_without_digits_fails(capsys: pytest.CaptureFixture[str]) -> None:
+def test_decode_without_digits_fails(tool: Tool) -> None:
     """`decode` does not pass over it in silence."""
-    told = Told(capsys, "decode", "")
+    told = tool("decode", "")
     assert (told.status, told.err) == (2, "wire-dump: no frame to decode\n")
 
 
-def test_json_has_no_remarks(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_has_no_remarks(tool: Tool) -> None:
     """The line about skipped packets is not in the JSON output."""
-    path = tmp_path / "some.pcap"
-    path.write_bytes(pcap([*SAID.packets, *UDP]))
-    told = Told(capsys, path, "-o", "json")
+    capture = pcap([*SAID.packets, *UDP])
+    told = tool(capture, "-o", "json")
     assert [json.loads(line)["type"] for line in told.lines] == ["PEER_LIST", "APPEND_ENTRIES_REQ"]
 
 
-def test_the_stored_captures_are_read_in_full(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_stored_captures_are_read_in_full(tool: Tool) -> None:
     """Else the counts would be of no use."""
     paths = sorted(DATA.glob("*.pcap"))
     assert paths
     for path in paths:
-        assert Told(capsys, "stats", path).err == ""
+        assert tool("stats", path).err == ""
 
 
 def test_reasons_are_bounded_in_number() -> None:

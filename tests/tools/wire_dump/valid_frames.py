@@ -1,7 +1,10 @@
-"""Creates valid frames of every type, which `damage` then changes."""
+"""The frames that `damage` changes: the golden vectors, and conversations of two nodes."""
 
 from __future__ import annotations
 
+from functools import cache
+from conformance.harness.vectors import vectors
+from tests.conformance.valid_messages import built
 import random
 from datetime import date, timedelta
 from decimal import Decimal
@@ -15,37 +18,7 @@ from conformance.wire.message import encode, encode_configuration, message
 from conformance.wire.structs import Entry, Peer, Server
 from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time
 
-_IDS: Final = dict.fromkeys(("store_id", "boot_id", "cluster_id"), bytes(16))
 _SERVERS: Final = (Server("n1", bytes(16)), Server("n2", bytes([1] * 16)))
-_VALUES: Final[tuple[Any, ...]] = (
-    None,
-    True,
-    1,
-    -1,
-    1 << 60,
-    1.5,
-    "text",
-    b"bytes",
-    [1, [2]],
-    {"op": "put", "key": "x", "value": 1},
-    {1: "a", "b": 2},
-    (1, 2),
-    {1, 2},
-    Dataclass("shop:Add", {"amount": 2}),
-    EnumMember("shop:Color", "blue"),
-    NamedMember("shop:Access", ("READ", 8)),
-    Ref("n1", "counter"),
-    1 << 70,
-    complex(1, 2),
-    frozenset((1, 2)),
-    date(2026, 1, 2),
-    timedelta(days=-1, seconds=5),
-    Decimal("-12.50"),
-    UUID(int=7),
-    DateTime("2026-01-02T03:04:05.000000", 0, "Europe/Berlin"),
-    DateTime("2026-01-02T03:04:05.000000+01:00", 0, None),
-    Time("03:04:05.000000", 1, None),
-)
 _CONFIGURATION: Final = encode_configuration(bytes(16), _SERVERS)
 _CONFIGURATIONS: Final = (
     *[_CONFIGURATION] * 4,
@@ -60,24 +33,42 @@ _CONFIGURATIONS: Final = (
 """Valid and invalid configurations."""
 
 
-def valid_frames(rng: random.Random) -> list[Frame]:
-    """A few frames as they should be, of any types."""
-    return [encode(_message(rng, rng.choice(_KINDS))) for _ in range(rng.randint(1, 3))]
+@cache
+def golden(prefix: str = "") -> list[list[Frame]]:
+    """The short frames in each file of vectors whose name begins so, such as `invalid/values`."""
+    files: dict[str, list[Frame]] = {}
+    for vector in vectors():
+        if vector.file.startswith(prefix) and len(vector.wire) < 2000 and (frame := vector.frame):
+            files.setdefault(vector.file, []).append(frame)
+    return [*files.values()]
+
+
+def some_frames(rng: random.Random) -> list[Frame]:
+    """A few golden frames of any types. Two thirds of the files have valid ones."""
+    return [rng.choice(file) for file in rng.choices(golden(), k=rng.randint(1, 3))]
+
+
+def odd_value(rng: random.Random) -> Any:
+    """A rare or invalid value of a user, sometimes inside another one, in the JSON of `json_frames`."""
+    if rng.random() < 0.7:
+        file = rng.choice(golden(rng.choice(("valid/values", "invalid/values"))))
+        return {"$msgpack": rng.choice(file).payload.hex()}
+    inner = odd_value(rng)
+    shapes = ([1, inner], {"a": inner}, {"$map": [[inner, 1]]}, ["a:B", inner], ["a:B", {"x": inner}])
+    shape = rng.choice(shapes)
+    return shape if rng.random() < 0.3 else {"$ext": {"code": rng.randint(-1, 15), "body": shape}}
 
 
 def large_frame(rng: random.Random, size: int) -> bytes:
     """A snapshot's chunk of about this size."""
-    chunk = {"size": 1 << 21, "checksum": 1, "offset": 0, "data": bytes(size + rng.randrange(2)), "done": False}
-    last = {"last_included_index": 1, "last_included_term": 1, "configuration": _CONFIGURATION}
-    said = message("INSTALL_SNAPSHOT_REQ", "n1", term=1, seq=1, members=_SERVERS, **last, **chunk)
-    return encode(said).encode()
+    return built("INSTALL_SNAPSHOT_REQ", size=1 << 21, data=bytes(size + rng.randrange(2)), done=False).encode()
 
 
 def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
     """What two nodes say to each other, with who says it to whom: an election, the log, a snapshot, as often as
     chance has it.
     """
-    said = [("n1", _message(rng, "PEER_LIST.hello", "n1")), ("n2", _message(rng, "PEER_LIST.hello", "n2"))]
+    said = [(node, built("PEER_LIST.hello", node, store_id=store)) for node, store in _SERVERS]
     index, seq = 0, 0
     for _ in range(rng.randint(1, 3)):
         leader, other = rng.choice((("n1", "n2"), ("n2", "n1")))
@@ -90,9 +81,9 @@ def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
                 case "VOTE":
                     log = {"last_log_index": index, "last_log_term": min(term, index)}
                     ask = {**log, "formation": not index, "members": _SERVERS}
-                    said.append((leader, message("VOTE_REQUEST", leader, **base, **ask)))
+                    said.append((leader, built("VOTE_REQUEST", leader, **base, **ask)))
                     granted = rng.random() < 0.8
-                    said.append((other, message("VOTE_RESPONSE", other, **answer, vote_granted=granted)))
+                    said.append((other, built("VOTE_RESPONSE", other, **answer, vote_granted=granted)))
                 case "APPEND_ENTRIES":
                     first = rng.randint(0, index)
                     entries = [Entry(term, "noop", b"") for _ in range(rng.randint(0, 2))]
@@ -102,101 +93,18 @@ def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
                     index = max(index, first + len(entries))
                     commit = rng.randint(0, index)
                     ask = {**log, "entries": entries, "leader_commit": commit}
-                    said.append((leader, message("APPEND_ENTRIES_REQ", leader, **base, **ask)))
+                    said.append((leader, built("APPEND_ENTRIES_REQ", leader, **base, **ask)))
                     match = {"success": rng.random() < 0.8, "match_index": rng.randint(0, index)}
                     hint = {} if match["success"] else {"conflict_index": rng.randint(1, 3)}
-                    said.append((other, message("APPEND_ENTRIES_RES", other, **answer, **match, **hint)))
+                    said.append((other, built("APPEND_ENTRIES_RES", other, **answer, **match, **hint)))
                 case _:
                     last = {"last_included_index": index + 1, "last_included_term": term}
-                    chunk = {"size": 1, "checksum": 1, "offset": 0, "data": b"x", "done": True}
-                    ask = {**last, **chunk, "members": _SERVERS, "configuration": _CONFIGURATION}
-                    said.append((leader, message("INSTALL_SNAPSHOT_REQ", leader, **base, **ask)))
+                    ask = {**last, "members": _SERVERS, "configuration": _CONFIGURATION}
+                    said.append((leader, built("INSTALL_SNAPSHOT_REQ", leader, **base, **ask)))
                     done = {"last_included_index": index + 1, "offset": 1, "installed": rng.random() < 0.8}
-                    said.append((other, message("INSTALL_SNAPSHOT_RES", other, **answer, **done)))
-    return [(source, "n2" if source == "n1" else "n1", encode(each)) for source, each in said]
+                    said.append((other, built("INSTALL_SNAPSHOT_RES", other, **answer, **done)))
+    return [(source, "n2" if source == "n1" else "n1", each) for source, each in said]
 
 
-_KINDS: Final = (
-    "PEER_LIST.hello",
-    "PEER_LIST.peers",
-    "VOTE_REQUEST",
-    "VOTE_RESPONSE",
-    "PRE_VOTE_REQUEST",
-    "PRE_VOTE_RESPONSE",
-    "APPEND_ENTRIES_REQ",
-    "APPEND_ENTRIES_RES",
-    "TIMEOUT_NOW",
-    "INSTALL_SNAPSHOT_REQ",
-    "INSTALL_SNAPSHOT_RES",
-    "ACTOR_MSG",
-    "ASK_REQ",
-    "ASK_RES",
-    "LOOKUP_REQ",
-    "LOOKUP_RES",
-    "ERROR",
-    "PING",
-    "HEARTBEAT",
-)
 
 
-def _message(rng: random.Random, kind: str, node: str = "") -> Any:
-    node = node or rng.choice(("n1", "n2"))
-    term, seq = rng.randint(0, 3), rng.randint(0, 9)
-    base: dict[str, Any] = {"term": term, "seq": seq}
-    response = base | {"request_term": term}
-    value = rng.choice(_VALUES)
-    match kind:
-        case "PEER_LIST.hello":
-            address = {"lane": "raft", "address": "10.0.0.1:1", "expected_size": 3}
-            ids = _IDS | {"store_id": next(server.store_id for server in _SERVERS if server.node_id == node)}
-            return message(kind, node, version=PROTOCOL_VERSION, cluster="casty", **ids, **address)
-        case "PEER_LIST.peers":
-            return message(kind, node, peers=[Peer("n1", "10.0.0.1:1")])
-        case "VOTE_REQUEST" | "PRE_VOTE_REQUEST":
-            log = {"last_log_index": seq, "last_log_term": term}
-            return message(kind, node, **base, **log, formation=False, members=_SERVERS)
-        case "VOTE_RESPONSE" | "PRE_VOTE_RESPONSE":
-            return message(kind, node, **response, vote_granted=rng.random() < 0.5)
-        case "APPEND_ENTRIES_REQ":
-            entries = [
-                Entry(term, rng.choice(("command", "command", "noop")), rng.choice((b"x", b"")))
-            ] * rng.randint(0, 2)
-            if rng.random() < 0.3:
-                seq = rng.choice((0, seq))
-                entries = [Entry(term, "members", rng.choice(_CONFIGURATIONS)), *entries]
-            log = {"prev_log_index": seq, "prev_log_term": term, "leader_commit": seq}
-            return message(kind, node, **base, **log, entries=entries)
-        case "APPEND_ENTRIES_RES":
-            fields = {
-                "success": rng.random() < 0.7,
-                "match_index": seq,
-                "conflict_index": 1,
-                "conflict_term": 1,
-            }
-            return message(kind, node, **response, **fields)
-        case "INSTALL_SNAPSHOT_REQ":
-            last = {"last_included_index": seq, "last_included_term": term}
-            data = {"size": 9, "checksum": 1, "offset": seq, "data": b"chunk", "done": seq > 4}
-            lists = {"members": _SERVERS, "configuration": rng.choice(_CONFIGURATIONS)}
-            return message(kind, node, **base, **last, **lists, **data)
-        case "INSTALL_SNAPSHOT_RES":
-            return message(kind, node, **response, last_included_index=seq, offset=seq, installed=seq > 4)
-        case "TIMEOUT_NOW":
-            return message(kind, node, term=term)
-        case "ACTOR_MSG":
-            return message(kind, "counter", message=value)
-        case "ASK_REQ":
-            return message(kind, "$kv", id=seq, timeout_ms=5, message=value)
-        case "ASK_RES":
-            failed = {"code": "ACTOR_FAILED", "error_type": "ValueError", "text": "no"}
-            return message(kind, "", id=seq, **(failed if seq > 5 else {"value": value}))
-        case "LOOKUP_REQ":
-            return message(kind, "counter", id=seq)
-        case "LOOKUP_RES":
-            return message(kind, "counter", id=seq, found=True, actor_class="shop:Counter")
-        case "ERROR":
-            return message(kind, "", code="BAD_PAYLOAD", rule="PAYLOAD-2", text="no")
-        case "PING":
-            return message(kind, "", id=seq, pong=seq > 4)
-        case _:
-            return message(kind, "", payload=b"\xc1")

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 from wire_dump.read.capture import PACKET_BYTES_MAX, Damage, Packet, Unread, cut_off
 from wire_dump.read.input import Input
 
-_SECTION: Final = 0x0A0D0D0A
 _INTERFACE: Final = 1
 _OLD_PACKET: Final = 2
 _SIMPLE_PACKET: Final = 3
