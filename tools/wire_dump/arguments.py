@@ -127,8 +127,6 @@ def _with_format(parser: argparse.ArgumentParser) -> argparse.ArgumentParser:
     return parser
 
 
-
-
 def _live(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "relays", nargs="+", metavar="LISTEN=TARGET", help="[host:]port=host:port; port 0 selects a free port"

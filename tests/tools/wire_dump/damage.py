@@ -16,9 +16,20 @@ from conformance._protocol import ACTOR_MSG
 from conformance.wire.frame import Frame
 from conformance.wire.msgpack_reader import PackedError, read
 from conformance.wire.msgpack_writer import is_list
-from tests.tools.wire_dump.valid_frames import odd_value
-from tests.tools.wire_dump.packets import Packet, block, enhanced, interface, ipv4, ipv6, old_packet, pcap, section, segment, simple_packet
-from tests.tools.wire_dump.valid_frames import conversation, large_frame, some_frames
+from tests.tools.wire_dump.packets import (
+    Packet,
+    block,
+    enhanced,
+    interface,
+    ipv4,
+    ipv6,
+    old_packet,
+    pcap,
+    section,
+    segment,
+    simple_packet,
+)
+from tests.tools.wire_dump.valid_frames import conversation, large_frame, odd_value, some_frames
 from wire_dump.json_frames import frame_of, payload_object
 
 _NASTY: Final = (
@@ -152,7 +163,19 @@ def _worse_element(rng: random.Random, element: Any) -> Any:
 
 
 _INTEGERS: Final = (*range(5), 300, (1 << 63) - 1, (1 << 64) - 1)
-_OTHERS: Final[tuple[Any, ...]] = (None, True, -1, 1.5, "x", "long " * 20, [], {}, [[]], {"$bin": "00"}, 1 << 63)
+_OTHERS: Final[tuple[Any, ...]] = (
+    None,
+    True,
+    -1,
+    1.5,
+    "x",
+    "long " * 20,
+    [],
+    {},
+    [[]],
+    {"$bin": "00"},
+    1 << 63,
+)
 
 
 def _segment(rng: random.Random, data: bytes, sequence: int, flags: int, *, back: bool) -> bytes:

@@ -7,7 +7,6 @@ produces a broken line. Its seed and number create it again.
 
 from __future__ import annotations
 
-import pytest
 import argparse
 import io
 import json
@@ -19,6 +18,8 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from types import FrameType
 from typing import Final
+
+import pytest
 
 from conformance.console import complain, program
 from conformance.trace.invariants import Checker, attribution

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-from tests.tools.wire_dump.samples import hello
 import io
 import struct
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
+from tests.tools.wire_dump.samples import hello
 from wire_dump.read.events import Event, Seen, Trouble
 from wire_dump.read.input import Input
-from wire_dump.read.sources import Source, source_of
+from wire_dump.read.sources import source_of
 
 FIN, SYN, RST, ACK = 1, 2, 4, 16
 HERE, THERE = b"\x0a\0\0\1", b"\x0a\0\0\2"
@@ -42,7 +41,13 @@ def segment(
 
 
 def ipv4(
-    content: bytes, *, back: bool = False, identity: int = 1, fragment: int = 0, protocol: int = 6, total: int | None = None
+    content: bytes,
+    *,
+    back: bool = False,
+    identity: int = 1,
+    fragment: int = 0,
+    protocol: int = 6,
+    total: int | None = None,
 ) -> bytes:
     """An IPv4 packet."""
     size = 20 + len(content) if total is None else total
@@ -112,8 +117,6 @@ def old_packet(data: bytes, order: str) -> bytes:
 def events(data: bytes, **options: Any) -> list[Event]:
     """All the events of an input; the options are those of `source_of`."""
     return list(source_of(Input(io.BytesIO(data)), **options).events)
-
-
 
 
 def opened(data: bytes) -> tuple[list[Event], str]:

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from typing import Final
+
+from conformance.wire.message import Server, encode, message
 from tests.conformance.golden import INVALID, VALID, wire_of
 from tests.conformance.valid_messages import built
-import json
-from pathlib import Path
-from typing import Any, Final
-
-from conformance._protocol import PROTOCOL_VERSION
-from conformance.wire.message import Server, encode, message
-from tests.support import ROOT
 
 DATA: Final = Path(__file__).with_name("data")
-
-
 
 
 def golden(id: str) -> bytes:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.packets import old_packet, simple_packet, seen
-from conformance.trace.record import Closed
 import bz2
 import gzip
 import lzma
@@ -12,8 +10,8 @@ from collections.abc import Callable
 
 import pytest
 
+from conformance.trace.record import Closed
 from tests.tools.wire_dump.packets import (
-    FIN,
     RST,
     SYN,
     Packet,
@@ -25,11 +23,13 @@ from tests.tools.wire_dump.packets import (
     frames,
     interface,
     ipv4,
-    ipv6,
+    old_packet,
     opened,
     pcap,
     section,
+    seen,
     segment,
+    simple_packet,
     troubles,
 )
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
@@ -39,9 +39,6 @@ from wire_dump.read.events import Seen, Trouble
 
 SAID = hello("n1") + heartbeat("n1", 1)
 PLAIN = [ipv4(segment(sequence=9, flags=SYN)), ipv4(segment(SAID, 10))]
-
-
-
 
 
 @pytest.mark.parametrize("order", ["<", ">"])
@@ -71,8 +68,6 @@ def test_pcapng_gives_the_same_frames(order: str) -> None:
         + old_packet(ipv4(segment(heartbeat("n1", 2), 10 + len(SAID))), order)
     )
     assert frames(events(data)) == [hello("n1"), heartbeat("n1", 1), heartbeat("n1", 2)]
-
-
 
 
 WHOLE = pcap(map(Packet, PLAIN))
@@ -166,8 +161,6 @@ def test_a_new_syn_begins_a_new_connection_even_without_a_fin() -> None:
     found = events(pcap([*old.packets, *new.packets]))
     assert frames(found) == [hello("n1")]
     assert troubles(found)[0].got == "30, then the end"
-
-
 
 
 def test_the_file_format_of_a_changed_libpcap_is_read() -> None:

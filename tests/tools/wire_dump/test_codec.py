@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.running import Tool
-import io
 import json
-from typing import Any
 
 import pytest
 
 from conformance.wire.message import check
-from tests.support import for_each
 from tests.conformance.golden import INVALID, VALID, Vector, id_of, wire_of
+from tests.support import for_each
 from tests.tools.wire_dump.packets import seen
-from wire_dump.cli import main
+from tests.tools.wire_dump.running import Tool
 from wire_dump.errors import JsonError
 from wire_dump.json_frames import frame_object, frame_of
-from wire_dump.read.events import Seen
-from wire_dump.read.input import Input
-from wire_dump.read.sources import Kind, source_of
+from wire_dump.read.sources import Kind
 
 CANONICAL = [vector for vector in VALID if vector["canonical"] and len(wire_of(vector)) < 1 << 20]
-
-
 
 
 @for_each("vector", CANONICAL, ids=id_of)
@@ -84,10 +77,6 @@ def test_a_name_too_long_is_refused() -> None:
     """The layout has 16 bits for it."""
     with pytest.raises(JsonError, match="65,535"):
         frame_of({"type": 1, "name": "x" * 65_536})
-
-
-
-
 
 
 def test_encode_writes_hex_and_names_the_rules_that_a_frame_breaks(tool: Tool) -> None:

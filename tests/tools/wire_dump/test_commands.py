@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import io
-from tests.tools.wire_dump.running import Tool
 import json
 import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -17,18 +15,14 @@ from conformance.wire.message import encode, message
 from conformance.wire.value import Dataclass
 from tests.support import ROOT
 from tests.tools.wire_dump.packets import RST, Talk, pcap
+from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import DATA, answer, heartbeat, hello, vote, vote_request
-from wire_dump.cli import main
 from wire_dump.commands import check as checking
 from wire_dump.commands.stats import Latencies
 
 TRACE = str(DATA / "trace.jsonl")
 CAPTURE = str(DATA / "cluster.pcap")
 TOOL = str(ROOT / "tools" / "wire-dump")
-
-
-
-
 
 
 def test_one_aligned_line_per_frame(tool: Tool) -> None:
@@ -97,9 +91,7 @@ def test_control_characters_in_frames_are_escaped(tool: Tool) -> None:
         assert "\x1b" not in tool(command, capture, "--input", "raw").out
 
 
-def test_json_lines_can_be_encoded_again(
-    tool: Tool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_json_lines_can_be_encoded_again(tool: Tool, monkeypatch: pytest.MonkeyPatch) -> None:
     """All that was said, byte for byte."""
     told = tool(TRACE, "-o", "json")
     first = json.loads(told.lines[0])
@@ -125,8 +117,7 @@ def test_integers_of_very_many_digits_are_written(tool: Tool) -> None:
             assert tool(capture, form).status == 0
     for said in ("1" * 5000, {"$int": "1" * 5000}):
         frame = json.dumps({"type": 5, "name": "a", "payload": {"id": 1, "message": "?"}})
-        told = tool("encode", frame.replace('"?"', json.dumps(said) if isinstance(said, dict) else said)
-        )
+        told = tool("encode", frame.replace('"?"', json.dumps(said) if isinstance(said, dict) else said))
         assert (told.status, told.out) == (64, "")
         assert "integer" in told.err
 
@@ -151,9 +142,7 @@ def test_redaction_hides_values_in_all_frames(tool: Tool) -> None:
         hidden = tool(TRACE, "--redact", "$kv.value", *form).out
         assert "'one'" not in hidden and '"one"' not in hidden
         assert b"one".hex() not in hidden and b"one".hex(" ") not in hidden
-    sizes = [
-        re.findall(r"<(\d+) B", text) for text in (plain, tool(TRACE, "--redact", "*.value", "-d3").out)
-    ]
+    sizes = [re.findall(r"<(\d+) B", text) for text in (plain, tool(TRACE, "--redact", "*.value", "-d3").out)]
     assert sizes[0] == sizes[1] != []
     assert "«redacted»" in tool(TRACE, "--redact", "$kv.*").out
     assert tool(TRACE, "--redact", "value").status == 64
@@ -185,7 +174,9 @@ def test_check_reports_violations_and_other_bytes(tool: Tool) -> None:
     )
     found = json.loads(tool("check", two, "-o", "json", "--complete").lines[0])
     assert (found["invariant"], found["frames"]) == ("W3", [3, 4])
-    wrong = Talk().open().say(hello("n1")).say(heartbeat("n1", 1).replace(b"\xa3seq\x01", b"\xa3seq\xc0")).file()
+    wrong = (
+        Talk().open().say(hello("n1")).say(heartbeat("n1", 1).replace(b"\xa3seq\x01", b"\xa3seq\xc0")).file()
+    )
     told = tool("check", wrong)
     assert told.status == 1
     assert "W12" in told.out and "^^ seq" in told.out
@@ -273,9 +264,7 @@ BAD_LINES = {
 
 
 @pytest.mark.parametrize("line", BAD_LINES)
-def test_a_wrong_command_line_gives_a_message_and_a_status(
-    line: str, tool: Tool
-) -> None:
+def test_a_wrong_command_line_gives_a_message_and_a_status(line: str, tool: Tool) -> None:
     """What was wrong with what was said, and never a traceback."""
     told = tool(*line.split())
     assert told.status == BAD_LINES[line]

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from tests.conformance.valid_messages import built
 import pytest
 
 from conformance.wire.frame import Frame
 from conformance.wire.message import encode, message
 from conformance.wire.structs import Entry
 from conformance.wire.value import Dataclass
+from tests.conformance.valid_messages import built
 from tests.tools.wire_dump.samples import hello
 from wire_dump.errors import FilterError
 from wire_dump.read.events import Seen, Trouble

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from tests.conformance.golden import VALID, wire_of
-from tests.tools.wire_dump.packets import seen
-import io
 import json
 import subprocess
 import sys
@@ -15,16 +12,16 @@ import pytest
 from conformance._protocol import HEARTBEAT
 from conformance.trace.record import Marked, Opened, Raw, Sent
 from conformance.trace.store import Trace
-from conformance.wire.frame import Frame, FrameReader
+from conformance.wire.frame import Frame
+from tests.conformance.golden import VALID, wire_of
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import Talk, events, frames, pcap, troubles
+from tests.tools.wire_dump.packets import Talk, events, frames, pcap, seen, troubles
 from tests.tools.wire_dump.samples import heartbeat, hello
 from wire_dump.errors import SourceError, UsageError
 from wire_dump.read import traces
 from wire_dump.read.events import Event, Seen
-from wire_dump.read.input import Input
 from wire_dump.read.naming import Names, Naming, parse_names
-from wire_dump.read.sources import Kind, kind_of, open_source, source_of
+from wire_dump.read.sources import Kind, kind_of, open_source
 
 SAID = hello("n1") + heartbeat("n1", 1)
 DUMPS = {

@@ -13,14 +13,6 @@ They were recorded with version 1 of the protocol. Version numbers and entry 1 a
 
 from __future__ import annotations
 
-from conformance.wire.batch import Batch, stamp
-from conformance.wire.message import Entry
-from tests.conformance.valid_messages import built
-from tests.tools.wire_dump.packets import Talk, events, seen
-from tests.tools.wire_dump.samples import golden, heartbeat, hello, vote
-from wire_dump.read.capture import Packet, Unread, read_pcap
-from wire_dump.read.input import Input
-from wire_dump.read.pcapng import read_pcapng
 import subprocess
 from collections import Counter
 from pathlib import Path
@@ -29,10 +21,16 @@ import pytest
 
 from conformance._protocol import TYPE_NAMES
 from conformance.trace.pcap import convert
+from conformance.wire.batch import Batch, stamp
+from conformance.wire.message import Entry
+from tests.conformance.valid_messages import built
 from tests.support import ROOT
-from tests.tools.wire_dump.samples import DATA
+from tests.tools.wire_dump.packets import Talk, events, seen
+from tests.tools.wire_dump.samples import DATA, golden, heartbeat, hello, vote
+from wire_dump.read.capture import Packet, Unread, read_pcap
 from wire_dump.read.events import Seen, Trouble
-from wire_dump.read.sources import open_source
+from wire_dump.read.input import Input
+from wire_dump.read.pcapng import read_pcapng
 
 TRACE, CAPTURE = DATA / "trace.jsonl", DATA / "cluster.pcap"
 
@@ -106,9 +104,7 @@ def captured(folder: Path, *segments: bytes) -> Path:
 @pytest.mark.needs("tshark")
 def test_the_dissector_finds_the_same_frames() -> None:
     """Types and payloads, frame by frame, in the order of the capture."""
-    ours = [
-        (str(event.frame.type), event.frame.payload.hex()) for event in seen(CAPTURE.read_bytes())
-    ]
+    ours = [(str(event.frame.type), event.frame.payload.hex()) for event in seen(CAPTURE.read_bytes())]
     theirs = [
         pair
         for types, payloads in dissected(CAPTURE, "casty.type", "casty.payload")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from wire_dump.read import fragments
-from tests.tools.wire_dump.packets import ACK, all_frames
 import random
 import struct
 import subprocess
@@ -14,10 +12,10 @@ import pytest
 
 from tests.support import for_each
 from tests.tools.wire_dump.packets import (
-    HERE,
+    ACK,
     SYN,
-    THERE,
     Packet,
+    all_frames,
     enhanced,
     ethernet,
     frames,
@@ -31,6 +29,7 @@ from tests.tools.wire_dump.packets import (
 )
 from tests.tools.wire_dump.samples import DATA, heartbeat, hello
 from tests.tools.wire_dump.test_kept_capture import dissected
+from wire_dump.read import fragments
 from wire_dump.read.links import LINK_NAMES
 from wire_dump.read.packet import LAYERS_MAX
 

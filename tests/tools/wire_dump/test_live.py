@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-from tests.tools.wire_dump.packets import seen
-from tests.tools.wire_dump.running import Tool
 import asyncio
 import re
 import signal
@@ -12,14 +9,14 @@ import socket
 import subprocess
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from conformance.wire.frame import FrameReader
 from tests.support import ROOT
-from tests.tools.wire_dump.packets import Talk
+from tests.tools.wire_dump.packets import Talk, seen
+from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import answer, heartbeat, hello
-from wire_dump.read.events import Seen
-from wire_dump.read.sources import open_source
 
 TOOL = str(ROOT / "tools" / "wire-dump")
 BOUND = 100.0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.packets import seen
-from tests.conformance.valid_messages import built
 import re
 from dataclasses import replace
 from pathlib import Path
@@ -15,10 +13,11 @@ from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
 from conformance.trace.store import read_trace
 from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note
-from conformance.wire.frame import Frame, FrameReader
+from conformance.wire.frame import Frame
 from conformance.wire.message import decode, encode, message
 from conformance.wire.value import Dataclass
 from tests.support import DOCS
+from tests.tools.wire_dump.packets import seen
 from tests.tools.wire_dump.samples import DATA, golden
 from wire_dump.cli import main
 

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from tests.conformance.valid_messages import valid
-from tests.tools.wire_dump.running import Tool
 import asyncio
 import json
 import re
 from dataclasses import dataclass
-from pathlib import Path
 from random import Random
 from typing import Any
 from uuid import UUID
@@ -21,9 +18,10 @@ from conformance.wire.describe import details
 from conformance.wire.message import Entry, Message, encode, message
 from conformance.wire.replicas import batch_lines
 from conformance.wire.value import Dataclass, pack
+from tests.conformance.valid_messages import valid
 from tests.replicated.scripts import Context, Scripted, World, do, in_world
 from tests.support import ROOT
-from wire_dump.cli import main
+from tests.tools.wire_dump.running import Tool
 
 
 @dataclass
@@ -134,8 +132,6 @@ async def test_the_batches_of_a_leader_are_readable(world: World, monkeypatch: p
     assert "bin " not in text
 
 
-
-
 def batch_of(id: str) -> bytes:
     vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text())["vectors"]
     [vector] = [each for each in vectors if each["id"] == id]
@@ -202,9 +198,7 @@ FRAMES = {
 
 
 @pytest.mark.parametrize("text", FRAMES)
-def test_requests_and_responses_are_decoded_unless_they_are_redacted(
-    text: str, tool: Tool
-) -> None:
+def test_requests_and_responses_are_decoded_unless_they_are_redacted(text: str, tool: Tool) -> None:
     """REPLICA-1, REPLICA-11, SESSION-8, VALUE-9, JOB-1, CHANGES-2."""
     frame = encode(FRAMES[text]).encode()
     plain, hidden = tool(frame), tool(frame, "--redact", "it/a.card", "-d3")

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.packets import all_frames, seen
-from tests.tools.wire_dump.samples import golden
 import random
 
 import pytest
 
 from conformance.wire.describe import details
 from conformance.wire.message import decode
-from tests.tools.wire_dump.packets import RST, Packet, Talk, events, frames, ipv4, pcap, segment, troubles
-from tests.tools.wire_dump.samples import answer, heartbeat, hello
+from tests.tools.wire_dump.packets import (
+    RST,
+    Packet,
+    Talk,
+    all_frames,
+    events,
+    frames,
+    ipv4,
+    pcap,
+    seen,
+    segment,
+    troubles,
+)
+from tests.tools.wire_dump.samples import answer, golden, heartbeat, hello
 from wire_dump.read import connections, reassembly
-from wire_dump.read.events import Seen
 from wire_dump.read.frame_search import Search
 from wire_dump.read.packet import Segment
 from wire_dump.read.reassembly import Gap, Stream
@@ -44,9 +53,7 @@ def test_any_cut_order_and_repetition_gives_the_same_frames(seed: int) -> None:
 
 def test_both_directions_are_separate_and_in_the_order_of_time() -> None:
     """Each frame has the offset in its own direction."""
-    talk = (
-        Talk().greet().say(BEATS[0]).say(answer("n2", 0), back=True)
-    )
+    talk = Talk().greet().say(BEATS[0]).say(answer("n2", 0), back=True)
     found = seen(talk.file())
     assert [(event.source, event.target, event.offset) for event in found] == [
         ("n1", "n2", 0),
@@ -178,6 +185,14 @@ def test_connections_are_bounded_in_number(monkeypatch: pytest.MonkeyPatch) -> N
     found = events(pcap(packets))
     assert frames(found) == [BEATS[0]]
     assert len(troubles(found)) == 4
+
+
+def test_a_connection_that_gives_way_may_hold_the_most_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 1)
+    monkeypatch.setattr(connections, "HELD_BYTES_MAX", 60)
+    old = Talk().open().say(hello("n1")).skip(5).say(BEATS[0][:70])
+    new = Packet(ipv4(segment(BEATS[1], 1, ports=(50001, 8001))))
+    assert frames(events(pcap([*old.packets, new]))) == [hello("n1"), BEATS[1]]
 
 
 def test_a_gap_before_the_end_is_reported() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.packets import all_frames
 import itertools
 import time
 
@@ -16,6 +15,7 @@ from tests.tools.wire_dump.packets import (
     SYN,
     Packet,
     Talk,
+    all_frames,
     enhanced,
     events,
     frames,
@@ -93,8 +93,6 @@ def test_a_window_of_zero_is_probed_with_the_next_byte() -> None:
     """Which is sent again with the others once there is room."""
     packets = [*beats(0, 1), at(SIZE, BEATS[1][:1]), at(SIZE, BEATS[1][:1]), *beats(1, 3)]
     assert all_frames(pcap(packets)) == BEATS[:3]
-
-
 
 
 @pytest.mark.parametrize("accepted", [True, False])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tests.tools.wire_dump.running import Tool
 import gzip
 import json
 from pathlib import Path
@@ -10,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.tools.wire_dump.packets import Packet, Talk, ethernet, ipv4, pcap, section
+from tests.tools.wire_dump.running import Tool
 from tests.tools.wire_dump.samples import DATA, heartbeat, hello
 from wire_dump.read.capture import REASONS_MAX, SHOWN_MAX, Unread
 
@@ -64,9 +64,7 @@ def test_skipped_parts_are_reported_and_an_unreadable_input_is_an_error(
     assert bool(checked.err) == bool(expected)
 
 
-def test_compressed_data_that_ends_early_is_not_empty(
-    tool: Tool
-) -> None:
+def test_compressed_data_that_ends_early_is_not_empty(tool: Tool) -> None:
     """The first line says what is wrong with it, and the last one must not contradict."""
     capture = gzip.compress(SAID.file())[:15]
     told = tool(capture)

@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from functools import cache
-from conformance.harness.vectors import vectors
-from tests.conformance.valid_messages import built
 import random
-from datetime import date, timedelta
-from decimal import Decimal
+from functools import cache
 from typing import Any, Final
-from uuid import UUID
 
-from conformance._protocol import PROTOCOL_VERSION
-from conformance.wire.extension import NamedMember
+from conformance.harness.vectors import vectors
 from conformance.wire.frame import Frame
-from conformance.wire.message import encode, encode_configuration, message
-from conformance.wire.structs import Entry, Peer, Server
-from conformance.wire.value import Dataclass, DateTime, EnumMember, Ref, Time
+from conformance.wire.message import encode_configuration
+from conformance.wire.structs import Entry, Server
+from tests.conformance.valid_messages import built
 
 _SERVERS: Final = (Server("n1", bytes(16)), Server("n2", bytes([1] * 16)))
 _CONFIGURATION: Final = encode_configuration(bytes(16), _SERVERS)
@@ -104,7 +98,3 @@ def conversation(rng: random.Random) -> list[tuple[str, str, Frame]]:
                     done = {"last_included_index": index + 1, "offset": 1, "installed": rng.random() < 0.8}
                     said.append((other, built("INSTALL_SNAPSHOT_RES", other, **answer, **done)))
     return [(source, "n2" if source == "n1" else "n1", each) for source, each in said]
-
-
-
-

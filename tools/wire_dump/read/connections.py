@@ -150,8 +150,9 @@ class Connections:
     def _new(self, key: bytes, segment: Segment, time: float) -> Generator[Event, None, _Connection]:
         """Adds and returns a connection. Yields the events of its beginning."""
         if len(self._open) >= CONNECTIONS_MAX:
-            _, oldest = self._open.popitem(last=False)
-            yield from self._finish(oldest, time)
+            oldest = next(iter(self._open))
+            yield from self._finish(self._open[oldest], time)  # `_relieve` must still find its bytes
+            del self._open[oldest]
         self._count += 1
         source, target = address(segment.source), address(segment.target)
         halves = {segment.source: _Half(source, target), segment.target: _Half(target, source)}
