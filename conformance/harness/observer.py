@@ -31,7 +31,7 @@ RAFT: Final = frozenset(
     }
 )
 """The types of Raft frames. Cases duplicate only these, because a duplicated ask would run twice."""
-LOST: Final = ("dropped", "blackholed", "held")
+LOST: Final = ("dropped", "held")
 """The fates of frames that did not arrive."""
 
 

@@ -17,7 +17,7 @@ BEGINS = {
     "killed": "start", "power cut": "start",  # a node of a store never says that it is ready
 }  # fmt: skip
 """Marks that begin a fault, each with the mark that ends it."""
-OTHERS = ("start", "reset", "cut", "half-close", "release", "terminate", "note")
+OTHERS = ("start", "reset", "cut", "release", "terminate", "note")
 """Marks without a duration that are shown as well."""
 TEXT_WIDTH = 60
 
@@ -55,7 +55,7 @@ def bands(records: Iterable[Record], end: float) -> list[Band]:
 def _named(event: str, node: str | None, text: str) -> str:
     state = {"kill": "down", "exit": "down", "pause": "paused", "fault": ""}.get(event, event)
     subject = node or ""
-    detail = text if event in ("fault", "reset", "cut", "half-close", "release", "note") else ""
+    detail = text if event in ("fault", "reset", "cut", "release", "note") else ""
     return " ".join(word for word in (subject, state, detail) if word)
 
 

@@ -14,6 +14,7 @@ from conformance.report.html import text
 from conformance.suite import artifacts
 from conformance.trace.picture import svg
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
+from conformance.trace.timeline import build_timeline
 from conformance.wire.describe import summary, tree
 from conformance.wire.frame import Frame
 from conformance.wire.message import PayloadError, decode
@@ -89,7 +90,7 @@ class Evidence:
             _remark(records[focus], outcome),
             *records[focus + 1 : focus + 1 + _AFTER * 5],
         ]
-        drawn = svg(shown, since=records[begin].time if begin else None)
+        drawn = svg(build_timeline(shown, since=records[begin].time if begin else None))
         drawn = drawn.replace('aria-labelledby="t d"', f'aria-label="{text(case["title"])}"', 1)
         drawn = drawn.replace('<title id="t">', "<title>", 1).replace('<desc id="d">', "<desc>", 1)
         self._pictured += len(drawn)

@@ -25,6 +25,7 @@ from conformance.trace.pcap import write_capture
 from conformance.trace.picture import page
 from conformance.trace.record import Marked, Record
 from conformance.trace.store import Trace, TraceError, read_trace
+from conformance.trace.timeline import build_timeline
 
 FORMAT: Final = 1
 CASE_FILE: Final = "case.json"
@@ -65,7 +66,7 @@ def finish(folder: Path, case: Case, settings: Settings, outcome: Outcome, trace
     if case.profile == "store":
         return  # it has no frames
     write_capture(trace[: trace.written], trace.header, folder / "wire.pcap")
-    picture = page(trace[-DRAWN_MAX:], title=f"{case.id}  {case.title}")
+    picture = page(build_timeline(trace[-DRAWN_MAX:]), title=f"{case.id}  {case.title}")
     (folder / "picture.html").write_text(picture, encoding="utf-8", errors="backslashreplace")
 
 

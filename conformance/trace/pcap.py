@@ -1,7 +1,7 @@
 """Writes a trace as a capture for tcpdump, tshark and Wireshark: pcap, or pcapng with names and comments.
 
-Both hold raw IPv4 packets (LINKTYPE_RAW). Node k has the address 10.0.0.k; the nodes of the trace's header come
-first, then the others as they appear. A node without a name has 10.0.255.254. Connection c is dialled from port
+Both hold raw IPv4 packets (LINKTYPE_RAW). The k-th node that appears has the address 10.0.0.k.
+A node without a name has 10.0.255.254. Connection c is dialled from port
 49152 + c. The capture holds each frame as its sender wrote it, even if it was lost later. pcapng says so in a
 comment; pcap has no comments.
 """
@@ -16,7 +16,7 @@ from typing import BinaryIO, Final, Protocol, assert_never
 
 from conformance.trace.packet import Conversation, Endpoint
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
-from conformance.trace.store import Header, read_header, read_trace
+from conformance.trace.store import Header
 
 LINKTYPE_RAW: Final = 101
 PACKET_BYTES_MAX: Final = 65535
@@ -83,8 +83,6 @@ class PcapWriter:
         self._addresses: dict[str, bytes] = {}
         self._open: dict[int, tuple[str, Conversation]] = {}
         self._remarks: list[str] = []
-        for node in header.nodes:
-            self._address(node)
 
     def write(self, record: Record) -> None:
         """Adds a record. Records of one connection must come in order. A mark becomes a comment on the next
@@ -151,14 +149,6 @@ def write_capture(records: Iterable[Record], header: Header, path: str | Path) -
         writer = PcapWriter(Pcapng(file) if path.suffix == ".pcapng" else Pcap(file), header)
         for record in records:
             writer.write(record)
-
-
-def convert(trace: str | Path, capture: str | Path) -> None:
-    """Writes the file of a trace as a capture; only one record is in memory at a time.
-
-    Raises TraceError if the file is no trace. The capture then holds all records before the error.
-    """
-    write_capture(read_trace(trace), read_header(trace), capture)
 
 
 def _remark(fate: str, detail: str) -> str:

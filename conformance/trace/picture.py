@@ -7,14 +7,12 @@ light and dark mode.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from html import escape
 from math import atan2, degrees, log2
 from typing import Final
 
-from conformance.trace.record import Record, Sent
 from conformance.trace.svg_style import LEGEND, STYLE
-from conformance.trace.timeline import build_timeline
 from conformance.trace.timeline_rows import Arrow, Band, NodeEvent, Note, Role, Row, Timeline
 
 _GUTTER: Final = 74
@@ -31,33 +29,13 @@ _OVERHANG: Final = 40
 """How far a band extends beyond the lines of its nodes."""
 
 
-def svg(
-    records: Iterable[Record],
-    *,
-    title: str = "",
-    since: float | None = None,
-    until: float | None = None,
-    everything: bool = False,
-    is_asked: Callable[[Sent], bool] | None = None,
-) -> str:
-    """The picture as an SVG document. Runs of heartbeats and gossip are drawn as one row, unless
-    `everything`."""
-    timeline = build_timeline(records, since=since, until=until, everything=everything, is_asked=is_asked)
-    drawing = _Drawing(timeline, title, with_head=True)
-    return drawing.document()
+def svg(timeline: Timeline, title: str = "") -> str:
+    """The picture as an SVG document."""
+    return _Drawing(timeline, title, with_head=True).document()
 
 
-def page(
-    records: Iterable[Record],
-    *,
-    title: str = "",
-    since: float | None = None,
-    until: float | None = None,
-    everything: bool = False,
-    is_asked: Callable[[Sent], bool] | None = None,
-) -> str:
+def page(timeline: Timeline, title: str = "") -> str:
     """The picture as an HTML page."""
-    timeline = build_timeline(records, since=since, until=until, everything=everything, is_asked=is_asked)
     drawing = _Drawing(timeline, "", with_head=False)
     name = _escaped(title or "Messages between nodes")
     return (
@@ -180,8 +158,8 @@ class _Drawing:
 
     def _arrow(self, row: Arrow, y: int) -> Iterator[str]:
         start, end = self._x[row.source], self._x[row.target]
-        lost = row.fate in ("dropped", "blackholed")
-        tone = "error" if row.fate == "corrupted" else row.tone
+        lost = row.fate == "dropped"
+        tone = row.tone
         way = 1 if end > start else -1
         if start == end:
             way, end = 1, start + 60

@@ -7,9 +7,7 @@ from typing import Literal
 
 from conformance.wire.frame import Frame
 
-type Fate = Literal[
-    "passed", "dropped", "held", "delayed", "duplicated", "sliced", "throttled", "corrupted", "blackholed"
-]
+type Fate = Literal["passed", "dropped", "held", "delayed", "duplicated", "throttled"]
 """What the network did with a frame. If it did several things, this is the first; `Sent.detail` names all."""
 
 

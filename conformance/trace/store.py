@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import islice
@@ -20,28 +20,22 @@ LINE_CHARS_MAX: Final = 1 << 28
 
 
 class TraceError(Exception):
-    """A file is no trace, or is damaged: `line` says where, `reason` says what is wrong.
+    """A file is no trace, or is damaged: `line` says where, `reason` says what is wrong."""
 
-    `is_torn` is True if the file ends within a line, because its writer was killed. All records before have
-    been read.
-    """
-
-    def __init__(self, path: str | Path, line: int, reason: str, *, is_torn: bool = False) -> None:
+    def __init__(self, path: str | Path, line: int, reason: str) -> None:
         super().__init__(f"{path}, line {line}: {reason}")
         self.line = line
         self.reason = reason
-        self.is_torn = is_torn
 
 
 @dataclass(frozen=True, slots=True)
 class Header:
-    """The first line of a trace: when it began (with a time zone), and the nodes known then, in order."""
+    """The first line of a trace: when it began, with a time zone."""
 
     began: datetime
-    nodes: tuple[str, ...] = ()
 
     def to_line(self) -> str:
-        return json.dumps({"casty-trace": VERSION, "began": self.began.isoformat(), "nodes": list(self.nodes)})
+        return json.dumps({"casty-trace": VERSION, "began": self.began.isoformat()})
 
     @classmethod
     def from_line(cls, line: str) -> Self:
@@ -54,15 +48,11 @@ class Header:
         if version != VERSION:
             raise ValueError(f"a trace of version {version!r}; this reader knows {VERSION}")
         began = fields.get("began")
-        nodes: Any = fields.get("nodes", [])
-        names = tuple(name for name in nodes if isinstance(name, str)) if hasattr(nodes, "__iter__") else ()
-        if list(names) != nodes:
-            raise ValueError(f"'nodes' is {nodes!r:.60}; expected a list of node ids")
         try:
             time = datetime.fromisoformat(began)
         except (ValueError, TypeError):
             raise ValueError(f"'began' is {began!r:.60}; expected a time in ISO format") from None
-        return cls(time if time.tzinfo else time.replace(tzinfo=UTC), names)
+        return cls(time if time.tzinfo else time.replace(tzinfo=UTC))
 
 
 class Trace:
@@ -74,19 +64,14 @@ class Trace:
     """
 
     def __init__(
-        self,
-        path: str | Path | None = None,
-        *,
-        nodes: Sequence[str] = (),
-        keep: bool = True,
-        file_bytes_max: int | None = None,
+        self, path: str | Path | None = None, *, keep: bool = True, file_bytes_max: int | None = None
     ) -> None:
         self.frame_bytes = 0
         """The size of all frames and other bytes so far."""
         self.written = 0
         """How many records are in the file."""
         self._file_bytes_max = file_bytes_max
-        self.header = Header(datetime.now(UTC), tuple(nodes))
+        self.header = Header(datetime.now(UTC))
         self._zero = monotonic()
         self._keep = keep
         self._records: list[Record] = []
@@ -182,12 +167,6 @@ class Trace:
         return self._records[index]
 
 
-def read_header(path: str | Path) -> Header:
-    """The header of a trace's file. Raises TraceError if it has none."""
-    with Path(path).open("rb") as file:
-        return _header(path, _lines(path, file))
-
-
 def read_trace(path: str | Path) -> Iterator[Record]:
     """The records of a file; only one is in memory at a time.
 
@@ -195,33 +174,22 @@ def read_trace(path: str | Path) -> Iterator[Record]:
     """
     with Path(path).open("rb") as file:
         lines = _lines(path, file)
-        _header(path, lines)
-        for number, line in lines:
-            try:
+        number, line = next(lines, (1, ""))
+        try:
+            Header.from_line(line)
+            for number, line in lines:  # noqa: B007 - the error names it
                 yield from_line(line)
-            except ValueError as error:
-                raise TraceError(path, number, str(error)) from None
+        except ValueError as error:
+            raise TraceError(path, number, str(error)) from None
 
 
-def _header(path: str | Path, lines: Iterator[tuple[int, str]]) -> Header:
-    number, line = next(lines, (1, ""))
-    try:
-        return Header.from_line(line)
-    except ValueError as error:
-        raise TraceError(path, number, str(error)) from None
-
-
-def _lines(path: str | Path, file: Any) -> Iterator[tuple[int, str]]:
-    for number, line in enumerate(_raw_lines(file), start=1):
+def _lines(path: str | Path, file: BinaryIO) -> Iterator[tuple[int, str]]:
+    for number, line in enumerate(iter(lambda: file.readline(LINE_CHARS_MAX), b""), start=1):
         if len(line) >= LINE_CHARS_MAX:
             raise TraceError(path, number, f"longer than {LINE_CHARS_MAX:,} bytes")
         if not line.endswith(b"\n"):
-            raise TraceError(path, number, f"the file ends within a line, {line[-40:]!r}", is_torn=True)
+            raise TraceError(path, number, f"the file ends within a line, {line[-40:]!r}")
         try:
             yield number, line.decode()
         except UnicodeDecodeError as error:
             raise TraceError(path, number, f"not UTF-8 at byte {error.start}") from None
-
-
-def _raw_lines(file: Any) -> Iterable[bytes]:
-    return iter(lambda: file.readline(LINE_CHARS_MAX), b"")

@@ -216,7 +216,7 @@ class _TimelineBuilder:
             self._known(node)
             return
         if node is None:
-            tone: Tone = "fault" if event in ("fault", "reset", "half-close", "cut", "partition") else "note"
+            tone: Tone = "fault" if event in ("fault", "reset", "cut") else "note"
             yield _Item(Note(record.time, text=f"{event}: {record.text}" if record.text else event, tone=tone))
             return
         node = self._known(node)

@@ -61,7 +61,7 @@ def test_followers_of_two_terms_or_two_leaders_are_not_added_up() -> None:
         run(wires.observer.leader(since=0))
 
 
-@pytest.mark.parametrize("fate", ["dropped", "blackholed", "held"])
+@pytest.mark.parametrize("fate", ["dropped", "held"])
 def test_answers_that_never_arrived_make_no_leader(fate: Fate) -> None:
     wires = Wires()
     wires.follow("n2", "n1", 3, fate=fate)

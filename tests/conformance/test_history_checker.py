@@ -22,8 +22,6 @@ from conformance.history.search import worth_trying
 from conformance.history.shrink import up_to
 from tests.conformance.strategies import examples
 
-NEVER = object()
-
 
 def ran(
     called: float,
@@ -46,10 +44,6 @@ def lost(called: float, op: str, argument: Any = None, *, key: str = "x") -> Ope
 
 def failed(called: float, returned: float, op: str, argument: Any = None) -> Operation:
     return Operation(8, op, "x", argument, called, returned, "failed")
-
-
-def result(*operations: Operation) -> Result:
-    return check(operations, seconds=200).result
 
 
 GOOD: dict[str, list[Operation]] = {
@@ -373,15 +367,10 @@ def test_a_few_thousand_operations_take_seconds() -> None:
     history = simulated(4000, 10, 6, random.Random(1))
     began = time.process_time()
     verdict = check(history, seconds=200)
-    print(f"{len(history)} operations, {verdict.states} states, {time.process_time() - began:.2f} s")
     assert verdict.result is Result.LINEARIZABLE
     victim = next(op for op in history[3000:] if op.op == "get" and op.outcome == "ok")
     victim.value = -1
     verdict = check(history, seconds=200)
-    print(
-        f"with a fault: {verdict.states} states, {time.process_time() - began:.2f} s, "
-        f"{len(verdict.operations)} left"
-    )
     assert verdict.result is Result.NOT_LINEARIZABLE
     assert verdict.impossible is victim
     assert len(verdict.operations) < 30

@@ -128,16 +128,6 @@ def test_two_leaders_by_the_votes_of_a_liar(script: Script) -> None:
         script.append(leader, "n3", 2, (1, 1), [2])
 
 
-@breaks_nothing()
-def test_two_leaders_after_a_corrupted_frame(script: Script) -> None:
-    script.fate = "corrupted"
-    script.elect("n1", 2, last=(1, 1))
-    script.fate = "passed"
-    script.append("n1", "n2", 2, (1, 1), [2])
-    script.elect("n2", 2, "n3", last=(1, 1))
-    script.append("n2", "n3", 2, (1, 1), [2])
-
-
 # --------------------------------------------------------------------------------------------------------- W2
 
 

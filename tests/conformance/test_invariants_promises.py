@@ -207,14 +207,6 @@ def test_its_directory_was_cut_by_hand(script: Script) -> None:
     script.ask_vote("n2", "n3", 2, (2, 1))
 
 
-@breaks_nothing(acknowledged)
-def test_a_follower_refuses_a_corrupted_request(script: Script) -> None:
-    script.fate = "corrupted"
-    asked = script.append("n1", "n2", 1, (3, 1), [], commit=1)
-    script.fate = "passed"
-    script.refuse(asked, hint=(3, None))
-
-
 def test_the_text_tells_the_promise_and_what_broke_it() -> None:
     script = restarted()
     script.ask_vote("n2", "n3", 2, (2, 1))

@@ -15,12 +15,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from conformance.trace.packet import SEGMENT_BYTES_MAX, Conversation, Endpoint, checksum
-from conformance.trace.pcap import LISTENER_PORT, convert, write_capture
+from conformance.trace.pcap import LISTENER_PORT, write_capture
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
-from conformance.trace.store import Header, Trace, TraceError
+from conformance.trace.store import Header
 from conformance.wire.frame import Frame
 
-HEADER = Header(datetime(2026, 1, 2, 3, 4, 5, 678_901, tzinfo=UTC), ("n1", "n2", "n3"))
+HEADER = Header(datetime(2026, 1, 2, 3, 4, 5, 678_901, tzinfo=UTC))
 SMALL, LARGE = Frame(7, b"n1", b"\x81\xa4term\x05"), Frame(1, b"an-actor", bytes(200_001))
 RECORDS: list[Record] = [
     Marked(0.0, "n1", "start", "node"),
@@ -150,7 +150,7 @@ def test_a_trace_that_begins_within_a_connection_has_its_handshake_made_up(tmp_p
         packets(captured(tmp_path / "wire.pcap", [Sent(0.2, 9, "n2", "n4", SMALL), Closed(1, 8, "n1", "fin")]))
     )
     assert [packet.flags for packet in found] == [2, 18, 16, 24, 16]
-    assert [packet.source[0] for packet in found[:2]] == ["10.0.0.2", "10.0.0.4"]
+    assert [packet.source[0] for packet in found[:2]] == ["10.0.0.1", "10.0.0.2"]
 
 
 def test_sequence_numbers_go_round(tmp_path: Path) -> None:
@@ -170,21 +170,6 @@ def test_the_checksum_is_that_of_the_standard(data: bytes) -> None:
     assert checksum(data) % 0xFFFF == (~total & 0xFFFF) % 0xFFFF
 
 
-def test_a_trace_file_becomes_a_capture(tmp_path: Path) -> None:
-    trace = Trace(tmp_path / "wire.jsonl", nodes=HEADER.nodes)
-    for record in RECORDS:
-        trace.append(record)
-    trace.close()
-    convert(tmp_path / "wire.jsonl", tmp_path / "wire.pcap")
-    write_capture(RECORDS, trace.header, tmp_path / "same.pcap")
-    assert (tmp_path / "wire.pcap").read_bytes() == (tmp_path / "same.pcap").read_bytes()
-    with (tmp_path / "wire.jsonl").open("a") as file:
-        file.write("torn")
-    with pytest.raises(TraceError, match="line 16"):
-        convert(tmp_path / "wire.jsonl", tmp_path / "wire.pcap")
-    assert (tmp_path / "wire.pcap").read_bytes() == (tmp_path / "same.pcap").read_bytes()
-
-
 def blocks(path: Path) -> Iterator[tuple[int, bytes]]:
     content = path.read_bytes()
     place = 0
@@ -198,7 +183,7 @@ def blocks(path: Path) -> Iterator[tuple[int, bytes]]:
 
 def test_pcapng_holds_the_same_packets_with_names_and_remarks(tmp_path: Path) -> None:
     found = list(blocks(captured(tmp_path / "wire.pcapng")))
-    assert [type for type, _ in found[:5]] == [0x0A0D0D0A, 1, 4, 4, 4]
+    assert [type for type, _ in found[:4]] == [0x0A0D0D0A, 1, 4, 4]
     names = [
         body[8 : 4 + struct.unpack_from("<H", body, 2)[0]].rstrip(b"\0") for type, body in found if type == 4
     ]

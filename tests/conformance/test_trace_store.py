@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from conformance.trace import store
 from conformance.trace.json_lines import from_line, line_parts
 from conformance.trace.record import Closed, Marked, Opened, Raw, Record, Sent
-from conformance.trace.store import Header, Trace, TraceError, read_header, read_trace
+from conformance.trace.store import Header, Trace, TraceError, read_trace
 from conformance.wire.frame import Frame
 
 FRAME = Frame(7, b"n1", b"\x81\xa4term\x05")
@@ -50,7 +50,7 @@ ANY = st.one_of(
 
 
 def written(path: Path, records: list[Record] = RECORDS) -> Path:
-    trace = Trace(path, nodes=["n1", "n2"])
+    trace = Trace(path)
     for record in records:
         trace.append(record)
     trace.close()
@@ -67,14 +67,13 @@ def test_every_record_is_one_line_and_comes_back(record: Record) -> None:
 def test_a_file_gives_back_its_records_and_its_header(tmp_path: Path) -> None:
     path = written(tmp_path / "wire.jsonl")
     assert list(read_trace(path)) == RECORDS
-    header = read_header(path)
-    assert header.nodes == ("n1", "n2")
+    header = Header.from_line(path.read_text().splitlines()[0])
     assert abs(header.began - datetime.now(UTC)) < timedelta(minutes=10)
 
 
 def test_a_line_is_what_the_specification_of_the_file_says(tmp_path: Path) -> None:
     lines = [json.loads(line) for line in written(tmp_path / "wire.jsonl").read_text().splitlines()]
-    assert lines[0].keys() == {"casty-trace", "began", "nodes"}
+    assert lines[0].keys() == {"casty-trace", "began"}
     assert lines[4] == {
         "t": 0.75,
         "event": "sent",
@@ -107,9 +106,8 @@ def test_a_file_that_ends_within_a_line_gives_what_is_before_it(tmp_path: Path) 
     path.write_bytes(path.read_bytes()[:-10])
     records = read_trace(path)
     assert [next(records) for _ in RECORDS[:-1]] == RECORDS[:-1]
-    with pytest.raises(TraceError, match=r"line 10: the file ends within a line") as error:
+    with pytest.raises(TraceError, match=r"line 10: the file ends within a line"):
         next(records)
-    assert error.value.is_torn
 
 
 @pytest.mark.parametrize(
@@ -166,29 +164,20 @@ def test_a_line_that_is_no_record_is_named_with_the_reason(line: str, reason: st
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("", "ends within a line"),
+        ("", "line 1: ''; expected"),
+        ("x", "ends within a line"),
         ("{}\n", 'expected {"casty-trace": 1'),
         ("7\n", 'expected {"casty-trace": 1'),
         ('{"casty-trace": 2}\n', "a trace of version 2; this reader knows 1"),
         ('{"casty-trace": 1, "began": "now"}\n', "'began' is 'now'; expected a time"),
         ('{"casty-trace": 1}\n', "'began' is None; expected a time"),
-        ('{"casty-trace": 1, "began": "2026-01-01", "nodes": 7}\n', "'nodes' is 7; expected a list"),
-        ('{"casty-trace": 1, "began": "2026-01-01", "nodes": ["a", 1]}\n', "expected a list of node ids"),
     ],
 )
 def test_a_file_that_is_no_trace_says_so(line: str, reason: str, tmp_path: Path) -> None:
     path = tmp_path / "other.json"
-    path.write_text(line or "x")
-    with pytest.raises(TraceError, match=reason):
-        read_header(path)
+    path.write_text(line)
     with pytest.raises(TraceError, match=reason):
         list(read_trace(path))
-
-
-def test_an_empty_file_is_no_trace(tmp_path: Path) -> None:
-    (tmp_path / "empty").touch()
-    with pytest.raises(TraceError, match="line 1: ''; expected"):
-        read_header(tmp_path / "empty")
 
 
 def test_bytes_that_are_no_text_are_named(tmp_path: Path) -> None:
@@ -257,5 +246,5 @@ def test_a_trace_that_keeps_nothing_still_tells_and_writes(tmp_path: Path) -> No
 
 def test_a_header_without_a_time_zone_is_of_utc() -> None:
     header = Header.from_line('{"casty-trace": 1, "began": "2026-01-02T03:04:05"}')
-    assert header == Header(datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC), ())
+    assert header == Header(datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC))
     assert Header.from_line(header.to_line()) == header

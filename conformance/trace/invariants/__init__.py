@@ -21,8 +21,8 @@ invariant therefore reports nothing if its proof could be wrong:
 
 | invariant | reports nothing if |
 |---|---|
-| W1 (elected), W6, W8, W9 | the trace is incomplete, or a frame was corrupted |
-| W1 (two leaders), W4, W7, W11 | a member is scripted or its disk was tampered with, or a frame was corrupted |
+| W1 (elected), W6, W8, W9 | the trace is incomplete |
+| W1 (two leaders), W4, W7, W11 | a member is scripted or its disk was tampered with |
 | all but W12 | the connection has no hello |
 
 The checker reads these marks of the suite: `scripted` (the suite plays this node; comes before its first

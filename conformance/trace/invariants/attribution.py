@@ -114,7 +114,7 @@ class _Connection:
     )
     """By kind and seq; None if two different requests had the same"""
     has_forgotten: bool = False
-    """Some request was forgotten, or was changed on its way"""
+    """Some request was forgotten"""
     closed: int = 0
 
 
@@ -124,22 +124,15 @@ class Attribution:
     def __init__(self, *, complete: bool) -> None:
         self.complete = complete
         """Whether the trace holds every frame since the first of these stores was made"""
-        self.corrupted = False
-        """Whether a node may have received something that its peer never sent"""
         self.problems: list[PayloadError] = []
         """What is wrong with the latest frame"""
         self.scripted: set[str] = set()
         self.tampered: dict[str, int] = {}
         self._connections: OrderedDict[int, _Connection] = OrderedDict()
 
-    @property
-    def sees_all(self) -> bool:
-        """Whether a message that is not in the trace was never sent."""
-        return self.complete and not self.corrupted
-
     def is_honest(self, nodes: set[str]) -> bool:
-        """Whether all are nodes under test with intact disks that received only what was sent."""
-        return not (self.corrupted or nodes & self.scripted or nodes & self.tampered.keys())
+        """Whether all are nodes under test with intact disks."""
+        return not (nodes & self.scripted or nodes & self.tampered.keys())
 
     def read(self, index: int, record: Record) -> Observed | None:
         """Takes the next record; returns its Raft message, if it has one."""
@@ -175,8 +168,6 @@ class Attribution:
         self._connections.move_to_end(record.connection)
         if trim(self._connections, CONNECTIONS_MAX):
             self.complete = False  # messages on a forgotten connection have no known sender
-        if _has_fate(record, "corrupted"):
-            self.corrupted = True
         if kind == "PEER_LIST.hello":
             self._hello(connection, record, seen)
             return None
@@ -193,7 +184,8 @@ class Attribution:
         self, connection: _Connection, index: int, record: Sent, seen: Message, sender: Party, receiver: Party
     ) -> Observed:
         """Remembers a request, or finds the request of a response."""
-        lost, seq = _has_fate(record, "dropped", "blackholed"), seen["seq"]
+        lost = record.fate == "dropped" or "dropped" in record.detail  # alone, or after other faults
+        seq = seen["seq"]
         request = connection.requests.get((ANSWERS[seen.kind], seq)) if seen.kind in ANSWERS else None
         asked = request.seen if request is not None else None
         unrequested = seen.kind in ANSWERS and asked is None and not connection.has_forgotten
@@ -209,14 +201,11 @@ class Attribution:
             unrequested and self.complete,
         )
         if seen.kind in REQUESTS:
-            if _has_fate(record, "corrupted"):
+            new = _Request.of(found, record.frame)
+            first = connection.requests.setdefault((seen.kind, seq), new)
+            if first is None or first.digest != new.digest:
+                connection.requests[seen.kind, seq] = None
                 connection.has_forgotten = True
-            else:
-                new = _Request.of(found, record.frame)
-                first = connection.requests.setdefault((seen.kind, seq), new)
-                if first is None or first.digest != new.digest:
-                    connection.requests[seen.kind, seq] = None
-                    connection.has_forgotten = True
             connection.has_forgotten |= trim(connection.requests, REQUESTS_OPEN_MAX)
         return found
 
@@ -251,8 +240,3 @@ class Attribution:
         connection.closed += 1
         if how == "reset" or connection.closed > 1:
             del self._connections[number]
-
-
-def _has_fate(record: Sent, *fates: str) -> bool:
-    """Whether one of these happened to the frame, alone or together with other faults."""
-    return record.fate in fates or any(fate in record.detail for fate in fates)

@@ -33,7 +33,7 @@ class JustifiedCommit:
         if commit <= known:
             return
         own.learn(commit, seen.index)
-        applies = seen.is_under_test and seen.sender.life == 0 and self._view.attribution.sees_all
+        applies = seen.is_under_test and seen.sender.life == 0 and self._view.attribution.complete
         if not applies or leader.members is None or leader.is_unreliable:
             return
         text = f"{leader.name}, leader of term {leader.term}, announced commit index {commit} "
@@ -106,7 +106,7 @@ class Monotone:
 
     def _match(self, seen: Observed) -> Iterator[Violation]:
         """APPEND-7: compares the match index with the request that is answered."""
-        if seen.asked is None or self._view.attribution.corrupted:
+        if seen.asked is None:
             return
         request, match = seen.asked.message, seen.message["match_index"]
         end = request["prev_log_index"] + len(request["entries"])

@@ -35,7 +35,7 @@ class OneLeader:
 
     def _was_elected(self, seen: Observed, leader: LeaderTerm) -> Iterator[Violation]:
         """VOTE-6, FORM-3. Votes are recorded before the candidate gets them, and so before it leads."""
-        if not self._view.attribution.sees_all or self._view.leader_terms.forgot:
+        if not self._view.attribution.complete or self._view.leader_terms.forgot:
             return
         if self._view.is_elected(leader, {leader.server, *leader.grants}):
             return
@@ -114,7 +114,7 @@ class OneVote:
 
     def _is_listed(self, seen: Observed) -> Iterator[Violation]:
         """FORM-4, FORM-5: a server votes in a formation only for a list that names it with this store."""
-        if seen.asked is None or self._view.attribution.corrupted or not seen.asked.message["formation"]:
+        if seen.asked is None or not seen.asked.message["formation"]:
             return
         members = seen.asked.message["members"]
         if seen.sender.server in members:

@@ -50,7 +50,7 @@ class Promises:
             self._view.attribution.complete = False  # some forgotten request may have changed a log
         if seen.sender.boot not in boots:
             boots.append(seen.sender.boot)
-        if seen.sender.role == UNDER_TEST and self._view.attribution.sees_all:
+        if seen.sender.role == UNDER_TEST and self._view.attribution.complete:
             yield from self._compare(seen)
         match seen.kind:
             case "APPEND_ENTRIES_REQ" if seen.message["entries"]:

@@ -264,7 +264,7 @@ _ODD: Final[tuple[Any, ...]] = (None, -1, "x", [], {}, 1e400)
 
 def trace(rng: random.Random, frames: Sequence[Frame], stream: bytes) -> bytes:
     """A trace of some frames, or of two nodes that elect a leader, replicate and take a snapshot."""
-    lines: list[dict[str, Any]] = [{"casty-trace": 1, "began": "2026-01-01T00:00:00+00:00", "nodes": ["n1"]}]
+    lines: list[dict[str, Any]] = [{"casty-trace": 1, "began": "2026-01-01T00:00:00+00:00"}]
     lines.append({"t": 0, "event": "opened", "conn": 1, "dialler": "n1", "listener": "n2", "lane": None})
     if rng.random() < 0.5:
         said = [("n1", "n2", frame.encode()) for frame in frames]

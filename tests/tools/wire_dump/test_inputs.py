@@ -87,7 +87,7 @@ def test_an_incomplete_last_frame_is_reported() -> None:
 
 def test_an_incomplete_trace_is_read_to_its_last_record(tmp_path: Path) -> None:
     """What was written is there; the line that is not whole is named."""
-    trace = Trace(tmp_path / "trace.jsonl", nodes=("n1", "n2"))
+    trace = Trace(tmp_path / "trace.jsonl")
     first, second = (event.frame for event in seen(SAID))
     trace.append(Opened(0.0, 1, "n1", "n2", "raft"))
     trace.append(Sent(0.1, 1, "n1", "n2", first))

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 import subprocess
 from collections import Counter
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
 from conformance._protocol import TYPE_NAMES
-from conformance.trace.pcap import convert
+from conformance.trace.pcap import write_capture
+from conformance.trace.store import Header, read_trace
 from conformance.wire.batch import Batch, stamp
 from conformance.wire.message import Entry
 from tests.conformance.valid_messages import built
@@ -36,6 +38,12 @@ TRACE, CAPTURE = DATA / "trace.jsonl", DATA / "cluster.pcap"
 
 type Conversation = tuple[tuple[str, tuple[bytes, ...]], ...]
 """What each end of a connection said."""
+
+
+def relayed(path: Path) -> Path:
+    """The trace as a capture."""
+    write_capture(read_trace(TRACE), Header(datetime(2026, 1, 2, tzinfo=UTC)), path)
+    return path
 
 
 def conversations(path: Path) -> Counter[Conversation]:
@@ -73,8 +81,7 @@ def test_capture_and_trace_hold_the_same_frames_in_each_direction() -> None:
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
 def test_the_capture_of_the_relay_has_them_too(form: str, tmp_path: Path) -> None:
     """Written with headers that no network ever saw."""
-    convert(TRACE, tmp_path / f"relay.{form}")
-    assert conversations(tmp_path / f"relay.{form}") == conversations(TRACE) != Counter()
+    assert conversations(relayed(tmp_path / f"relay.{form}")) == conversations(TRACE) != Counter()
 
 
 def dissected(path: Path, *fields: str, only: str = "casty") -> list[list[str]]:
@@ -176,10 +183,7 @@ def test_the_dissector_opens_batches_requests_and_responses(tmp_path: Path) -> N
 @pytest.mark.parametrize("form", ["pcap", "pcapng"])
 def test_tshark_reads_the_same_times_and_lengths_of_packets(form: str, tmp_path: Path) -> None:
     """The oracle for both file formats."""
-    path = CAPTURE
-    if form == "pcapng":
-        convert(TRACE, tmp_path / "relay.pcapng")
-        path = tmp_path / "relay.pcapng"
+    path = relayed(tmp_path / "relay.pcapng") if form == "pcapng" else CAPTURE
     file = Input(path.open("rb", buffering=0))
     packets = read_pcapng(file, Unread()) if form == "pcapng" else read_pcap(file)
     ours = [(packet.nanoseconds, len(packet.data)) for packet in packets if isinstance(packet, Packet)]

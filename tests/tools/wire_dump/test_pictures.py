@@ -94,7 +94,7 @@ def strange() -> list[Record]:
         Marked(0.0, None, "fault", "partition n1 | n2"),
         Opened(0.0, 1, "n1", "n2", None),
         Sent(0.1, 1, "n1", "n2", frame("VOTE_REQUEST", "n1", **vote), "dropped"),
-        Sent(0.2, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat), "corrupted", "byte 3"),
+        Sent(0.2, 1, "n1", "n2", frame("APPEND_ENTRIES_REQ", "n1", **beat), "delayed", "0.1 s"),
         Sent(0.3, 1, "n2", "n1", frame("APPEND_ENTRIES_RES", "n2", **refused), "held"),
         Sent(0.4, 1, "n1", None, frame("ACTOR_MSG", nasty, message=Dataclass(nasty, {nasty: nasty}))),
         Sent(0.5, 1, "n1", "n1", frame("PING", "", id=1, pong=False), "duplicated"),
@@ -113,22 +113,22 @@ def test_any_trace_gives_a_well_formed_and_harmless_picture() -> None:
     """XML that parses, with a stranger's text as text."""
     for records in (list(read_trace(TRACE)), strange(), []):
         for everything in (False, True):
-            drawn = svg(records, title="A <title> & more", everything=everything)
+            drawn = svg(build_timeline(records, everything=everything), "A <title> & more")
             root = ElementTree.fromstring(drawn)
             assert root.tag.endswith("svg")
             assert "<script" not in drawn and "\x1b" not in drawn
-    text = page(strange(), title="</title><script>")
+    text = page(build_timeline(strange()), title="</title><script>")
     assert "<script" not in text
     assert not re.search(r'(?:src|href)\s*=\s*"|url\(|@import', text)
 
 
 def test_faults_are_drawn_by_their_effects() -> None:
-    """A dropped frame ends on the way, a corrupted one is red, a partition is a line."""
+    """A dropped frame ends on the way, a partition is a line."""
     timeline = build_timeline(strange())
     fates = [row.fate for row in timeline.rows if isinstance(row, Arrow)]
-    assert {"dropped", "corrupted", "held", "duplicated"} <= set(fates)
+    assert {"dropped", "delayed", "held", "duplicated"} <= set(fates)
     assert [row.tone for row in timeline.rows if isinstance(row, Note)] == ["fault", "note"]
-    drawn = svg(strange())
+    drawn = svg(timeline)
     assert drawn.count('class="cross"') == 1
     assert 'class="rule fault"' in drawn and 'class="paused"' in drawn
 

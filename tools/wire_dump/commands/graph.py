@@ -8,6 +8,7 @@ from pathlib import Path
 
 from conformance.trace.picture import page, svg
 from conformance.trace.record import Sent
+from conformance.trace.timeline import build_timeline
 from wire_dump.commands.show import status_of
 from wire_dump.errors import UsageError
 from wire_dump.read.events import Event, Seen, records
@@ -24,16 +25,15 @@ def graph(parsed: argparse.Namespace) -> int:
     asked = _Asked(parsed)
     parsed.since = parsed.filter = parsed.count = None  # hidden frames also show who leads
     with opened(parsed) as (source, watch):
-        text = draw(
+        timeline = build_timeline(
             records(asked.over(source.events)),
-            title=parsed.title,
             since=asked.since,
             until=parsed.until,
             everything=parsed.everything,
             is_asked=asked,
         )
         try:
-            path.write_text(text, encoding="utf-8", errors="backslashreplace")
+            path.write_text(draw(timeline, parsed.title), encoding="utf-8", errors="backslashreplace")
         except OSError as error:
             raise UsageError(f"-o {parsed.output}: {error.strerror}") from None
     return status_of(parsed, watch)

@@ -27,7 +27,7 @@ _NODE_ID: Final = re.compile(rb"[A-Za-z0-9._:-]+")
 _WITH_FIELDS: Final = frozenset(shape.partition(".")[0] for shape in SHAPES)
 
 
-def frame_size(data: bytes | bytearray, at: int, limit: int = FRAME_BYTES_MAX) -> int | None:
+def frame_size(data: bytes | bytearray, at: int) -> int | None:
     """The size of the frame that begins at `at`; 0 if more bytes are needed, None if this is not a header."""
     held = len(data) - at
     if held <= 0:
@@ -48,7 +48,7 @@ def frame_size(data: bytes | bytearray, at: int, limit: int = FRAME_BYTES_MAX) -
     if not _is_text(name):
         return None
     size = HEAD_BYTES + length + int.from_bytes(data[at + 3 + length : at + HEAD_BYTES + length])
-    if size > limit:
+    if size > FRAME_BYTES_MAX:
         return None
     if size > HEAD_BYTES + length < held and TYPE_NAMES[data[at]] in _WITH_FIELDS:
         first = data[at + HEAD_BYTES + length]
@@ -74,8 +74,7 @@ def _is_text(name: bytes) -> bool:
 class Search:
     """Searches for the first chain of plausible headers, as bytes arrive."""
 
-    def __init__(self, limit: int = FRAME_BYTES_MAX, skipped: int = 0) -> None:
-        self._limit = limit
+    def __init__(self, skipped: int = 0) -> None:
         self._data = bytearray()
         self._scanned = 0
         self._open: list[tuple[int, int, int]] = []  # begins at, next header at, headers so far
@@ -118,7 +117,7 @@ class Search:
         """
         while (type := _TYPE.search(self._data, self._scanned)) is not None:
             self._scanned = type.start()
-            size = frame_size(self._data, self._scanned, self._limit)
+            size = frame_size(self._data, self._scanned)
             if size == 0 and not is_whole:
                 return None
             if size:
@@ -132,7 +131,7 @@ class Search:
     def _follow(self, begin: int, next: int, headers: int, still: list[tuple[int, int, int]]) -> int | None:
         """Follows a chain. Returns its beginning if it is complete."""
         while headers < CHAIN:
-            size = frame_size(self._data, next, self._limit)
+            size = frame_size(self._data, next)
             if size is None:
                 return None
             if size == 0:

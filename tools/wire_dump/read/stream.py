@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from math import inf
 from typing import Final, NamedTuple
 
-from conformance._protocol import FRAME_BYTES_MAX
 from conformance.wire.frame import Frame, FrameError, FrameReader
 from wire_dump.read.events import EXCERPT_BYTES
 from wire_dump.read.frame_search import CHAIN, HEAD_BYTES, Search, frame_size
@@ -46,13 +45,10 @@ class Direction:
     With `resync` it searches after all other bytes, too.
     """
 
-    def __init__(
-        self, *, trusted: bool = True, whole: bool = True, resync: bool = False, limit: int = FRAME_BYTES_MAX
-    ) -> None:
+    def __init__(self, *, trusted: bool = True, whole: bool = True, resync: bool = False) -> None:
         self._resync = resync
-        self._limit = limit
         self._fed = 0
-        self._reader: FrameReader | None = FrameReader(limit)
+        self._reader: FrameReader | None = FrameReader()
         self._base = 0
         self._search: Search | None = None
         self._skipping = 0
@@ -128,13 +124,13 @@ class Direction:
     def _read(self, reader: FrameReader) -> Iterator[Found | Lost]:
         if self._judging:
             rest = reader.rest
-            size = frame_size(rest, 0, self._limit)
+            size = frame_size(rest, 0)
             if self._fed == 1:
                 self._may_be_probe = not self._whole
             if size is None and self._may_be_probe:
                 if len(rest) == 1:
                     return
-                if frame_size(rest, 1, self._limit) is not None:
+                if frame_size(rest, 1) is not None:
                     yield from self._without_probe(rest)
                     return
             if size is None:
@@ -159,7 +155,7 @@ class Direction:
         """Continues after the byte of a keep-alive (RFC 9293, 3.8.4)."""
         self._may_be_probe = False
         self._base += 1
-        self._reader = FrameReader(self._limit)
+        self._reader = FrameReader()
         self._reader.feed(rest[1:])
         yield from self._read(self._reader)
 
@@ -208,7 +204,7 @@ class Direction:
                 return
         elif self._reader:
             rest = self._reader.rest
-            whole = frame_size(rest, 0, self._limit) if rest else None
+            whole = frame_size(rest, 0) if rest else None
             if whole and len(rest) + size <= whole:
                 kind = Frame(rest[0], b"", b"").kind
                 yield Lost(
@@ -221,7 +217,7 @@ class Direction:
                     "this frame is skipped",
                 )
                 self._skipping = whole - len(rest) - size
-                self._reader, self._base = FrameReader(self._limit), self._fed
+                self._reader, self._base = FrameReader(), self._fed
                 return
         elif not self._search:
             return
@@ -243,7 +239,7 @@ class Direction:
 
     def _look(self, rest: bytes = b"", most: float = inf) -> None:
         """Starts a search after the first byte of `rest`, over at most `most` bytes."""
-        self._reader, self._search = None, Search(self._limit, skipped=len(rest[:1]))
+        self._reader, self._search = None, Search(skipped=len(rest[:1]))
         self._search_max = most
         self._judging = False
         self._base = self._fed - len(rest)
@@ -263,7 +259,7 @@ class Direction:
         if found is None or self._search is None:
             return
         skipped = self._search.skipped
-        self._search, self._reader = None, FrameReader(self._limit)
+        self._search, self._reader = None, FrameReader()
         at, self._base = self._base, self._fed - len(found)
         if skipped:
             following = f"frames continue at offset {self._base:,}"

@@ -18,11 +18,10 @@ CONNECTIONS_MAX: Final = 65_536
 
 
 class Clock:
-    """The time of the first event, and the nodes that the trace names."""
+    """The time of the first event."""
 
     def __init__(self) -> None:
         self.began: datetime | None = None
-        self.nodes: tuple[str, ...] = ()
 
 
 def from_trace(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
@@ -35,8 +34,7 @@ def from_trace(data: Input, resync: bool, clock: Clock) -> Iterator[Event]:
         try:
             text = _text_of(line)
             if number == 1:
-                header = Header.from_line(text)
-                clock.began, clock.nodes = header.began, header.nodes
+                clock.began = Header.from_line(text).began
                 continue
             record = from_line(text)
         except ValueError as error:
