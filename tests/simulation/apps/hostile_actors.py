@@ -30,7 +30,9 @@ STEP_LIMITS = 3
 """Each step of the others may wait so many time limits longer: for its turn, its batch, and its commit."""
 
 RECOVERY_SECONDS = 30.0
-CRASHES_MAX = 6
+CRASHES_OF_MEMBER = 2
+"""The others learn of a crash only when its member is back, and each may lead before that. So the bound grows
+with the cluster. That of three members also holds for fewer."""
 
 ROOM_BYTES = 200_000
 """The limit of the store is so much above its size."""
@@ -133,8 +135,9 @@ def crashes(world: World) -> None:
         if (took := world.clock.now - began) > RECOVERY_SECONDS:
             world.fail("the cluster serves again", f"after {took:.1f} s; expected {RECOVERY_SECONDS:g} s")
     world.restarts_after = restarts_after
-    if (ended := world.counts["crashes in a message"] - before) > CRASHES_MAX:
-        world.fail("a message ends few processes", f"{ended}; expected at most {CRASHES_MAX}")
+    most = CRASHES_OF_MEMBER * max(3, world.plan.size)
+    if (ended := world.counts["crashes in a message"] - before) > most:
+        world.fail("a message ends few processes", f"{ended}; expected at most {most}")
 
 
 def unlucky_kills(world: World) -> None:
