@@ -103,6 +103,8 @@ def _write(key: bytes, value: bytes | None) -> Iterator[str]:
                 yield f"  serial {said(serial)}: {response_text(status, data)}"
         case b"u":
             yield f"{_key(key)} by {_text(value)}"
+        case b"m" | b"n" | b"w":
+            yield f"{_key(key)} = {encoded_text(value)}"
         case b"k":
             yield f"{_key(key)} = {int.from_bytes(value)}"
         case _:
@@ -161,8 +163,12 @@ def _key(key: bytes) -> str:
             return f"session {id_text(rest)}"
         case b"p":
             return f"replies of session {id_text(rest[:-8])} up to serial {int.from_bytes(rest[-8:])}"
-        case b"h":
-            return f"hand-over of the code {rest.hex()}"
+        case b"m":
+            return f"migration of {_text(rest)}"
+        case b"n":
+            return f"namesakes of {_text(rest)}"
+        case b"w":
+            return "last erasure"
         case b"u":
             return f"pause of {_text(rest) if rest else 'all actors'}"
         case b"k":

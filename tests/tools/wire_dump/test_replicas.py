@@ -14,6 +14,7 @@ import pytest
 
 from casty import ApplicationError, Job, JobContext
 from casty.replicated.store import Store
+from conformance.wire.batch import Batch
 from conformance.wire.describe import details
 from conformance.wire.message import Entry, Message, encode, message
 from conformance.wire.replicas import batch_lines
@@ -136,6 +137,16 @@ def batch_of(id: str) -> bytes:
     vectors = json.loads((ROOT / "spec" / "vectors" / "replicas.json").read_text())["vectors"]
     [vector] = [each for each in vectors if each["id"] == id]
     return bytes.fromhex(vector["entries"][0]["data"])
+
+
+def test_the_keys_of_operators_and_deploys_are_readable() -> None:
+    """REPAIR-6, VALUE-11, ERASE-1."""
+    keys = {b"morder": pack([None, None, 3, 0]), b"nLine": pack([["a:Line", "b:Line"]]), b"w": pack([1, 9])}
+    assert list(batch_lines(append(Batch(b"", bytes(16), 0, [], keys).encode())))[1:] == [
+        "  migration of order = [nil, nil, 3, 0]",
+        "  namesakes of Line = [['a:Line', 'b:Line']]",
+        "  last erasure = [1, 9]",
+    ]
 
 
 def test_the_tool_counts_the_writes_and_lists_them_on_request(tool: Tool) -> None:
