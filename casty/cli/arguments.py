@@ -128,7 +128,11 @@ def _add_operations(command: Callable[..., argparse.ArgumentParser]) -> None:
         "address", nargs="*", metavar="HOST:PORT", help="a node of the cluster, instead of --seeds"
     )
     status.add_argument("--json", action="store_true", help="print the answers of all nodes as JSON")
-    status.add_argument("--watch", action="store_true", help="repeat it until it is interrupted")
+    how_long = status.add_mutually_exclusive_group()
+    how_long.add_argument("--watch", action="store_true", help="repeat it until it is interrupted")
+    how_long.add_argument(
+        "--restarted", metavar="NODE", help="wait until a deploy may go on after this member (0), or not (1)"
+    )
     members = command("members", help="add, remove or replace the members of a cluster")
     changes = members.add_subparsers(dest="change", required=True)
     add = changes.add_parser("add", help="give running nodes the log, and then a vote")

@@ -305,6 +305,22 @@ class Report:
             return 2
         return int(self.is_changing or bool(self.troubles))
 
+    def lets_deploy_go_on(self, restarted: str) -> bool:
+        """Whether this member is ready, and nothing is wrong but what two versions of a program cause."""
+        if self.exit_status == 2 or self.is_changing or restarted not in self.members:
+            return False
+        flaws = {flaw for member in self.members.values() for flaw in self.flaws(member)}
+        is_sound = flaws <= {State.MISSING_CODE, State.UNREADABLE} and not any(map(self.lag, self.members))
+        return is_sound and self._check(restarted).get("is_ready", True)
+
+    def stops_deploy(self, restarted: str) -> bool:
+        """Whether this member is not ready because it cannot read the store."""
+        check = self._check(restarted)
+        return bool(check.get("findings")) and not check["is_ready"]
+
+    def _check(self, node_id: str) -> dict[str, Any]:
+        return (self.nodes.get(node_id) or {}).get("check") or {}
+
     def summary(self) -> dict[str, Any]:
         """What `casty status --json` prints."""
         troubles = {node_id: str(state) for node_id, state in self.troubles.items()}

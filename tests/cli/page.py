@@ -107,7 +107,7 @@ class Machines:
     async def run(self, machine: str, line: str, expected: str) -> str:
         """Runs a command on a machine. Returns its output in the words of the page."""
         names = {**self._names, "data": str(self._folder / machine / "data")}
-        words = [_replaced(word, names) for word in shlex.split(line.removeprefix("until ").split(";")[0])]
+        words = [_replaced(word, names) for word in shlex.split(line)]
         match words:
             case ["export", assignment]:
                 name, _, value = assignment.partition("=")
@@ -140,11 +140,11 @@ class Machines:
             typed = "n1\n" if arguments[0] == "recover" else "yes\n"
             with patch("sys.stdin", io.StringIO(typed)):
                 done = await casty(*arguments)
-            assert not done.err, done
+            assert not done.err or "--restarted" in arguments, done  # it tells of a long wait
             output = asked + QUESTION.sub(rf"\1{typed}", _replaced(done.out, names))
             if settled(output) == settled(expected) or arguments[0] not in ("members", "status"):
                 return output
-            if time.monotonic() > end:
+            if time.monotonic() > end or "--restarted" in arguments:
                 return output
             await asyncio.sleep(PAUSE_SECONDS)
             asked = output[: question.end()] if (question := QUESTION.search(output)) else ""

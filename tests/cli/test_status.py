@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from casty import CommitUncertainError, DistributedActorSystem
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import look, shown, wait_for_restart
+from casty.errors import ChangeRefusedError
 from casty.monitoring.report import State
 from casty.network.duplicates import FORGET_SECONDS
 from casty.testing import Cluster, run
@@ -147,8 +148,20 @@ async def test_a_member_that_lacks_a_class_is_named(cluster: Cluster, system: Di
     report = await look(system)
     assert (report.exit_status, report.troubles) == (1, {"n3": State.MISSING_CODE})
     assert "n3 lacks code. Other members have the replicated actors 'more'." in shown(report, "")
+    assert report.lets_deploy_go_on("n1")
     await cluster.run_on("n3", add)
     assert (await look(system)).exit_status == 0
+
+
+@in_cluster
+async def test_a_deploy_waits_for_all_members(cluster: Cluster, system: DistributedActorSystem) -> None:
+    with pytest.raises(ChangeRefusedError, match="n4 is no member; the members are n1, n2, n3"):
+        await wait_for_restart(system, "n4", "")
+    await cluster.kill("n3")
+    waits = [asyncio.create_task(wait_for_restart(system, node, "")) for node in ("n2", "n3")]
+    assert not (await asyncio.wait(waits, timeout=30))[0]
+    await cluster.restart("n3")
+    assert [report.exit_status for report in await asyncio.gather(*waits)] == [0, 0]
 
 
 @in_cluster

@@ -23,7 +23,7 @@ from casty import (
     Table,
     connect,
 )
-from casty.cli.admin.status import look, shown
+from casty.cli.admin.status import look, shown, wait_for_restart
 from casty.cli.node.run import LEADER_SECONDS, is_checking
 from casty.cluster.system import parts_of
 from casty.errors import ChangeRefusedError
@@ -116,8 +116,8 @@ async def test_a_deploy_stops_at_the_first_member_that_cannot_read_the_store(clu
         await deploy.roll(Renamed, "n1")
         assert "cannot read all of the store, and n2 can" in cluster.systems["n1"].health().reason
     assert is_checking(cluster.systems["n1"], 10 * LEADER_SECONDS)
-    report = await look(deploy.system)
-    assert report.exit_status == 1
+    report = await wait_for_restart(deploy.system, "n1", "")
+    assert (report.exit_status, report.lets_deploy_go_on("n1")) == (1, False)
     for part in (
         "n1 cannot read the store",
         "5 of the actors of 'cart' (Renamed)",
@@ -164,6 +164,7 @@ async def test_only_new_code_waits_for_its_check(
         await deploy.roll(version, node)
         assert deploy.is_ready(node) != waits
         assert (await look(deploy.system)).troubles == {node: "checks the store"}
+        assert not (await look(deploy.system)).lets_deploy_go_on(node)
     assert await deploy.exit_status() == 0
     assert deploy.is_ready(node)
 
@@ -185,6 +186,8 @@ async def test_later_writes_of_other_code_change_only_the_status(cluster: Cluste
     await asyncio.sleep(20)
     assert deploy.findings(node) == {"actors": 1}
     assert deploy.is_ready(node)
+    report = await look(deploy.system)
+    assert (report.exit_status, *map(report.lets_deploy_go_on, NODES)) == (1, True, True, True)
 
 
 async def test_members_with_the_same_code_read_nothing_again(

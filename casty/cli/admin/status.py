@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import sys
 import time
 
 from casty.cli.console import is_coloured, is_live
@@ -15,6 +16,13 @@ from casty.monitoring.survey import survey
 
 WATCH_SECONDS = 2.0
 """Between two reports of `--watch`."""
+
+LOOK_SECONDS = 0.25
+"""Between two looks of `--restarted`."""
+REFUSED_SECONDS = 2.0
+"""A member with findings has so long to learn that no other one can do better, and to get ready."""
+PATIENCE_SECONDS = 10.0
+"""After each such time, `--restarted` shows what it waits for."""
 
 
 async def look(system: DistributedActorSystem) -> Report:
@@ -46,6 +54,10 @@ def rendered(report: Report, arguments: argparse.Namespace) -> str:
 
 async def show_status(system: DistributedActorSystem, arguments: argparse.Namespace) -> int:
     """Prints the state of the cluster, once or until it is interrupted. Returns the exit status."""
+    if arguments.restarted is not None:
+        report = await wait_for_restart(system, arguments.restarted, arguments.options)
+        print(rendered(report, arguments))
+        return 0 if report.lets_deploy_go_on(arguments.restarted) else 1
     while True:
         report = await look(system)
         text = rendered(report, arguments)
@@ -53,6 +65,24 @@ async def show_status(system: DistributedActorSystem, arguments: argparse.Namesp
         if not arguments.watch:
             return report.exit_status
         await asyncio.sleep(WATCH_SECONDS)
+
+
+async def wait_for_restart(system: DistributedActorSystem, node_id: str, options: str) -> Report:
+    """The first report that lets a deploy go on, or stops it. Raises ChangeRefusedError for no member."""
+    clock = asyncio.get_running_loop().time
+    not_refused_at = shown_at = clock()
+    while True:
+        report = await look_at_one_cluster(system)
+        if report.members and node_id not in report.members:
+            raise ChangeRefusedError(f"{node_id} is no member; the members are {', '.join(report.members)}")
+        if not report.stops_deploy(node_id):
+            not_refused_at = clock()
+        if report.lets_deploy_go_on(node_id) or clock() >= not_refused_at + REFUSED_SECONDS:
+            return report
+        if clock() >= shown_at + PATIENCE_SECONDS:
+            shown_at = clock()
+            print(f"{shown(report, options)}\n\nWaiting; Ctrl-C ends it.\n", file=sys.stderr)
+        await asyncio.sleep(LOOK_SECONDS)
 
 
 def _page(text: str) -> str:
