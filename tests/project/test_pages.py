@@ -31,6 +31,9 @@ PROGRAMS = {
 }
 
 
+CODE_OF_ROWS = "migrate", "split"
+"""Blocks that the rows of `test_deploys_page.py` put into the shop."""
+
 ELSEWHERE = {"spans": "test_otel.py", "fields": "test_log_fields.py"}
 """Blocks that run among the tests of their subject."""
 
@@ -38,6 +41,7 @@ ELSEWHERE = {"spans": "test_otel.py", "fields": "test_log_fields.py"}
 def test_every_block_has_a_test() -> None:
     """A block without a marker would never run, and neither would the first of two with the same marker."""
     tested = [*GUIDE_TESTS, *VIRTUAL_TESTS, *test_replicated_page.TESTS, *test_services_page.TESTS, *ELSEWHERE]
+    tested += CODE_OF_ROWS
     assert sorted(name for name, _, _ in BLOCK.findall(PROGRAM.sub("", GUIDE))) == sorted(tested)
     for name, file in ELSEWHERE.items():
         assert f'["{name}"]' in (ROOT / "tests" / file).read_text()

@@ -15,7 +15,6 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from casty import (
-    ActorFailedError,
     ApplicationError,
     DistributedActorSystem,
     IdempotencyKeyReusedError,
@@ -127,33 +126,6 @@ async def observe(cluster: Cluster) -> None:
     await showing
     assert printed == [100, 50, 0]
     assert await names["events_of"](system, 2027) == ["2027-a", "2027-b"]
-
-
-async def deploy(cluster: Cluster, *versions: str) -> Any:
-    """Deploys the classes of these blocks, and sells a seat after each restart. Returns the free seats."""
-    names = code("model")
-    current = names["FirstEvent"] = names["Event"]
-    system = await cluster.start(3, lambda system: system.replicate("event", current, seats=100))
-    await names["buy"](system, "jazz", 10)
-    for version in versions:
-        exec(blocks(GUIDE)[version][0], names)
-        current = names["Event"]
-        for node in ("n1", "n2", "n3"):
-            await cluster.restart(node)
-            await names["buy"](system, "jazz", 1)
-    return await system.ref("event/jazz").ask(names["FreeSeats"]())
-
-
-@of_block
-async def migrate(cluster: Cluster) -> None:
-    assert await deploy(cluster, "migrate") == 87
-    with pytest.raises(ActorFailedError, match="looks like a rename"):
-        await deploy(Cluster(), "migrate", "model")
-
-
-@of_block
-async def rollback(cluster: Cluster) -> None:
-    assert await deploy(cluster, "migrate", "rollback") == 84
 
 
 @of_block

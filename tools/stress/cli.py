@@ -4,6 +4,7 @@
     tools/dev run python tools/stress transfers --seed 7      the same faults as in each run with this seed
     tools/dev run python tools/stress transfers --help        what the workload does and checks
     tools/dev run python tools/stress checkouts               another workload: the example `shop`
+    tools/dev run python tools/stress deploys                 the manual's table of changes, on that shop
 
 The exit status is 1 if a check fails. The nodes' data and logs are then kept, and the output ends with the
 command that repeats the faults. The timing of real processes differs between runs, so you may need several.
@@ -25,11 +26,12 @@ from pathlib import Path
 
 from casty.cli.console import program
 from stress.checkouts import run as checkouts
+from stress.deploys import run as deploys
 from stress.nodes import CheckError
 from stress.rounds import Rounds
 from stress.transfers import run as transfers
 
-WORKLOADS = {"transfers": transfers, "checkouts": checkouts}
+WORKLOADS = {"transfers": transfers, "checkouts": checkouts, "deploys": deploys}
 
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
@@ -43,9 +45,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
             name, help=text.partition("\n")[0], description=text, formatter_class=raw, allow_abbrev=False
         )
         add = own.add_argument
-        add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
-        add("--rounds", type=int, help="run this many rounds of faults, however long they take")
-        add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
+        if workload is not deploys:  # it has no faults
+            add("--seconds", type=float, default=60, help="begin no round after this (%(default)s)")
+            add("--rounds", type=int, help="run this many rounds of faults, however long they take")
+            add("--seed", type=int, default=random.randrange(1 << 30), help="of the faults (random)")
         add("--keep", type=Path, metavar="DIR", help="keep the nodes' data and logs in DIR, which is empty")
         workload.add_options(own)
     options = parser.parse_args(arguments)
@@ -71,14 +74,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     folder = (options.keep or Path(tempfile.mkdtemp(prefix="casty-stress-"))).resolve()
     folder.mkdir(parents=True, exist_ok=True)
     logging.basicConfig(filename=folder / "clients.log", level="INFO", format="%(asctime)s %(message)s")
-    print(f"seed {options.seed}, nodes in {folder}", flush=True)
-    rounds = Rounds(options.seconds, options.rounds)
+    rounds = Rounds(options.seconds, options.rounds) if "seed" in options else None
+    print(f"seed {options.seed}, nodes in {folder}" if rounds else f"nodes in {folder}", flush=True)
     try:
-        asyncio.run(WORKLOADS[options.workload].stress(options, folder, rounds))
+        stress = WORKLOADS[options.workload].stress
+        asyncio.run(stress(options, folder, rounds) if rounds else stress(options, folder))
     except Exception as error:
         cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
         print(cause if isinstance(cause, CheckError) else traceback.format_exc())
-        print(f"see {folder}\nreplay it with: {replay_command(arguments, options.seed, rounds.begun)}")
+        print(f"see {folder}")
+        if rounds:
+            print(f"replay it with: {replay_command(arguments, options.seed, rounds.begun)}")
         return 1
     if options.keep is None:
         shutil.rmtree(folder)

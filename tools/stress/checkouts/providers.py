@@ -36,7 +36,7 @@ class Providers:
     async def serving(self) -> AsyncIterator[str]:
         """Gives the URL."""
         app = web.Application()
-        app.router.add_post("/{action}", self._answer)
+        app.router.add_post("/{action}", self._serve)
         # The shop assumes that a provider does not act after the timeout of the job. So a request ends when its
         # caller has left.
         runner = web.AppRunner(app, handler_cancellation=True, access_log=None, shutdown_timeout=0.1)
@@ -47,22 +47,25 @@ class Providers:
         finally:
             await runner.cleanup()
 
-    async def _answer(self, request: web.Request) -> web.Response:
-        action, body = request.match_info["action"], await request.json()
+    async def _serve(self, request: web.Request) -> web.Response:
+        key = request.headers["Idempotency-Key"]
+        return await self.answer(request.match_info["action"], key, await request.json())
+
+    async def answer(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
         is_faulty = body.get("card") == "flaky" or self._rng.random() < FAULTY
         fault = self._rng.choice(FAULTS) if is_faulty else "works"
         self.attempts[action] += 1
         self.faults[fault] += 1
         await asyncio.sleep(self._rng.uniform(0.01, SLOW_SECONDS if fault == "is slow" else 0.3))
         if fault not in ("fails", "hangs"):
-            response = self._act(action, request.headers["Idempotency-Key"], body)
+            response = self.act(action, key, body)
             if fault in ("works", "is slow"):
                 return response
         if fault.endswith("hangs"):
             await asyncio.sleep(HANG_SECONDS)
         return web.Response(status=503)
 
-    def _act(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
+    def act(self, action: str, key: str, body: dict[str, Any]) -> web.Response:
         payments, parcels = self._books.payments, self._books.parcels
         match action:
             case _ if body.get("card") == "stolen" or body.get("address") == "nowhere":

@@ -1,0 +1,133 @@
+"""Each row of the table in `guides/deploys.md` is deployed to the shop and rolled back, in virtual time.
+
+`tools/stress deploys` does the same with real processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from argparse import Namespace
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from casty import ApplicationError, Client, DistributedActorSystem, JobContext
+from casty.cli.admin import repairs
+from casty.cli.admin.status import look, shown, wait_for_restart
+from casty.testing import Cluster, run
+from stress.deploys.page import CLAIMS
+from stress.deploys.rows import ROWS
+from stress.deploys.traffic import SteadyProviders
+from stress.deploys.trial import NODES, try_row
+from stress.deploys.versions import Version, side_by_side
+
+FAST = [
+    ROWS["add an attribute"],
+    ROWS["rename an attribute"],
+    ROWS["move a class to another module"],
+    ROWS["rename a field of a reply"],
+]
+"""A deploy that works, one that is refused, one that old clients notice, and one that does harm."""
+
+
+class Simulated:
+    """A `Site` in virtual time."""
+
+    operator: DistributedActorSystem
+
+    def __init__(self, folder: Path, providers: SteadyProviders) -> None:
+        self.folder = folder
+        self.cluster = Cluster()
+        self.providers = providers
+        self.versions: dict[str, Version] = {}
+        self.has_started = asyncio.Event()
+        self.tasks: dict[str, asyncio.Task[None]] = {}
+
+    def setup(self, system: DistributedActorSystem) -> None:
+        version = self.versions[str(system.node_id)]
+        shop = version.enter()
+        shop.__file__ = str(version.folder_in(self.folder) / "shop.py")  # members compare their files
+        shop.setup(system)
+        self.has_started.set()
+
+    async def start(self, version: Version) -> None:
+        self.versions = dict.fromkeys(NODES, version)
+        version.enter()  # a new process inherits it, also for the callbacks of its connections
+        self.operator = await self.cluster.start(len(NODES), self.setup)
+
+    async def restart(self, node: str, version: Version) -> None:
+        await self.end(node)
+        self.versions[node] = version
+        self.has_started.clear()
+        self.tasks[node] = asyncio.create_task(self.start_again(node))
+        await self.has_started.wait()
+
+    async def start_again(self, node: str) -> None:
+        """Waits until the node is ready."""
+        self.versions[node].enter()
+        await self.cluster.restart(node)
+
+    async def replace_worker(self, version: Version) -> None:
+        await self.end("worker")
+        self.tasks["worker"] = asyncio.create_task(self.work(version))
+
+    async def work(self, version: Version) -> None:
+        module = version.enter("shop_worker")
+        module.post = self.post
+        async with self.connect() as client:
+            module.setup(client)
+            await asyncio.Event().wait()
+
+    async def post(self, path: str, job: Any, ctx: JobContext) -> str:
+        response = await self.providers.answer(path[1:], ctx.id, asdict(job))
+        if response.status != 200:
+            raise (ApplicationError if response.status == 402 else ConnectionError)(response.text)
+        return str(response.text)
+
+    async def status(self, restarted: str | None = None) -> tuple[int, str]:
+        if restarted is None:
+            report = await look(self.operator)
+            return report.exit_status, shown(report, "")
+        report = await wait_for_restart(self.operator, restarted, "")
+        return int(not report.lets_deploy_go_on(restarted)), shown(report, "")
+
+    async def migrate(self, name: str) -> None:
+        await repairs._migrate(self.operator, Namespace(name=name, timeout=10, json=False))
+
+    def connect(self) -> Client:
+        return self.cluster.connect()
+
+    async def end(self, name: str) -> None:
+        if (task := self.tasks.pop(name, None)) is not None:
+            task.cancel()
+            await asyncio.wait([task])
+
+
+@asynccontextmanager
+async def simulated(folder: Path, providers: SteadyProviders) -> AsyncIterator[Simulated]:
+    site = Simulated(folder, providers)
+    try:
+        yield site
+    finally:
+        await site.end("worker")
+        for node in NODES:
+            await site.end(node)
+            await site.cluster.kill(node)
+
+
+def test_each_row_has_a_test() -> None:
+    assert list(CLAIMS) == list(ROWS)
+
+
+@pytest.mark.parametrize(
+    "change", [pytest.param(each, marks=[] if ROWS[each] in FAST else pytest.mark.slow) for each in ROWS]
+)
+def test_the_deploy_and_the_rollback_end_as_the_row_says(change: str, tmp_path: Path) -> None:
+    """[ACTOR-61], [ACTOR-62], [ACTOR-94], [ACTOR-96]."""
+    with side_by_side():
+        assert run(lambda: try_row(ROWS[change], partial(simulated, tmp_path), print)) == CLAIMS[change]

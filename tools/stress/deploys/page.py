@@ -1,0 +1,36 @@
+"""Reads the manual's page for deploys: what its table claims, and its code."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal, NamedTuple
+
+from stress.checkouts import EXAMPLES
+
+TEXT: Final = (EXAMPLES.parent / "guides" / "deploys.md").read_text()
+
+type Deploy = Literal["works", "is refused", "does harm"]
+type Rollback = Literal["works", "needs more", "is refused"]
+
+ROLLBACKS: Final[dict[str, Rollback]] = {"Yes": "works", "Only": "needs more", "No": "is refused"}
+"""By the first word of the third column."""
+
+
+class Result(NamedTuple):
+    deploy: Deploy
+    """Of the change alone, without what the second column says."""
+    rollback: Rollback
+
+
+def _result(what_to_do: str, rollback: str) -> Result:
+    back = ROLLBACKS[re.split(r"\W", rollback)[0]]
+    if what_to_do.startswith("Nothing."):
+        return Result("works", back)
+    return Result("does harm" if what_to_do.startswith("**Not checked.**") else "is refused", back)
+
+
+_ROWS: Final = re.findall(r"(?m)^\| (.+) \| (.+) \| (.+) \|$", TEXT)[1:]
+
+CLAIMS: Final = {change: _result(*others) for change, *others in _ROWS}
+
+CODE: Final[dict[str, str]] = dict(re.findall(r"(?s)<!-- test: (\w+) -->\n```python\n(.*?)```", TEXT))

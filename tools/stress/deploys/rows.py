@@ -1,0 +1,360 @@
+"""Each row of the manual's table as versions of the shop. A row has the text of its first column."""
+
+from __future__ import annotations
+
+import textwrap
+from dataclasses import dataclass
+from typing import Final
+
+from stress.deploys.page import CODE
+from stress.deploys.versions import SHOP, Version
+
+
+@dataclass(frozen=True)
+class Migrate:
+    """`casty actors migrate` with this name."""
+
+    name: str
+
+
+@dataclass(frozen=True)
+class Clients:
+    """The clients get this version."""
+
+    version: Version
+
+
+type Step = Version | Migrate | Clients
+
+
+@dataclass(frozen=True)
+class Row:
+    new: Version
+    """The change alone."""
+    old: Version = SHOP
+    past: Version | None = None
+    """It has run before `old`."""
+    remedy: tuple[Step, ...] = ()
+    """What the second column says."""
+    undo: tuple[Step, ...] = ()
+    """What the third column says after "Only"."""
+    orders_may_wait: bool = False
+    """Their jobs need a worker of the other version. Otherwise an order must end after each restart."""
+
+
+# ------------------------------------------------------------------------------------------------ the edits
+
+
+def method(version: Version, kind: str, code: str) -> Version:
+    """Gives a class this method. It comes first, so the class loses its docstring."""
+    return version.sub(rf"(?m)^class {kind}\b.*\n", r"\g<0>" + textwrap.indent(code, "    ") + "\n")
+
+
+def migrating(version: Version, kind: str, *lines: str) -> Version:
+    body = "".join(f"    {line}\n" for line in (*lines, "return stored"))
+    return method(version, kind, f"@staticmethod\ndef migrate(stored):\n{body}")
+
+
+def renaming(version: Version, kind: str, old: str, new: str) -> Version:
+    return migrating(version, kind, f"if {old!r} in stored:", f"    stored[{new!r}] = stored.pop({old!r})")
+
+
+def converting(version: Version, kind: str, name: str, is_old: str, new: str) -> Version:
+    """In the two expressions, `{}` is the stored value."""
+    value = f"stored[{name!r}]"
+    return migrating(version, kind, f"if {is_old.format(value)}:", f"    {value} = {new.format(value)}")
+
+
+def attribute(version: Version, name: str, first: str, *at_checkout: str) -> Version:
+    """Gives `Order` an attribute, and the lines that use it."""
+    return version.after("self.credit = 0", f"self.{name} = {first}").after("ctx, self.cart =", *at_checkout)
+
+
+def dataclass_of(header: str, *fields: str) -> str:
+    return f"@dataclass(frozen=True)\nclass {header}:\n    " + "\n    ".join(fields or ["pass"])
+
+
+def message(version: Version, header: str, *handling: str) -> Version:
+    """Gives `Order` a type of message."""
+    name = header.partition("(")[0]
+    case = "\n            ".join([f"case {name}():", *(f"    {line}" for line in handling), "case Show():"])
+    return (
+        version.define(dataclass_of(header), before="type Outcome")
+        .edit("| Show | Outcome", f"| Show | Outcome | {name}")
+        .edit("case Show():", case)
+    )
+
+
+def trying_out(version: Version, *lines: str) -> Version:
+    """New clients run these lines. The order 0 is delivered."""
+    body = "".join(f"    {line}\n" for line in ('order = client.ref("order/0")', *lines))
+    return version.define(f"async def try_out(client):\n{body}")
+
+
+def keeping_name(version: Version, kind: str, name: str) -> Version:
+    prepare = f"def prepare(program):\n    program.register_type({kind}, {name!r})"
+    worker = "from shop import prepare", "prepare(client)"
+    return (
+        version.define(prepare)
+        .after("def setup(system", "    prepare(system)")
+        .after("def setup(client", *(f"    {line}" for line in worker))
+    )
+
+
+def enum_of(name: str, *members: str) -> str:
+    return f"class {name}(Enum):" + "".join(f"\n    {each} = auto()" for each in members)
+
+
+# --------------------------------------------------------------------------------------------- the versions
+
+COUNTED: Final = attribute(SHOP, "pieces", "0", "self.pieces = sum(cart.items.values())")
+NOTED: Final = attribute(SHOP, "note", '""', 'self.note = "thank you"')
+NUMBERED: Final = attribute(SHOP, "number", "uuid4()", "pass")
+AVAILABLE: Final = SHOP.edit("self.count", "self.available")
+PAID: Final = SHOP.edit("self.credit", "self.paid")
+
+STRICT: Final = method(
+    SHOP, "Stock", '@staticmethod\ndef migrate(stored):\n    return {"count": stored.get("count", 0)}'
+)
+"""Its `migrate` returns only the attributes that it knows."""
+
+SOLD: Final = SHOP.after("self.count = count", "self.sold = Counter()").after(
+    "self.count -= count", "self.sold[count] = self.sold.get(count, 0) + 1"
+)
+"""Each stock counts its sales by their size."""
+
+HISTORY: Final = SHOP.edit('self.jobs["booking"]', 'self.history["booking"]')
+
+WITH_MONEY: Final = SHOP.define(dataclass_of("Money", "cents: int"), before="# ---- Jobs")
+MONEY: Final = (
+    WITH_MONEY.edit("self.cents = cents", "self.cents = Money(cents)")
+    .sub(r"self.cents ([+-])= (\w+)", r"self.cents = Money(self.cents.cents \1 \2)")
+    .edit("self.cents)", "self.cents.cents)")
+)
+
+
+def keyed(key: str, definition: str) -> Version:
+    """The open orders of a customer have this key."""
+    return (
+        SHOP.define(definition, before="# ---- Jobs")
+        .edit("Table[str, None]", "Table")
+        .edit("self.orders[order]", f"self.orders[{key}]")
+        .edit("for order in self.orders", "for order, *_ in self.orders")
+    )
+
+
+KEYED: Final = keyed("Key(order)", "class Key(NamedTuple):\n    order: str")
+BY_SHOP: Final = KEYED.edit(
+    "(NamedTuple):\n    order: str", '(NamedTuple):\n    order: str\n    shop: str = ""'
+)
+NEW_KEYS: Final = 'stored["orders"] = Table((Key(order), None) for order, *_ in stored["orders"])'
+BY_CHANNEL: Final = keyed("order, Channel.web", enum_of("Channel", "web", "phone"))
+
+RECEIPT: Final = attribute(SHOP, "receipt", "None", "self.receipt = Receipt(cart.customer)").define(
+    dataclass_of("Receipt", "name: str"), before="# ---- Jobs"
+)
+"""Each order has a dataclass that no client sees."""
+NAMES: Final = RECEIPT.edit("name: str", "name: list[str]").edit(
+    "Receipt(cart.customer", "Receipt([cart.customer]"
+)
+RECEIPT_WITH_ID: Final = RECEIPT.after("name: str", "id: UUID = field(default_factory=uuid4)")
+
+STATUSES: Final = "paying", "booking", "shipped", "delivered", "recalling", "refunding", "cancelled"
+ENUM: Final = SHOP.sub("type Status = .*", enum_of("Status", *STATUSES)).sub(
+    rf'(?<!ctx\) != )"({"|".join(STATUSES)})"', r"Status.\1"
+)
+"""The status of an order is an enum, also for clients."""
+DECLINED: Final = ENUM.after("class Status(", "    declined = auto()")
+HIDING: Final = DECLINED.edit(
+    "customer, self.status,", "customer, Status.cancelled if self.status is Status.declined else self.status,"
+)
+"""Its replies do not have the new member, which old clients cannot read."""
+
+REMINDING: Final = attribute(message(SHOP, "Remind", "pass"), "reminder", "None", "pass").after(
+    "async def close(", "    self.reminder and self.reminder.cancel()"
+)
+REMINDED: Final = REMINDING.after("ctx, self.cart =", "self.reminder = ctx.send_after(3600, Remind())")
+
+SCREENING: Final = (
+    SHOP.define(dataclass_of("Screen(Call[None])", "number: str", "cents: int"), before="type Outcome")
+    .edit("Done[Charge |", "Done[Screen | Charge |")
+    .after(
+        "match outcome:",
+        "    case Done(Screen(card, cents)):",
+        '        self.enter("paying", Charge(self.context.key, card, cents))',
+    )
+    .edit("from shop import ", "from shop import Screen, ")
+    .after("client.worker(Refund", "client.worker(Screen, screen)")
+    .define('async def screen(job, ctx):\n    await post("/screenings", job, ctx)', before="def setup(client")
+)
+SCREENED: Final = SCREENING.edit("Charge(ctx.key, cart.card,", "Screen(cart.card,")
+"""A job checks each card before it is charged."""
+
+EXPRESS: Final = SHOP.edit(
+    "address: str\n\n\n@dataclass(frozen=True)\nclass Recall",
+    "address: str\n    is_express: bool = False\n\n\n@dataclass(frozen=True)\nclass Recall",
+)
+
+LABELLED: Final = (
+    SHOP.edit("Ship(Call[str])", "Ship(Call[tuple[str, str]])")
+    .edit('return await post("/shipments"', 'return "post", await post("/shipments"')
+    .edit("self.tracking = outcome.result_of(job)", "self.tracking = outcome.result_of(job)[1]")
+)
+
+REPORTED: Final = SHOP.after("self.enter(status)", 'await self.context.ref("sales").ask(Add(1))').after(
+    'system.replicate("customer"', 'system.replicate("sales", Wallet, cents=0)'
+)
+RETIRED: Final = SHOP.after('system.replicate("customer"', 'system.retire("sales")')
+
+SPLITTING: Final = (
+    SHOP.edit("class Customer(", "class OrderList(")
+    .define(CODE["split"])
+    .after('system.replicate("customer"', 'system.replicate("orders", OrderList)')
+)
+SPLIT: Final = SPLITTING.edit("MAY_SPLIT = False", "MAY_SPLIT = True")
+
+WITH_TOTAL: Final = SHOP.after("problem: str", "credit: int = 0").edit(
+    "self.problem))", "self.problem, self.credit))"
+)
+REASON: Final = SHOP.edit("    problem: str", "    reason: str")
+READS_BOTH: Final = renaming(REASON, "Summary", "problem", "reason")
+
+# ------------------------------------------------------------------------------------------------- the rows
+
+ROWS: Final = {
+    "add an attribute": Row(COUNTED),
+    "add an attribute to a class with an old `migrate`": Row(
+        STRICT.after("self.count = count", "self.sold = 0")
+        .after("self.count -= count", "self.sold += count")
+        .edit('{"count": stored.get("count", 0)}', "stored"),
+        old=STRICT,
+    ),
+    "add an attribute whose first value differs each time": Row(
+        NUMBERED, remedy=(migrating(NUMBERED, "Order", 'stored.setdefault("number", None)'),)
+    ),
+    "remove an attribute": Row(SHOP, old=COUNTED),
+    "rename an attribute": Row(
+        AVAILABLE,
+        remedy=(method(AVAILABLE, "Stock", CODE["migrate"]),),
+        undo=(renaming(SHOP, "Stock", "available", "count"),),
+    ),
+    "add an attribute after an earlier deploy has removed another": Row(
+        NOTED, past=COUNTED, remedy=(migrating(NOTED, "Order", 'stored.pop("pieces", None)'),)
+    ),
+    "remove `migrate`": Row(
+        PAID, old=renaming(PAID, "Order", "credit", "paid"), past=SHOP, remedy=(Migrate("order"), PAID)
+    ),
+    "change a default or an argument of the constructor": Row(
+        SHOP.edit("count=10", "count=20").edit('self.problem = ""', "self.problem = None")
+    ),
+    "turn a `dict` or a `Counter` into a `Table`": Row(
+        SOLD.edit("Counter()", "Table()").edit("JobHandle] = {}", "JobHandle] = Table()"), old=SOLD
+    ),
+    "give an attribute any other type": Row(
+        MONEY,
+        remedy=(converting(MONEY, "Wallet", "cents", "isinstance({}, int)", "Money({})"),),
+        undo=(converting(WITH_MONEY, "Wallet", "cents", "isinstance({}, Money)", "{}.cents"),),
+    ),
+    "change the type or the fields of the keys of a `Table`": Row(
+        BY_SHOP,
+        old=KEYED,
+        remedy=(migrating(BY_SHOP, "Customer", NEW_KEYS),),
+        undo=(migrating(migrating(KEYED, "Customer", NEW_KEYS), "Key", 'stored.pop("shop", None)'),),
+    ),
+    "put one mutable object in two attributes": Row(
+        attribute(HISTORY, "history", "{}", "self.history = self.jobs"),
+        remedy=(method(HISTORY, "Order", "history = property(lambda self: self.jobs)"),),
+    ),
+    "add a field with a default to a stored dataclass": Row(
+        RECEIPT.after("name: str", "cents: int = 0").edit("Receipt(cart.customer", "Receipt(cart.customer, 1"),
+        old=RECEIPT,
+    ),
+    "add a field whose default differs each time": Row(
+        RECEIPT_WITH_ID,
+        old=RECEIPT,
+        remedy=(migrating(RECEIPT_WITH_ID, "Receipt", 'stored.setdefault("id", UUID(int=0))'),),
+    ),
+    "rename or remove a field": Row(
+        STREET := SHOP.edit("    card: str\n    address: str", "    card: str\n    street: str")
+        .edit('address=""', 'street=""')
+        .edit("cart.address", "cart.street"),
+        remedy=(renaming(STREET, "Checkout", "address", "street"),),
+        undo=(renaming(SHOP, "Checkout", "street", "address"),),
+    ),
+    "change the type of a field": Row(
+        NAMES,
+        old=RECEIPT,
+        remedy=(converting(NAMES, "Receipt", "name", "isinstance({}, str)", "[{}]"),),
+        undo=(converting(RECEIPT, "Receipt", "name", "isinstance({}, list)", "{}[0]"),),
+    ),
+    "move a class to another module": Row(SHOP.move("Messages")),
+    "rename a class": Row(
+        CART := SHOP.edit("Checkout", "Cart").define("Checkout = Cart"),
+        remedy=(keeping_name(CART, "Cart", "shop:Checkout"),),
+    ),
+    "add a member, or change the values": Row(DECLINED, old=ENUM),
+    "store a new member": Row(
+        HIDING.edit(
+            "await self.close(Status.cancelled)",
+            "await self.close(Status.declined if isinstance(outcome, Failed) else Status.cancelled)",
+        ),
+        old=ENUM,
+        undo=(HIDING,),
+    ),
+    "rename a member": Row(
+        ENUM.sub(r"\bshipped\b", "sent"),
+        old=ENUM,
+        remedy=(ENUM.edit("Status.shipped", "Status.sent").after("shipped = auto()", "sent = shipped"),),
+    ),
+    "add a member to an enum in the keys of a `Table`": Row(
+        BY_CHANNEL.after("class Channel(", "    app = auto()"),
+        old=BY_CHANNEL,
+        remedy=(BY_CHANNEL.after("phone = auto()", "app = auto()"),),
+    ),
+    "add a type of message": Row(
+        trying_out(
+            message(SHOP, "Address(Request[str])", "ctx.reply(self.cart.address)"),
+            'assert await order.ask(Address()) == "Rome"',
+        )
+    ),
+    "add a field with a default to a message": Row(
+        trying_out(
+            SHOP.after("class Delivered:", '    signature: str = ""').edit(
+                "pass  # a repetition", 'ctx.reply(getattr(msg, "signature", None))  # a repetition'
+            ),
+            'assert await order.ask(Delivered("ann")) == "ann"',
+        )
+    ),
+    "add a field with a default to a reply": Row(WITH_TOTAL),
+    "rename a field of a reply": Row(REASON, remedy=(Clients(READS_BOTH), READS_BOTH)),
+    "set a timer with a new type of message": Row(REMINDED, undo=(REMINDING, SHOP)),
+    "remove a type of message": Row(SHOP, old=REMINDED, remedy=(REMINDING, SHOP)),
+    "add a class of jobs": Row(SCREENED, undo=(SCREENING, SHOP), orders_may_wait=True),
+    "add a field with a default to a job": Row(
+        EXPRESS.edit("self.cart.address)", "self.cart.address, is_express=True)"),
+        undo=(EXPRESS, SHOP),
+        orders_may_wait=True,
+    ),
+    "change the result of a job": Row(
+        LABELLED,
+        remedy=(
+            LABELLED.edit("Call[tuple[str, str]]", "Call[str | tuple[str, str]]").edit(
+                "outcome.result_of(job)[1]",
+                "outcome.result if isinstance(outcome.result, str) else outcome.result[1]",
+            ),
+        ),
+    ),
+    "move the class of a job to another module": Row(SHOP.move("Jobs")),
+    "rename the class of a job": Row(
+        PAY := SHOP.edit("Charge", "Pay"), remedy=(keeping_name(PAY, "Pay", "shop:Charge"),)
+    ),
+    "remove a class of jobs": Row(SHOP, old=SCREENED, remedy=(SCREENING, SHOP)),
+    "add a class of actors": Row(REPORTED, undo=(RETIRED,)),
+    "rename a class of actors": Row(SHOP.edit("Wallet", "Account")),
+    "remove a class of actors": Row(SHOP, old=REPORTED, remedy=(RETIRED,)),
+    "split an actor": Row(
+        SPLIT.edit("self.is_split = False", "self.is_split = True"),
+        remedy=(SPLITTING, SPLIT),
+        undo=(SPLITTING,),
+    ),
+}

@@ -1,0 +1,182 @@
+"""`try_row` deploys one row under traffic and rolls it back, on real processes or in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import Final, Protocol
+
+from casty import CastyError, Client
+from stress.deploys.page import Deploy, Result
+from stress.deploys.rows import Clients, Migrate, Row, Step
+from stress.deploys.traffic import WAIT_SECONDS, Caller, SteadyProviders, Traffic
+from stress.deploys.versions import Version
+from stress.nodes import CheckError
+
+NODES: Final = "n1", "n2", "n3"
+
+GATE_SECONDS: Final = 0.5
+"""Between two calls of `casty status`."""
+
+
+class Site(Protocol):
+    """Three members and a worker, and what an operator does with them."""
+
+    async def start(self, version: Version) -> None:
+        """Starts the members."""
+
+    async def restart(self, node: str, version: Version) -> None:
+        """Shuts the member down in order, and starts it. It need not get ready."""
+
+    async def replace_worker(self, version: Version) -> None: ...
+
+    async def status(self, restarted: str | None = None) -> tuple[int, str]:
+        """The exit status and the output of `casty status`, with `--restarted` if a node is given."""
+        ...
+
+    async def migrate(self, name: str) -> None: ...
+
+    def connect(self) -> Client: ...
+
+
+type NewSite = Callable[[SteadyProviders], AbstractAsyncContextManager[Site]]
+
+
+async def try_row(row: Row, new_site: NewSite, note: Callable[[str], object]) -> Result:
+    """What has happened. `note` gets each refusal and harm. Raises CheckError if a remedy does not help."""
+    deploy: Deploy = "works"
+    try:
+        async with _running(row, new_site, note) as shop:
+            shop.may_break = bool(row.remedy)
+            works = await shop.deploy(row.new)
+            shop.may_break = False
+            if not works:
+                deploy = "is refused"
+                await shop.follow(row.remedy)
+            return await _roll_back(shop, row, deploy)
+    except _HarmError as harm:
+        note(f"harm: {harm}")
+    async with _running(row, new_site, note) as shop:
+        await shop.follow(row.remedy)
+        return await _roll_back(shop, row, "does harm")
+
+
+async def _roll_back(shop: _Shop, row: Row, deploy: Deploy) -> Result:
+    if await shop.deploy(row.old, is_back=True):
+        return Result(deploy, "works")
+    if not row.undo:
+        return Result(deploy, "is refused")
+    await shop.follow(row.undo, is_back=True)
+    return Result(deploy, "needs more")
+
+
+class _HarmError(Exception):
+    """A call has failed or the audit has found a difference, in a deploy without its remedy."""
+
+
+@asynccontextmanager
+async def _running(row: Row, new_site: NewSite, note: Callable[[str], object]) -> AsyncIterator[_Shop]:
+    traffic, first = Traffic(), row.past or row.old
+    async with AsyncExitStack() as stack:
+        site = await stack.enter_async_context(new_site(traffic.providers))
+        await site.start(first)
+        await site.replace_worker(first)
+        caller = await stack.enter_async_context(traffic.caller(site.connect, first))
+        await traffic.open(caller)
+        await traffic.visit(caller)
+        shop = _Shop(site, traffic, caller, first, stack, note)
+        shop.orders_may_wait = row.orders_may_wait
+        if row.past is not None:
+            await shop.follow((row.old,))
+        try:
+            yield shop
+        except* (CastyError, CheckError) as errors:
+            if shop.may_break:
+                raise _HarmError(errors.exceptions[0]) from None
+            raise
+
+
+class _Shop:
+    def __init__(
+        self,
+        site: Site,
+        traffic: Traffic,
+        caller: Caller,
+        version: Version,
+        stack: AsyncExitStack,
+        note: Callable[[str], object],
+    ) -> None:
+        self.may_break = self.orders_may_wait = False
+        self._site = site
+        self._traffic = traffic
+        self._caller = caller
+        """It keeps its version."""
+        self._version = version
+        self._stack = stack
+        self._note = note
+
+    async def follow(self, steps: tuple[Step, ...], *, is_back: bool = False) -> None:
+        if not steps:
+            raise CheckError("the deploy was refused, and the row has no remedy")
+        for number, step in enumerate(steps, 1):
+            match step:
+                case Migrate(name):
+                    await self._site.migrate(name)
+                case Clients(version):
+                    caller = self._traffic.caller(self._site.connect, version)
+                    self._caller = await self._stack.enter_async_context(caller)
+                case Version():
+                    if not await self.deploy(step, is_back=is_back):
+                        raise CheckError(f"step {number} of the remedy was refused")
+
+    async def deploy(self, version: Version, *, is_back: bool = False) -> bool:
+        """Returns False if the first member has refused it. All then have their former version."""
+        async with self._traffic.running(self._caller):
+            if is_back:
+                await self._site.replace_worker(version)
+            if works := await self._restart_members(version):
+                self._version = version
+            if works != is_back:  # the workers follow the members, or return to them
+                await self._site.replace_worker(self._version)
+        await self._expect_health()
+        if works and not is_back:
+            await asyncio.create_task(self._visit(version))  # a task sees one version
+        return works
+
+    async def _visit(self, version: Version) -> None:
+        async with self._traffic.caller(self._site.connect, version) as caller:
+            await self._traffic.visit(caller)
+
+    async def _restart_members(self, version: Version) -> bool:
+        for node in NODES:
+            if refusal := await self._restart(node, version):
+                self._note(refusal)
+                if node != NODES[0]:
+                    raise CheckError(f"the deploy was refused too late, after the restart of {node}")
+                if refusal := await self._restart(node, self._version):
+                    raise CheckError(f"the former version was refused:\n{refusal}")
+                return False
+        return True
+
+    async def _restart(self, node: str, version: Version) -> str:
+        """Follows `upgrade.md`. Returns the output of `casty status` if the member cannot read the store."""
+        await self._site.restart(node, version)
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                status, output = await self._site.status(node)
+        except TimeoutError:
+            _, output = await self._site.status()
+            raise CheckError(f"casty status still waits for {node}:\n{output}") from None
+        if status != 0 and f"{node} cannot read the store" not in output:
+            raise CheckError(f"casty status has ended with {status}:\n{output}")
+        if not self.orders_may_wait:
+            await self._traffic.progress()
+        return output if status != 0 else ""
+
+    async def _expect_health(self) -> None:
+        deadline = asyncio.get_running_loop().time() + WAIT_SECONDS
+        while (result := await self._site.status())[0] != 0:
+            if asyncio.get_running_loop().time() > deadline:
+                raise CheckError(f"after the deploy, casty status ends with {result[0]}:\n{result[1]}")
+            await asyncio.sleep(GATE_SECONDS)
