@@ -43,6 +43,8 @@ class Migration(NamedTuple):
     """It begins at this row, if an earlier step has begun with the actor of that key."""
     done: int = 0
     skipped: int = 0
+    code: int = 0
+    """That of the leaders that have made these steps. Other code begins again."""
 
     @classmethod
     def decode(cls, value: bytes) -> Migration:
@@ -91,7 +93,7 @@ class Migrations(LeaderObserver):
     def progress(self, data: SortedMap, name: str) -> dict[str, Any]:
         """The answer of spec REPAIR-6."""
         stored = data.get(MIGRATIONS + name.encode())
-        key, _, done, skipped = Migration(None) if stored is None else Migration.decode(stored)
+        key, _, done, skipped, _ = Migration(None) if stored is None else Migration.decode(stored)
         spaces = (ACTORS, IDEMPOTENCY, TIMERS, OUTBOX, DEAD)
         total = sum(data.count_range(*each) for space in spaces for each in layout.ranges_with(space, name, ""))
         return {
@@ -114,7 +116,8 @@ class Migrations(LeaderObserver):
         for key, value in self._leader.pending.data.with_prefix(MIGRATIONS):
             name, migration = key[len(MIGRATIONS) :].decode(), Migration.decode(value)
             if migration.key is not None and name in self._executor.classes:
-                return name, migration
+                code = self._check.code
+                return name, migration if migration.code == code else Migration(code=code)
         return None
 
     def _step(self) -> bool:
@@ -144,6 +147,7 @@ class Migrations(LeaderObserver):
         try:
             row, writes = self._reader.read(pending, subject, (key == migration.key and migration.row) or key)
         except UnreadableError:
+            self._check.note_key(subject.key)
             return after._replace(skipped=after.skipped + 1), Writes()
         return after._replace(done=after.done + 1) if row is None else after._replace(key=key, row=row), writes
 

@@ -113,10 +113,15 @@ class StoreCheck(MeshObserver):
         kinds = [each.kind for each in self._executor.classes.values()]
         types = self._executor.environment.types.common_types()
         self._code = code_of(self._host.compatibility.readable, [*kinds, *map(types.get, sorted(types))])
-        was_ready = self._reader.use_code(self._code or self._host.compatibility.checksum())
+        was_ready = self._reader.use_code(self.code)
         self._needs_all, self._trusted = True, b""
         self._has_passed |= (was_ready and self._code is not None) or self._node.options.accept_unreadable
         self._set_obstacle("" if self._has_passed else _CHECKING)
+
+    @property
+    def code(self) -> int:
+        """A number for the code of this member; only for its schema, if `code_of` gives none."""
+        return self._code or self._host.compatibility.checksum()
 
     def _set_obstacle(self, obstacle: str) -> None:
         self.obstacle = obstacle
@@ -127,8 +132,8 @@ class StoreCheck(MeshObserver):
             self._codes.pop(connection.server, None)  # it may have restarted
 
     def peers_listed(self, connection: Connection, message: Peers) -> None:
-        if message.clock is not None and connection.server in self._others:
-            self._codes[connection.server] = message.code
+        if message.clock is not None and (server := connection.server) is not None and server in self._others:
+            self._codes[server] = message.code
 
     @property
     def _others(self) -> frozenset[ServerId]:
@@ -160,6 +165,10 @@ class StoreCheck(MeshObserver):
             for key, value in writes.keys.items():
                 if value is not None and key[:1] in KINDS:
                     self._written.set(key, b"")
+
+    def note_key(self, key: bytes) -> None:
+        """Lets the next pass read this key. A worker with other code may have written its value."""
+        self._written.set(key, b"")
 
     @property
     def _leader(self) -> ServerId | None:
