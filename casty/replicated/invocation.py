@@ -190,6 +190,7 @@ class Invocation(ReplicatedContext[Any]):
         self._is_stopped = False
         self._tables: dict[int, Table[Any, Any]] = {}
         """The stored ones that were loaded, by number."""
+        self._row_bytes = 0
         self._stored: Attributes = {}
         self._kept: Attributes = {}
         self._others: Mapping[str, object] = {}
@@ -234,13 +235,20 @@ class Invocation(ReplicatedContext[Any]):
             text = f"the state of {self.address} cannot be read: {error}"
             raise UnreadableError("UnreadableState", text, self.address) from error
 
-    def check(self, actor_class: ActorClass, start: bytes, stop: bytes) -> None:
-        """Loads the actor, and reads those of its rows that are in this range of the store. Unless it is a
-        query, `writes` then store all of these as this code does.
+    def check(
+        self, actor_class: ActorClass, start: bytes, end_of_step: Callable[[int], bytes | None]
+    ) -> bytes | None:
+        """Loads the actor, and reads its rows from the key `start` on. Unless it is a query, `writes` then
+        store all of these as this code does.
+
+        `end_of_step` gets the bytes that the loading has read. It returns the first row that is left for the
+        next call, or None; so does this method.
 
         Raises like `load`, and like `save` if the attributes cannot be saved.
         """
         actor = self.load(actor_class)
+        rest = end_of_step(len(self.record or b"") + self._row_bytes)
+        stop = rest or end_of(layout.ROWS)
         used = set(map(id, actor_class.values_of(actor).values()))
         for number, table in self._tables.items():
             prefix = layout.table_prefix(self.address, number)
@@ -252,6 +260,7 @@ class Invocation(ReplicatedContext[Any]):
         attributes = self._encode(actor_class, actor)
         if self.stamps is not None and (self.writes or attributes != (self.record or b"")[STAMP_BYTES:]):
             self.writes.keys[self.actor_key] = next(self.stamps) + attributes
+        return rest
 
     def _attribute(self, actor_class: ActorClass, name: str) -> object:
         stored = self._stored[name]
@@ -266,6 +275,7 @@ class Invocation(ReplicatedContext[Any]):
             raise SerializationError(f"attribute {name.removesuffix(KEPT)!r}: {error}") from error
 
     def _decode_row(self, data: bytes) -> object:
+        self._row_bytes += len(data)
         try:
             return self.environment.states.decode(data)
         except SerializationError as error:

@@ -174,6 +174,7 @@ class StoreReader:
             raise self._stop(view.data, subject, str(error)) from None
         except BaseException as error:  # the user's code may raise anything
             text = str(error) if isinstance(error, UnreadableError | CastyError | TypeError) else line_of(error)
+            text += "; such a key also expires by itself" if key.startswith(IDEMPOTENCY) else ""
             raise UnreadableError("", text if actor in text else f"{actor}: {text}", actor) from None
         finally:
             self._notes[_RUNNING] = 0
@@ -189,9 +190,8 @@ class StoreReader:
         data, key, writes = invocation.data, subject.key, invocation.writes
         if key.startswith(ACTORS):
             rows = layout.prefix_of(ROWS, subject.actor)
-            stop = _end_of_step(data, max(at, rows), rows)
-            invocation.check(self._executor.classes[subject.name], max(at, rows), stop or end_of(rows))
-            return stop, writes
+            end_of_step = partial(_end_of_step, data, max(at, rows), rows)
+            return invocation.check(self._executor.classes[subject.name], max(at, rows), end_of_step), writes
         if key.startswith(ROWS):
             self._read_open_job(invocation, key)
             return None, writes
@@ -293,13 +293,17 @@ def _is_awaited(invocation: Invocation, stamp: bytes) -> bool:
     return invocation.data.get(layout.job_key(invocation.address, stamp)) is not None
 
 
-def _end_of_step(data: SortedMap, start: bytes, rows: bytes) -> bytes | None:
-    """The first row with this prefix that is too much for one call; None if there is none."""
+def _end_of_step(data: SortedMap, start: bytes, rows: bytes, loaded: int) -> bytes | None:
+    """The first row with this prefix that is too much for one call; None if there is none.
+
+    Each call loads the actor again, which has read `loaded` bytes. It reads as many of rows, or else the time
+    would be quadratic.
+    """
     if data.first(rows, start) is None:
         return None
     size = 0
     for number, (key, row) in enumerate(data.items(start, end_of(rows))):
-        if number == STEP_ROWS or size >= STEP_BYTES:
+        if (number >= STEP_ROWS or size >= STEP_BYTES) and size >= loaded:
             return key
         size += len(row)
     return None

@@ -208,6 +208,23 @@ async def test_members_with_the_same_code_read_nothing_again(
     assert len(reads) == 20 + 3
 
 
+class WithDict(Cart):
+    def __init__(self) -> None:
+        self.items = 0
+        self.rows = {}  # type: ignore[assignment]
+
+
+async def test_a_conversion_is_not_repeated_for_each_step(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CHECK-1: the time would be quadratic."""
+    deploy = await Deploy(cluster, Cart).start(size=1)
+    await deploy.ask("cart/large", 20 * STEP_ROWS)
+    reads = calls_of(monkeypatch, StoreReader, "read")
+    await deploy.roll(WithDict, "n1")
+    assert 1 <= len(reads) <= 2
+
+
 class Hostile(Renamed):
     @staticmethod
     def migrate(stored: dict[str, Any]) -> dict[str, Any]:
@@ -383,6 +400,24 @@ async def test_a_migration_outlives_its_command_and_its_leader(
     assert not deploy.findings(leader)
 
 
+async def test_a_migration_begins_again_after_a_deploy(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """[ACTOR-97], REPAIR-6: its first steps have written what the old code writes."""
+    monkeypatch.setattr("casty.replicated.scheduler.SLICE_STEPS", 1)
+    monkeypatch.setattr("casty.replicated.leader.BATCH_BYTES", 1)
+    deploy = await Deploy(cluster, Cart).start(100, size=1)
+    steps = calls_of(monkeypatch, Migrations, "_rewrite")
+    command = asyncio.create_task(casty(deploy.system, "casty actors migrate cart"))
+    await until(lambda: len(steps) > 20)
+    command.cancel()
+    assert len(steps) < 100
+    await cluster.kill("n1")
+    await deploy.roll(Padded, "n1")
+    records = stored(cluster.systems["n1"], b"acart/")
+    assert [b"padding" in record for record in records.values()] == [True] * 100
+
+
 class Padded(Cart):
     def __init__(self) -> None:
         super().__init__()
@@ -391,7 +426,7 @@ class Padded(Cart):
 
 async def test_a_migration_waits_for_room_and_skips_what_it_cannot_read(cluster: Cluster) -> None:
     """[ACTOR-97], REPAIR-6"""
-    deploy = await Deploy(cluster, Renamed).start(size=1, max_store_size=20_000)
+    deploy = await Deploy(cluster, Renamed).start(size=1, max_store_size=20_000, trusted_modules=[])
     await deploy.ask("cart/unreadable")
     await deploy.roll(Cart, "n1")
     for number in range(20):
