@@ -16,6 +16,7 @@ from casty.cluster.backups import KEEP_SECONDS, PART_BYTES
 from casty.cluster.system import parts_of
 from casty.log.snapshot_files import SnapshotFiles
 from casty.monitoring.survey import ask_again
+from casty.replicated.layout import NAMESAKES
 from casty.storage import snapshots
 from casty.testing import Cluster, run
 from tests.log.appliers import states_in
@@ -30,10 +31,14 @@ class Large(Values):
 
 
 async def states_in_backup(system: DistributedActorSystem, path: Path) -> tuple[bytes, object]:
-    """Makes a backup. Returns the keys and values of its store, and the values of its callback."""
+    """Makes a backup. Returns the keys and values of its store, and the values of its callback.
+
+    It leaves out the namesakes, which depend on the modules that other tests have loaded.
+    """
     assert await back_up(system, Namespace(file=str(path))) == 0
     store, state = states_in(b"".join(snapshots.read_file(path)[1]))
-    return b"".join(map(b"".join, store.data.items(b"", b"\xff"))), state and json.loads(state)
+    items = [key + value for key, value in store.data.items(b"", b"\xff") if not key.startswith(NAMESAKES)]
+    return b"".join(items), state and json.loads(state)
 
 
 def test_several_backups_run_at_once(tmp_path: Path) -> None:

@@ -23,8 +23,8 @@ from casty import (
 from casty.cli.admin.backup import back_up
 from casty.cli.admin.verify import verify
 from casty.cluster.system import parts_of
-from casty.testing import Cluster, check_backup, run
 from casty.replicated.store_reader import EXAMPLES_MAX
+from casty.testing import Cluster, check_backup, run
 from casty.testing.cluster import Setup
 
 
