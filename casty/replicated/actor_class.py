@@ -6,6 +6,7 @@ from __future__ import annotations
 import inspect
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Mapping
+from datetime import date
 from enum import Enum
 from functools import cache, partial
 from types import MemberDescriptorType
@@ -24,6 +25,7 @@ from casty.replicated.table import Table
 from casty.replicated.table_keys import Sample, sort_key
 from casty.runtime.hooks import HOOKS
 from casty.runtime.message_types import Types, class_name, message_types, type_arguments
+from casty.values.clocks import reads_clock
 from casty.values.dataclass_codec import listed
 from casty.values.stored import StoredValues
 from casty.values.value_codec import ValueCodec
@@ -82,10 +84,13 @@ class ActorClass:
         self.types = {name: AttributeType(value) for name, value in first.items()}
         self.classes = {name: kind.cls for name, kind in self.types.items()}
         self.usual_notes: dict[str, Any] = {
-            name: [kind.keys, []] for name, kind in self.types.items() if kind.keys
+            name: [kind.declared, []] for name, kind in self.types.items() if kind.declared
         }
         """With values of `classes` and these notes, a state fits. Most messages need no other check."""
         self._first = self._plain(first)
+        dates = {name for name, value in first.items() if isinstance(value, date)}
+        self._dates = dates if dates and reads_clock(self.kind.__init__) else set[str]()
+        """The attributes that may be today's date. Two constructions would agree until midnight."""
         self.check_sharing(first)
 
     def describe(self, types: Mapping[str, type]) -> ClassSchema:
@@ -186,7 +191,7 @@ class ActorClass:
             if (kind := self.types.get(key)) is None:
                 declared = stored.get(key.removesuffix(KEPT), NO_NOTE)[0]
             else:
-                declared = kind.keys if value.__class__ is kind.cls else kind.note_for(value)
+                declared = kind.declared if value.__class__ is kind.cls else kind.note_for(value)
             samples = Table.samples_of(value) if value.__class__ is Table else None
             if declared or samples:
                 counted = [(*self._encode_sample(each), samples[each]) for each in samples] if samples else []
@@ -269,7 +274,7 @@ class ActorClass:
         """A query saves nothing, so each one would show another initial value if these differ."""
         initial = self._constructed()
         again = self._plain({name: initial[name] for name in new})
-        if differing := sorted(name for name in new if again[name] != self._first[name]):
+        if differing := sorted(name for name in new if again[name] != self._first[name] or name in self._dates):
             why = f"the initial value of {listed(differing)} differs each time, so set it in {_MIGRATE}"
             raise self._error(stored, why)
         return self.initial() | values

@@ -6,6 +6,7 @@ notes the constructor's type. So a stored value that neither fits nor has that n
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping
 from decimal import Decimal
@@ -18,6 +19,7 @@ from casty.base.text import shown
 from casty.replicated.table import Table
 from casty.replicated.table_keys import ANY_KEYS, matches, pattern_of
 from casty.values.extensions import ENCODERS
+from casty.values.field_types import check_of
 from casty.values.records import is_named_tuple, is_record, record_fields
 from casty.values.round_trip import PLAIN
 
@@ -37,10 +39,13 @@ class AttributeType:
         self.kind = _kind_of(self.cls)
         """The note for a value that does not fit."""
         declared = get_args(getattr(first, "__orig_class__", None)) if self.cls is Table else ()
-        self._key_type: object = declared[0] if declared else Any
-        pattern = pattern_of(self._key_type)
-        self.keys = "" if pattern == ANY_KEYS else pattern
-        """The note for a table: the pattern of its keys, if the constructor declares them."""
+        self._key_type, self._value_type = declared or (Any, Any)
+        self._keys = pattern_of(self._key_type)
+        self._values = check_of(self._value_type)
+        self.declared = "" if self._keys == ANY_KEYS else self._keys
+        """The note for a table: the types of its keys and its values, if the constructor declares them."""
+        if self._value_type is not Any:
+            self.declared += "=" + _name_of(self._value_type)
         self._first = first
 
     def note_for(self, value: object) -> str:
@@ -60,15 +65,20 @@ class AttributeType:
         if cls is Table and (fault := Table.fault_of(value)):
             return fault
         if cls is self.cls:
-            if self.keys and note != self.keys:
-                for key in (*islice(value, 1), *islice(reversed(value), 1)):
-                    if not matches(self.keys, key):
-                        return f"it has the key {shown(key)}; expected {self._key_type}"
-            return ""
+            return self._row_misfit(value) if self.declared and note != self.declared else ""
         is_other_mapping = Table in (cls, self.cls) and cls in _MAPPINGS and self.cls in _MAPPINGS
         if not is_other_mapping and (note == self.kind or self._fits(cls)):
             return ""
         return f"it has the type {cls.__qualname__}; expected {self.cls.__qualname__}"
+
+    def _row_misfit(self, table: Table[Any, Any]) -> str:
+        """Compares the first and the last row with the declared types."""
+        for key in (*islice(table, 1), *islice(reversed(table), 1)):
+            if not matches(self._keys, key):
+                return f"it has the key {shown(key)}; expected {self._key_type}"
+            if not self._values.fits(table[key]):
+                return f"it has the value {shown(table[key])}; expected {_name_of(self._value_type)}"
+        return ""
 
     def convert(self, value: Any) -> object:
         """A collection as one of this type, with the same content; None if that is not possible."""
@@ -86,6 +96,11 @@ class AttributeType:
         except TypeError:  # a Table does not take all keys
             return None
         return None if self.misfit(converted, "") else cast("object", converted)
+
+
+def _name_of(hint: object) -> str:
+    """Without modules, so that it stays the same if a class moves."""
+    return hint.__qualname__ if isinstance(hint, type) else re.sub(r"(\w+\.)+", "", repr(hint))
 
 
 def _kind_of(cls: type) -> str:
@@ -114,7 +129,7 @@ def _parts_of(value: Any) -> Iterable[tuple[str, object]] | None:
         return ((f"[{shown(key)}]", item) for key, item in items if type(item) not in PLAIN)
     if cls in _COLLECTIONS:
         return ((f"[{at}]", item) for at, item in enumerate(value) if type(item) not in PLAIN)
-    if cls not in _BUILT_IN and is_record(cls):
+    if cls not in _BUILT_IN and is_record(cls) and not issubclass(cls, Enum):
         return ((f".{field.name}", getattr(value, field.name, None)) for field in record_fields(cls))
     return None
 

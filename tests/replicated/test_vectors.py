@@ -218,7 +218,7 @@ class Seat(NamedTuple):
 
 class Hall(ReplicatedActor[int]):
     def __init__(self) -> None:
-        self.sold = Table[Any, None]()
+        self.sold = Table[Any, Any]()
 
     async def receive(self, msg: int, ctx: ReplicatedContext[int]) -> None:
         self.sold[Seat(msg)] = None

@@ -7,6 +7,7 @@ from collections import Counter, defaultdict, deque, namedtuple
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
+from datetime import date
 from decimal import Decimal
 from enum import Enum, Flag
 from itertools import count
@@ -195,6 +196,8 @@ def assign(value: object) -> Do:
         (0, assign(Money(1)), "", "it has the type Money; expected str"),
         (Table[int, int]({1: 2}), TOUCH, Table[int | None, int](), {1: 2}),
         (Table[int, int]({1: 2}), TOUCH, Table[str, int](), "it has the key 1; expected <class 'str'>"),
+        (Table[int, int]({1: 2}), TOUCH, Table[int, Money](), "it has the value 2; expected Money"),
+        (Table[int, Money]({1: 2}), TOUCH, Table[int, Money](), {1: 2}),  # type: ignore[dict-item]
         (
             Table[Any, int]({(1, 2): 0}),
             TOUCH,
@@ -265,12 +268,12 @@ async def test_a_table_whose_keys_have_moved_needs_migrate(world: World, old: An
     assert len(stored(world.cluster.systems[await world.cluster.leader()], b"r")) == 1
 
 
+@pytest.mark.parametrize("initial", [count().__next__, date.today])
 @pytest.mark.parametrize("migrate", [None, lambda stored: stored | {"id": 1}])
 @in_world
-async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any) -> None:
-    """[ACTOR-61]."""
-    numbers = count()
-    new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", next(numbers))})
+async def test_an_initial_value_that_differs_needs_migrate(world: World, migrate: Any, initial: Any) -> None:
+    """[ACTOR-61]: also one that stays the same until midnight."""
+    new = type("It", (version(migrate),), {"__init__": lambda self: setattr(self, "id", initial())})
     state = await after_deploy(world, version(), new)
     assert state == {"id": 1} if migrate else "the initial value of 'id' differs each time" in state
 
