@@ -226,6 +226,7 @@ def test_a_loop_in_another_thread_is_interrupted(tmp_path: Path) -> None:
                     await system.ref("buggy", Buggy).ask(Act(what), timeout=BOUND)
             assert await system.ref("buggy", Buggy).ask(Act("nothing"), timeout=BOUND) == 1
 
+    gc.collect()  # `retry` fills the stack, where the finalizers of earlier tests' garbage would fail
     asyncio.run(asyncio.to_thread(asyncio.run, serve()))
     assert not _records.mutex.locked()
 
