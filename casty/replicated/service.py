@@ -181,7 +181,8 @@ class ReplicaService(Service):
         repairs, until = self._replicas.repairs, request.get("until")
         if op == "delete":
             _of_user(request.get("actor") or request.get("name"))
-            change, ranges, until = repairs.delete, _selected(ACTORS, request), None
+            change, ranges = repairs.delete, _selected(ACTORS, request)
+            until = None
         elif isinstance(until, bytes):  # without it, a letter that fails again would be sent again without end
             change, ranges = repairs.send_again if op == "retry_all" else repairs.drop, _selected(DEAD, request)
         else:

@@ -137,7 +137,8 @@ async def _change_all(
 ) -> None:
     """Repeats a request for many keys until its end, and prints how many it has changed."""
     thing = "actor" if request["op"] == "delete" else "dead letter"
-    count, start, is_exact = 0, b"", True
+    count, start = 0, b""
+    is_exact = True
     while True:
         try:
             answer, is_repeated = await _change(system, request | {"start": start}, arguments.timeout)
@@ -211,7 +212,8 @@ async def _change_letters(system: DistributedActorSystem, arguments: argparse.Na
 
 
 async def _set(system: DistributedActorSystem, arguments: argparse.Namespace) -> None:
-    address, name, value = arguments.actor, arguments.attribute, _encoded(arguments.value)
+    address, name = arguments.actor, arguments.attribute
+    value = _encoded(arguments.value)
     request = {"op": "set", "actor": address, "attribute": name, "value": value, "force": arguments.force}
     answer, is_repeated = await _change(system, request, arguments.timeout)
     old, new = answer["old"] and value_text(answer["old"]), value_text(value)
