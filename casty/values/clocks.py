@@ -8,12 +8,15 @@ import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import pairwise
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType
 from typing import Any, Final
 
 from casty.values.records import is_record, record_fields
 
 _OF_TIME: Final = frozenset({"time", "time_ns", "monotonic", "localtime", "gmtime", "ctime", "strftime"})
+_WITH_TIME: Final = {"localtime": 1, "gmtime": 1, "ctime": 1, "strftime": 2}
+"""With so many arguments, these functions get a time and read no clock."""
 _OF_DATETIME: Final = frozenset({"now", "utcnow", "today"})
 
 
@@ -59,20 +62,47 @@ def _used_by(thing: Any) -> Iterator[object]:
 
 
 def _named_in(function: FunctionType) -> list[object]:
-    """The globals, variables and modules that it uses, and their attributes with names that it has."""
+    """The globals, variables and modules that it uses, and their attributes with names that it has.
+
+    A class does not count if the function only takes attributes of it, because it creates no instance then.
+    """
     codes = [function.__code__]
     for code in codes:  # the loop appends to it
         codes += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
-    names = {name for code in codes for name in code.co_names}
+    steps = [step for code in codes for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
+    names = {step.argval for step in steps if step.opname in ("LOAD_ATTR", "IMPORT_FROM")}
     found: list[object] = [*(function.__defaults__ or ())]
     places = {"LOAD_GLOBAL": function.__globals__, "IMPORT_NAME": sys.modules}
-    steps = (step for code in codes for step in dis.get_instructions(code))
-    found += [places[step.opname].get(step.argval) for step in steps if step.opname in places]
+    owners: list[object] = []
+    for step, following in pairwise(steps):
+        if step.opname in places:
+            thing = places[step.opname].get(step.argval)
+            is_owner = following.opname == "LOAD_ATTR" and issubclass(type(thing), type)
+            (owners if is_owner else found).append(thing)
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # it has no value yet
             found.append(cell.cell_contents)
     for _ in range(2):  # as in `datetime.date.today`
         found += [
-            inspect.getattr_static(owner, name, None) for owner in found if owner is not None for name in names
+            inspect.getattr_static(owner, name, None)
+            for owner in (*found, *owners)
+            if owner is not None
+            for name in names
         ]
-    return found
+    pure = {id(getattr(sys.modules["time"], name)) for name in _WITH_TIME if _always_gets_time(name, steps)}
+    return [thing for thing in found if id(thing) not in pure]
+
+
+def _always_gets_time(name: str, steps: list[dis.Instruction]) -> bool:
+    """Whether the code calls this function of `time`, and only with a time."""
+    counts: list[int] = []
+    for at, step in enumerate(steps):
+        if step.argval == name and step.opname in ("LOAD_ATTR", "LOAD_GLOBAL"):
+            calls = (each for each in steps[at:] if each.opname == "CALL" and _start(each) == _start(step))
+            counts.append(next((call.argval for call in calls), 0))
+    return min(counts, default=0) >= _WITH_TIME[name]
+
+
+def _start(step: dis.Instruction) -> object:
+    """Its place in the source. A call starts where its function does."""
+    return step.positions and (step.positions.lineno, step.positions.col_offset)

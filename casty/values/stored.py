@@ -193,8 +193,12 @@ def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[
 
 
 def _unreadable(codec: DataclassCodec, stored: Collection[str], why: str) -> SerializationError:
+    remedy = (
+        "Change its `migrate`, so that it"
+        if has_migrate(codec.cls)
+        else "Define a static method `migrate(stored: dict) -> dict` in the class that"
+    )
     return SerializationError(
         f"a stored {codec.name} cannot be read: {why}. It has the fields {listed(stored)}, and the class has "
-        f"{listed(codec.keys)}. Define a static method `migrate(stored: dict) -> dict` in the class that "
-        "returns the fields of the class"
+        f"{listed(codec.keys)}. {remedy} returns the fields of the class"
     )

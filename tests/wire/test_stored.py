@@ -12,7 +12,7 @@ from enum import Enum, Flag, IntFlag
 from functools import partial, reduce
 from itertools import count
 from types import ModuleType
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -220,6 +220,7 @@ def weekday() -> str:
 DIFFERENT: list[Callable[[], object]] = [
     *(uuid4, count().__next__, date.today, partial(datetime.now, None), lambda: [weekday()]),
     *(lambda: time.time() // 86_400, lambda: random.random() > 2),
+    *(lambda: time.strftime("%Y"), lambda: time.strftime("%Y", time.gmtime())),
     version(("day", date, field(default_factory=date.today))),
 ]
 
@@ -242,6 +243,23 @@ def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], An
             codec_of(cart=cls).decode(data)
         assert codec_of(cart=cls).decode_request(data)
     assert read_as(version(*new, migrate=lambda stored: stored | {"key": 7}), Old([1])).key == 7
+
+
+@dataclass
+class Dated:
+    things: list[int]
+    year: str
+    day: date = field(default_factory=date.today)
+    NAMES: ClassVar = {"items": "things"}
+
+    @staticmethod
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        year = time.strftime("%Y", time.gmtime(stored.pop("limit")))
+        return {Dated.NAMES["items"]: stored.pop("items"), "year": year, "day": date.min}
+
+
+def test_a_migrate_may_name_a_clock_that_it_does_not_read() -> None:
+    assert read_as(Dated, Old([1])) == Dated([1], "1970", date.min)
 
 
 type Tree = int | list[Tree]
