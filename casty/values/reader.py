@@ -141,7 +141,7 @@ class ValueReader:
 
     def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
         unknown = self._unmark(codec, fields)
-        if unknown and has_migrate(codec.cls):
+        if unknown and (has_migrate(codec.cls) or not fields.keys() >= codec.names):
             for key, data in unknown.items():
                 with suppress(SerializationError):  # its type may have been removed with the field
                     fields[key] = self.decode(data)

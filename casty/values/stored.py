@@ -83,8 +83,8 @@ def build_stored(
 
     `marked` are the stored names that had their default and that the class lacks; `fields` may omit them. The
     class's `migrate` runs first if the stored names or types are not those of the class. Raises
-    `SerializationError` if it fails, if an unknown field is not marked, if a field has another type, or if a
-    missing one has no default. With `encode`, it also raises if the next reading could give another value.
+    `SerializationError` if it fails, if an unknown field is not marked, if a field has another type, if a
+    missing one has no default, or if it looks like a rename. With `encode`, it also raises if the next reading could give another value.
     """
     unset = fields.pop(UNSET) if UNSET in fields else None
     hints = field_types(codec)
@@ -162,18 +162,29 @@ def _fitted(
 ) -> dict[str, Any]:
     stored = dict.fromkeys([*fields, *marked])
     is_migrated = has_migrate(codec.cls)
+    undecoded = [key for key in marked if key not in fields]
     if is_migrated:
         fields = _migrated(codec, fields, stored)
     if unknown := [key for key in fields if key not in codec.names and key not in marked]:
         why = f"the class has no field {listed(unknown)}"
     elif missing := [key for key in codec.required if key not in fields]:
         why = f"{listed(missing)} is missing and has no default"
+    elif marked and (new := _renamed(codec, fields, undecoded)):
+        why = f"that looks like a rename, and {listed(new)} would get a default instead of the stored value"
     elif retyped and (wrong := [key for key in field_types(codec).misfits(fields) if key in retyped]):
         kind = type(fields[wrong[0]]).__qualname__  # pyright: ignore[reportUnknownMemberType]
         why = f"the {kind} in {wrong[0]!r} does not fit the type that this field has now"
     else:
         return {key: value for key, value in fields.items() if key in codec.names}
     raise _unreadable(codec, stored, f"after migrate, {why}" if is_migrated else why)
+
+
+def _renamed(codec: DataclassCodec, fields: dict[str, Any], undecoded: Collection[str]) -> list[str]:
+    """The missing fields whose default differs from the value of an unknown one, which may be their old name."""
+    old = [fields.get(key, MISSING) for key in (*fields, *undecoded) if key not in codec.names and key != EXTRA]
+    present = {*fields, EXTRA, *fields.get(EXTRA, ())}  # an extra value of a model may have become a field
+    new = {key: codec.constants.get(key, codec) for key in codec.keys if key not in present}
+    return [key for key in new if any(type(each) is not type(new[key]) or each != new[key] for each in old)]
 
 
 def _migrated(codec: DataclassCodec, fields: dict[str, Any], stored: Collection[str]) -> dict[str, Any]:

@@ -169,7 +169,8 @@ def test_a_message_is_validated_and_a_committed_value_is_not(field: dict[str, An
 
 @pytest.mark.parametrize("mode", MODES)
 def test_all_kinds_of_records_read_each_other(mode: str) -> None:
-    model = create_model("Model", x=(float, ...), z=(int, 3))
+    default = Point(0).y if mode == "stored" else 3  # there, another one looks like a rename
+    model = create_model("Model", x=(float, ...), z=(int, default))
     kinds: list[Any] = [Point, model, make_dataclass("Plain", ["x"])]
     for sender in kinds:
         data = codec_with(sender, mode).encode(sender(x=1.5))

@@ -63,15 +63,16 @@ def test_a_stored_value_survives_new_defaults_and_constructors() -> None:
     class New:
         items: list[int]
         limit: int = 9
+        color: Color = Color()
         key: UUID = field(default_factory=lambda: UUID(int=0))
 
         def __post_init__(self) -> None:
             self.items.sort()
             self.limit += 1
 
-    new = read_as(New, Old([2, 1]))
+    new = read_as(New, Old([2, 1]), color=Color)
     assert (new.items, new.limit, type(new.key)) == ([2, 1], 5, UUID)
-    assert codec_of(cart=New).decode(codec_of(cart=New).encode(new)) == new
+    assert (codec := codec_of(cart=New, color=Color)).decode(codec.encode(new)) == new
 
 
 def test_migrate_drops_no_field_that_it_has_not_read() -> None:
@@ -84,6 +85,16 @@ def test_migrate_drops_no_field_that_it_has_not_read() -> None:
     assert vars(read_as(new, Old([1]))) == {"things": [1]}
     with pytest.raises(SerializationError, match="after migrate, the class has no field 'limit'"):
         read_as(new, Old([1], limit=6))
+
+
+def test_a_renamed_field_that_had_its_default_gets_no_other_one() -> None:
+    """[ACTOR-61]"""
+    old, term = version(("days", int, 30)), ("term", int, 14)
+    assert carried(old(), old, version(("term", int, 30))).term == 30
+    assert carried(old(), old, version(term, migrate=lambda stored: {"term": stored["days"]})).term == 30
+    for new in (version(term), version(term, migrate=lambda stored: stored)):
+        with pytest.raises(SerializationError, match="looks like a rename, and 'term'"):
+            carried(old(), old, new)
 
 
 def test_migrate_gets_the_marked_fields_that_can_be_decoded() -> None:
@@ -228,7 +239,8 @@ DIFFERENT: list[Callable[[], object]] = [
 @pytest.mark.parametrize("make", DIFFERENT)
 def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], Any]) -> None:
     """[ACTOR-61]: by its default, by `__post_init__` or by `migrate`. A client's message may have one."""
-    new = "items", ("key", Any, field(default_factory=make))
+    old, new = version("items"), ("items", ("key", Any, field(default_factory=make)))
+    data = codec_of(cart=old).encode(old([1]))
     hook: dict[str, Callable[[Any], None]] = {
         "__post_init__": lambda self: setattr(self, "key", self.key or make())
     }
@@ -238,7 +250,6 @@ def test_a_new_field_that_differs_each_time_cannot_be_read(make: Callable[[], An
         make_dataclass("New", ["items", ("key", Any, None)], namespace=hook),
         version("items", "key", migrate=lambda stored: stored | {"key": make()}),
     ):
-        data = codec_of(cart=Old, color=Color).encode(Old([1]))
         with pytest.raises(SerializationError, match=r"'key' may differ each time.*`migrate"):
             codec_of(cart=cls).decode(data)
         assert codec_of(cart=cls).decode_request(data)
