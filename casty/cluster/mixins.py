@@ -91,8 +91,8 @@ class MessagingMixin(ClusterSystem):
     ) -> None:
         """Allows a dataclass or enum in messages from other nodes, and trusts its package (spec VALUE-2).
 
-        `name` is the type's name on the wire; with it, the class can move between modules. Message types of
-        spawned actors need no registration. You may call this at any time.
+        `name` is the type's name on the wire; with it, the class can move between modules. An ApplicationError
+        may get one, too. Message types of spawned actors need no registration. You may call this at any time.
 
         Any other class needs `encode`, which returns a value that can be sent, and `decode`, which creates the
         instance from it. Its package is not trusted. An exception of either becomes a SerializationError.

@@ -50,6 +50,7 @@ from casty.replicated.requests import OK, REJECTED
 from casty.replicated.store import Writes
 from casty.replicated.transaction import UnreadableError
 from casty.values.packing import pack, unpack
+from casty.values.stored_errors import needing_error_classes
 
 logger = logger_of(__name__)
 
@@ -186,6 +187,7 @@ class StoreReader:
 
     # ------------------------------------------------------------------------------------- the kinds of keys
 
+    @needing_error_classes()
     def _read(self, invocation: Invocation, subject: Subject, at: bytes) -> tuple[bytes | None, Writes]:
         data, key, writes = invocation.data, subject.key, invocation.writes
         if key.startswith(ACTORS):

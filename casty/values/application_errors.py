@@ -14,16 +14,19 @@ from casty.values.record_codecs import ConvertedCodec
 ERROR_TYPE: Final = "casty:Error"
 
 _FORM: Final = [(str, str, list, dict)]
-_ORIGINAL: Final = "$original"
+ORIGINAL: Final = "$original"
 """The attribute in which an error of an unknown class keeps its value, so it is saved unchanged."""
 
 
-def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
-    """The codec of all application errors. `name_of` gives the name of a class on the wire."""
+def error_codec(
+    name_of: Callable[[type], str], class_named: Callable[[str], type[ApplicationError] | None]
+) -> ConvertedCodec:
+    """The codec of all application errors. The two functions convert between a class and its name on the
+    wire."""
 
     def encode(error: ApplicationError) -> object:
-        if _ORIGINAL in vars(error):
-            return vars(error)[_ORIGINAL]
+        if ORIGINAL in vars(error):
+            return vars(error)[ORIGINAL]
         slots = {name: getattr(error, name) for name in _slots_of(type(error)) if hasattr(error, name)}
         return [name_of(type(error)), str(error), list(error.args), vars(error) | slots]
 
@@ -31,14 +34,13 @@ def error_codec(name_of: Callable[[type], str]) -> ConvertedCodec:
         if not has_form(value, _FORM):
             raise ValueError(f"it is {shown(value)}; expected a type, a text, arguments and attributes")
         name, text, arguments, attributes = value
-        kinds = [kind for kind in error_classes() if name_of(kind) == name]
-        if not kinds:
+        if (kind := class_named(name)) is None:
             general = ApplicationError(text)
-            vars(general)[_ORIGINAL] = value
+            vars(general)[ORIGINAL] = value
             return general
-        error = kinds[-1].__new__(kinds[-1])  # the last is that of a module that was reloaded
+        error = kind.__new__(kind)
         error.args = tuple(arguments)
-        slots = set(_slots_of(kinds[-1]))
+        slots = set(_slots_of(kind))
         for key, attribute in attributes.items():
             if key in slots:
                 object.__setattr__(error, key, attribute)

@@ -14,7 +14,7 @@ from casty.errors import UnknownTypeError
 from casty.values.application_errors import error_classes
 from casty.values.dataclass_codec import listed
 from casty.values.packing import is_array
-from casty.values.types import TypeRegistry, qualname_in, wire_name
+from casty.values.types import TypeRegistry, qualname_in
 
 type Groups = Iterable[Collection[str]]
 """Each has the names of the namesakes in one version."""
@@ -54,7 +54,7 @@ class Moves:
     def own_groups(self) -> dict[str, list[str]]:
         """The namesakes of this version, by their qualified name."""
         names = [name for group in self._types.names().values() if len(group) > 1 for name in group]
-        errors = groups_in(map(wire_name, error_classes()))
+        errors = groups_in(map(self._types.error_name, error_classes()))
         return groups_in([*names, *(name for group in errors.values() for name in group)])
 
     def meanings(self, name: str, names: Iterable[str]) -> list[str]:
@@ -79,8 +79,7 @@ class Moves:
 
     def follow_error(self, value: Any) -> None:
         """Gives an encoded application error the name that its class has here (VALUE-9)."""
-        names = set(map(wire_name, error_classes()))
-        if is_array(value) and value and type(value[0]) is str and value[0] not in names:
-            found = self.meanings(value[0], names)
+        if is_array(value) and value and type(value[0]) is str and self._types.error_named(value[0]) is None:
+            found = self.meanings(value[0], set(map(self._types.error_name, error_classes())))
             if len(found) == 1:
                 value[0] = found[0]

@@ -26,13 +26,14 @@ from casty.values.packing import (
     unpack_small,
 )
 from casty.values.stored import build_stored, fitted_reply, has_migrate
+from casty.values.stored_errors import build_error
 
 
 class ValueReader:
     """Decodes values. `find` returns the codec of a class by its name on the wire.
 
     `exact` and `has_marks` are for commands, and `stored` and `moves` are for replicated actors; see
-    `ValueCodec`. `encode` is that of `build_stored`.
+    `ValueCodec`. `encode` is that of `build_stored`, and `is_request` that of `build_error`.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class ValueReader:
         stored: bool = False,
         moves: Moves | None = None,
         encode: Callable[[object], bytes] | None = None,
+        is_request: bool = False,
     ) -> None:
         self._find = find
         self._make_ref = make_ref
@@ -53,6 +55,7 @@ class ValueReader:
         self._stored = stored
         self._moves = moves
         self._encode = encode
+        self._is_request = is_request
         self._decoders: Mapping[int, Callable[[Any], object]] = {
             **DECODERS,
             p.EXT_DATACLASS: self._decode_dataclass,
@@ -140,6 +143,8 @@ class ValueReader:
         return unknown
 
     def _decode_stored(self, codec: DataclassCodec, fields: dict[Any, Any]) -> object:
+        if codec.name == ERROR_TYPE:
+            return build_error(codec, fields, is_request=self._is_request)
         unknown = self._unmark(codec, fields)
         if unknown and (has_migrate(codec.cls) or not fields.keys() >= codec.names):
             for key, data in unknown.items():

@@ -84,7 +84,8 @@ def build_stored(
     `marked` are the stored names that had their default and that the class lacks; `fields` may omit them. The
     class's `migrate` runs first if the stored names or types are not those of the class. Raises
     `SerializationError` if it fails, if an unknown field is not marked, if a field has another type, if a
-    missing one has no default, or if it looks like a rename. With `encode`, it also raises if the next reading could give another value.
+    missing one has no default, or if it looks like a rename. With `encode`, it also raises if the next reading
+    could give another value.
     """
     unset = fields.pop(UNSET) if UNSET in fields else None
     hints = field_types(codec)
@@ -116,6 +117,21 @@ def fitted_reply(codec: DataclassCodec, fields: dict[str, Any]) -> dict[str, Any
     if unknown and missing:
         raise _unreadable(codec, sent, "that looks like a rename")
     return fields | marks
+
+
+def fitted_attributes(codec: DataclassCodec, stored: dict[str, Any], loose: Collection[str]) -> dict[str, Any]:
+    """The attributes of an error, after `migrate` and with the defaults. Unknown ones stay."""
+    fields = _migrated(codec, stored, list(stored)) if has_migrate(codec.cls) else stored
+    missing = [key for key in codec.keys if key not in fields and key not in loose]
+    if missing and any(key not in codec.names and not key.startswith("__") for key in fields):
+        why = "that looks like a rename"
+    elif required := [key for key in missing if key not in codec.constants]:
+        why = f"{listed(required)} is missing and has no constant default"
+    elif wrong := [key for key in field_types(codec).misfits(fields) if key in stored and key not in loose]:
+        why = f"{listed(wrong)} does not fit the type that this field has now"
+    else:
+        return fields | {key: deep_copy(codec.constants[key]) for key in missing}
+    raise _unreadable(codec, stored, why)
 
 
 def _may_differ(codec: DataclassCodec, fields: dict[str, Any]) -> bool:
@@ -180,7 +196,8 @@ def _fitted(
 
 
 def _renamed(codec: DataclassCodec, fields: dict[str, Any], undecoded: Collection[str]) -> list[str]:
-    """The missing fields whose default differs from the value of an unknown one, which may be their old name."""
+    """The missing fields whose default differs from the value of an unknown one, which may be their old
+    name."""
     old = [fields.get(key, MISSING) for key in (*fields, *undecoded) if key not in codec.names and key != EXTRA]
     present = {*fields, EXTRA, *fields.get(EXTRA, ())}  # an extra value of a model may have become a field
     new = {key: codec.constants.get(key, codec) for key in codec.keys if key not in present}

@@ -16,7 +16,7 @@ from typing import Any, get_args
 
 from casty.base.text import shown
 from casty.errors import ApplicationError, SerializationError, UnknownTypeError
-from casty.values.application_errors import error_codec
+from casty.values.application_errors import error_classes, error_codec
 from casty.values.dataclass_codec import DataclassCodec, EnumCodec, is_sendable_class
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.record_codecs import Converted, ConvertedCodec, NamedTupleCodec, PydanticCodec
@@ -76,7 +76,18 @@ class TypeRegistry:
         """For the names that follow a reload: the namespace of the module, a name in it, and its value."""
         self._observers: list[Callable[[], None]] = []
         self._own: set[object] = set()
-        self.add_own(error_codec(wire_name))
+        self._error_names: dict[type, str] = {}
+        self._errors_by_name: dict[str, type[ApplicationError]] = {}
+        self.add_own(error_codec(self.error_name, self.error_named))
+
+    def error_name(self, cls: type) -> str:
+        """The name of an application error on the wire."""
+        return self._error_names.get(cls) or wire_name(cls)
+
+    def error_named(self, name: str) -> type[ApplicationError] | None:
+        """The registered or loaded application error. Of a module that was reloaded, it is the last one."""
+        loaded = [cls for cls in error_classes() if wire_name(cls) == name]
+        return self._errors_by_name.get(name) or (loaded[-1] if loaded else None)
 
     def add_own(self, codec: DataclassCodec) -> None:
         """Accepts a type of Casty itself. Every member has it, and it makes no package trusted."""
@@ -104,9 +115,13 @@ class TypeRegistry:
         self._check_conversion(cls, encode, decode)
         if name is None and is_local(cls):
             raise ValueError(f"{cls.__qualname__} is local to a function, so it can be registered by name only")
-        known = self._admitted.get(name or wire_name(cls), cls)
+        known = (self._admitted | self._errors_by_name).get(name or wire_name(cls), cls)
         if wire_name(known) != wire_name(cls):
             raise ValueError(f"{name!r} is registered for {known!r}, so it cannot be for {cls!r}")
+        if _is_error(cls):
+            self._name_error(cls, name or wire_name(cls))
+            if not is_sendable_class(cls):
+                return
         if encode is not None and decode is not None:
             converted = self._converted.setdefault(cls, ConvertedCodec(cls, "", encode, decode))
             converted.encode, converted.decode = encode, decode  # encoders have cached the codec
@@ -123,13 +138,18 @@ class TypeRegistry:
         for observer in self._observers:
             observer()
 
+    def _name_error(self, cls: Any, name: str) -> None:
+        self._error_names[cls] = name
+        self._errors_by_name[name] = cls
+
     def on_register(self, observer: Callable[[], None]) -> None:
         """Calls the function after each `register`, which may have changed a name."""
         self._observers.append(observer)
 
     def _check_conversion(self, cls: Any, encode: object, decode: object) -> None:
         if encode is None and decode is None:
-            if not is_sendable_class(cls) and not (isinstance(cls, type) and cls in self._converted):
+            has_codec = _is_error(cls) or (isinstance(cls, type) and cls in self._converted)
+            if not has_codec and not is_sendable_class(cls):
                 raise TypeError(
                     f"without encode and decode, only dataclasses and enums can be registered, not {cls!r}"
                 )
@@ -359,6 +379,10 @@ def qualname_in(name: str) -> str:
 def is_local(cls: type) -> bool:
     """Whether the class was defined inside a function, so that it cannot be found by name."""
     return "<locals>" in cls.__qualname__
+
+
+def _is_error(cls: object) -> bool:
+    return isinstance(cls, type) and issubclass(cls, ApplicationError)
 
 
 def _new_codec(cls: type, name: str) -> DataclassCodec | EnumCodec:

@@ -17,6 +17,7 @@ from typing import Any, Final, Protocol
 from casty.base import _protocol as p
 from casty.base.text import clipped, shown, text_of
 from casty.errors import SerializationError
+from casty.values.application_errors import ERROR_TYPE
 from casty.values.dataclass_codec import OPTIONAL, DataclassCodec, EnumCodec
 from casty.values.extensions import COLLECTIONS, ENCODERS
 from casty.values.fault_path import Parts, find_fault
@@ -35,6 +36,7 @@ from casty.values.packing import (
 from casty.values.reader import ValueReader, checked_ref
 from casty.values.records import LOOSE
 from casty.values.round_trip import PLAIN, key_kinds_to_try, kinds_to_try, reject_own_equality
+from casty.values.stored_errors import loose_in
 from casty.values.types import TypeRegistry
 from casty.values.zones import is_named_zone
 
@@ -104,7 +106,7 @@ class ValueCodec:
         )
         self.decode = reader(encode=self.encode).decode
         """Returns the value of msgpack bytes; see `ValueReader.decode`."""
-        self.decode_request = reader().decode
+        self.decode_request = reader(is_request=True).decode
         """The same for a client's message. It is read only once, so a new field may get any default."""
         self._trial = ValueReader(
             registry.codec_sent_as, make_ref, exact=False, has_marks=marks_defaults, stored=stored
@@ -318,6 +320,7 @@ def _member_encoder(codec: EnumCodec, *, by_name: bool) -> Encode:
 
 def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, stored: bool) -> Encode:
     hints = field_types(codec) if stored else None
+    is_error = codec.name == ERROR_TYPE
 
     def encode(value: object, level: _Level) -> Extension:
         fields = codec.fields_of(value)
@@ -325,6 +328,8 @@ def _record_encoder(codec: DataclassCodec, defaults: Mapping[str, object], *, st
             codec.reject_other_attributes(value, fields)
             if hints.checks and (misfits := hints.misfits(fields)):
                 fields[LOOSE] = misfits
+            if is_error and (marks := loose_in(value, fields)):
+                fields[LOOSE] = marks
         body = level.pack([codec.name, _marked(fields, defaults, level.pack) if defaults else fields])
         if not PLAIN.issuperset(map(type, fields.values())):
             level.check_values(fields.values())

@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 from casty.errors import ApplicationError, SerializationError
 from casty.values.moves import Moves
 from casty.values.stored import has_migrate
+from casty.values.stored_errors import needing_error_classes
 from casty.values.types import TypeRegistry
 from casty.values.value_codec import ValueCodec
 from casty.wire.member_schema import first_unreadable
@@ -222,6 +223,45 @@ def test_an_application_error_may_move(is_namesake: bool) -> None:
     data = pack(Dataclass("casty:Error", {"value": ["old:MovedError", "no", ["no"], {"left": 2}]}))
     assert type(error := codec.decode(data)) is (ApplicationError if is_namesake else MovedError)
     assert not is_namesake or codec.encode(error) == data, "a version without the class saves it unchanged"
+
+
+def error_version(fields: dict[str, Any], is_dataclass: bool, **more: object) -> Any:
+    cls = type(
+        "Declined", (ApplicationError,), {"__annotations__": dict.fromkeys(fields, int), **fields, **more}
+    )
+    return dataclass(cls) if is_dataclass else cls
+
+
+@pytest.mark.parametrize("is_dataclass", [False, True])
+def test_the_attributes_of_an_error_are_like_fields(is_dataclass: bool) -> None:
+    """[ACTOR-61], [VALUE-12]"""
+
+    def migrate(stored: dict[str, Any]) -> dict[str, Any]:
+        return {"owed": stored["cents"]}
+
+    old = error_version({"cents": 0}, is_dataclass)
+    error = old()
+    error.cents = 250
+    new = error_version({"owed": 0}, is_dataclass, migrate=staticmethod(migrate))
+    assert vars(carried(error, old, new)) == {"owed": 250}
+    assert carried(error, old, error_version({"cents": 0, "tax": 7}, is_dataclass)).tax == 7
+    with pytest.raises(SerializationError, match=r"looks like a rename.*`migrate"):
+        carried(error, old, error_version({"owed": 0}, is_dataclass))
+    del error.cents
+    error.other = 250
+    assert vars(carried(error, old, old)) == {"other": 250}, "a writer reads what it has written"
+
+
+def test_the_check_needs_the_class_of_an_error_that_its_writer_had() -> None:
+    """[ACTOR-61], [VALUE-12]"""
+    data, codec = codec_of(gone=MovedError).encode(MovedError("no")), codec_of()
+    assert codec.encode(codec.decode(data)) == data
+    saved = codec.encode(codec.decode_request(data))
+    with needing_error_classes():
+        assert type(codec.decode(saved)) is ApplicationError
+        assert type(codec_of(gone=MovedError).decode(saved)) is MovedError
+        with pytest.raises(SerializationError, match=r"register_type\(cls, 'gone'\)"):
+            codec.decode(data)
 
 
 def weekday() -> str:

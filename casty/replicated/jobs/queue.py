@@ -39,7 +39,7 @@ from casty.replicated.layout import DEAD, LINE_STARTS, Channel, DeadLetter, JobE
 from casty.replicated.pauses import ALL, Pauses
 from casty.replicated.store import TIME_BYTES
 from casty.replicated.table import Table
-from casty.values.application_errors import text_in
+from casty.values.application_errors import ORIGINAL, text_in
 from casty.values.packing import check_msgpack, pack, record_of_packed, too_heavy, weight_limit, weight_of
 
 TAKE_MAX: Final = 64
@@ -340,9 +340,10 @@ class JobQueue(ReplicatedActor[list[Any]]):
 
     def _readable(self, error: bytes) -> bytes:
         """An error may hold any value of the worker. Its `Failed` must not wait for a deploy (ACTOR-77)."""
+        states = self._invocation.environment.states
         with suppress(SerializationError):
-            if isinstance(self._invocation.environment.states.decode(error), ApplicationError):
-                return error
+            if isinstance(decoded := states.decode_request(error), ApplicationError):
+                return states.encode(decoded) if ORIGINAL in vars(decoded) else error  # marks an unknown class
         return self._error(text_in(error)[:PROBLEM_MAX])
 
     def _error(self, text: str) -> bytes:

@@ -49,7 +49,8 @@ class Draw:
             _, number, apply = rng.choice([change for change in possible if change[0] == what])
             apply()
             changed.add(number)
-            if what.startswith(("add", "remove", "rename", "move a class")) and rng.random() < 0.5:
+            needs_remedy = what == "rename an error"  # or else an asker gets the base class (ACTOR-77)
+            if needs_remedy or (what.startswith(("add", "remove", "rename", "move")) and rng.random() < 0.5):
                 remedied.add(number)
             self.changes.append(what)
         self.new = Program("new", self.classes, self.old.classes, frozenset(remedied))
@@ -188,10 +189,9 @@ class Draw:
         both = [*self.old.classes.values(), *self.classes.values()]
         taken = {other.module for other in both if other.name == each.name}
         if free := [module for module in MODULES[1:] if module not in taken]:
-            what = "move an error" if each.role == "error" else "move a class"  # an error cannot be registered
-            yield what, number, partial(setattr, each, "module", self.rng.choice(free))
-        if each.role != "error":  # an error of an unknown class is an ApplicationError with its text
-            yield "rename a class", number, partial(setattr, each, "name", self._name("Renamed"))
+            yield "move a class", number, partial(setattr, each, "module", self.rng.choice(free))
+        what = "rename an error" if each.role == "error" else "rename a class"
+        yield what, number, partial(setattr, each, "name", self._name("Renamed"))
         if each.kind in RECORDS and not each.role:
             yield "remove a class", number, partial(self.classes.pop, number)
         if each.kind in RECORDS and not each.role and len(taken) == 1:
