@@ -84,10 +84,9 @@ class Reading:
         theirs, mine = writer.classes[instance.number].parts, self.reader.classes[instance.number].parts
         stored = dict(instance.fields)
         unknown = stored.keys() - mine.keys() - self.reader.remedied
-        if self.kind == "reply":  # a client stores nothing, so it may ignore fields, unless they were renamed
-            self.is_promised &= not (unknown and mine.keys() - stored.keys())
-        elif any(stored[number] != theirs[number].default for number in unknown):
-            return self._nothing()
+        self.is_promised &= not (unknown and mine.keys() - stored.keys())  # like a rename
+        if self.kind != "reply" and any(stored[number] != theirs[number].default for number in unknown):
+            return self._nothing()  # a client stores nothing, so it may ignore fields
         fields: dict[int, object] = {}
         for number, part in sorted(mine.items()):
             if number in stored:
@@ -126,7 +125,8 @@ class Reading:
         if "Table" in holders:
             self.is_promised &= len(holders) == 1 or not may_collide(part)
             for writer in stored.writers:
-                key = writer.attributes[number].key
+                key, hint = writer.attributes[number].key, writer.attributes[number].hint
+                self.is_promised &= writer.known(hint) == self.reader.known(part.hint)
                 self.is_promised &= key == part.key and _shape(writer, key) <= _shape(self.reader, key)
         self.is_promised &= bool(part.holder) or stored.part.hint == part.hint
         return dict(map(self._row, stored.rows))
