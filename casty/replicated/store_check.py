@@ -47,9 +47,6 @@ from casty.wire.messages import Peers
 
 logger = logger_of(__name__)
 
-LONG_SECONDS: Final = 0.02
-"""After a longer step, the check rests for as long."""
-
 PAUSE_FACTOR: Final = 10
 PAUSE_SECONDS_MAX: Final = 60.0
 """Findings are read again after so many times as long as their last pass took."""
@@ -217,8 +214,7 @@ class StoreCheck(MeshObserver):
         new = findings.read_keys(view, written.items(b"", b"\xff"), all_rows=False)
         steps = findings.read_all(view) if self._reads_all else chain(again, new)
         while view.data and (seconds := await self._scheduler.run(Kind.CHECK, partial(self._step, steps))) >= 0:
-            if seconds > LONG_SECONDS:
-                await asyncio.sleep(seconds)
+            await asyncio.sleep(seconds)  # a loop that never waits keeps the GIL from the thread of the disk
         self._findings, self._reads_all = findings, False
         pause = min(PAUSE_FACTOR * (time() - began), PAUSE_SECONDS_MAX)
         self._next_time = time() + pause if findings.keys else 0.0
