@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import expect_exit
+from conformance.cases.steps import expect_exit, with_client
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -44,8 +44,7 @@ async def probes_are_spawned(env: CaseEnv) -> None:
     expect: the name p and a number, and both reply with their value; then ACTOR_FAILED, and p keeps its value
     why: the cases for watches and groups use these actors
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     (await _spawn(client, "p", [1, {"a": None}])).expect(value="p")
     received = await _spawn(client, None, "x")
     if not isinstance(number := received.get("value"), str) or not number.startswith("@"):
@@ -65,8 +64,7 @@ async def lookup_follows_the_life_of_an_actor(env: CaseEnv) -> None:
     expect: the first replies, and is found only while it runs; the second is never found
     why: other nodes send their messages to what a lookup finds
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     name, too_long = "é" * 127 + "p", "é" * 128
     await _expect_lookup(client, name, "a probe before its start", found=False)
     await _probes(client, name)
@@ -97,8 +95,7 @@ async def ends_of_actors_are_reported(env: CaseEnv) -> None:
         The other client gets stopped, too
     why: who waits for an actor must learn that it is gone
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    scripted, client = await with_client(env)
     await _probes(client, "p", "q")
     asks = {name: _watch(client, name) for name in ("p", "q")}
     other = await scripted.client()
@@ -129,8 +126,7 @@ async def asks_behind_the_end_of_an_actor_are_answered(env: CaseEnv) -> None:
         come
     why: without an answer, the client waits for its timeout, or for ever
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     await _probes(client, "p")
     ops = {client.next_id(): op for op in ("stop", "value", "value", "value")}
     client.connection.send(*(message("ASK_REQ", "p", id=id, message={"op": op}) for id, op in ops.items()))
@@ -152,8 +148,7 @@ async def members_of_groups_are_reported(env: CaseEnv) -> None:
     expect: no answer before a change; then p, p and q, q, each with a new number; finally no members and 0
     why: nodes send work to the members
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     await _probes(client, "p", "q")
     known, numbers = 0, {0}
     for name, op, members in (
@@ -186,8 +181,7 @@ async def shutdown_is_announced(env: CaseEnv) -> None:
     expect: a PEER_LIST with leaving true, before the connection ends
     why: the others can give their work to another node in time
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    scripted, client = await with_client(env)
     await client.connection.ping()
     status = await scripted.node.terminate(env.timeout)
     expect_exit(status, 0, "after SIGTERM (LAUNCH-4)")

@@ -145,10 +145,8 @@ async def only_the_named_entry_is_skipped(env: CaseEnv) -> None:
     expect: exit status 74 three times; then the good command is applied
     why: if one node skips the command and another does not, their states differ for good
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     data = b"\xc1"
-    await scripted.follow(n2, [Entry(1, "command", data), Entry(1, "command", command())])
+    scripted, n2, _ = await follow_n2(env, [Entry(1, "command", data), Entry(1, "command", command())])
     names = (f"2:1:{crc32(data) ^ 1:08x}", f"2:2:{crc32(data):08x}")
     for name in (None, *names):
         if name is not None:

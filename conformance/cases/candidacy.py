@@ -13,6 +13,7 @@ from conformance.cases.steps import (
     follow_n2,
     follow_with,
     lead,
+    meet_n1,
 )
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
@@ -199,8 +200,7 @@ async def new_leader_sends_entries_at_once(env: CaseEnv) -> None:
     expect: APPEND_ENTRIES_REQ to both with entry 1, of kind members; then leader_commit 1
     why: without it the others time out, and older entries are never committed
     """
-    scripted = await env.scripted(eager=True)
-    await scripted.meet(back=True)
+    scripted, _, _ = await meet_n1(env, eager=True)
     firsts = await scripted.elect()
     for received in firsts.values():
         received.expect(prev_log_index=0, prev_log_term=0, leader_commit=0)

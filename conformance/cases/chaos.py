@@ -12,6 +12,7 @@ from typing import Final
 
 from conformance._protocol import VOTE_REQUEST
 from conformance.case import Harm, Layer, case
+from conformance.cases.steps import under_load
 from conformance.harness.clients import LOAD
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import CaseEnv
@@ -60,9 +61,7 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
     expect: the clients make progress afterwards, and no data is lost
     why: a cut loses the frames on their way; a leader that counts them as delivered leaves a gap
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         cluster.network.add(Fault(Drop(), kinds=RAFT, probability=0.1))
         for _ in range(8):
             _, leader = await cluster.leader()
@@ -75,7 +74,6 @@ async def lost_frames_and_cut_connections(env: CaseEnv) -> None:
             await cluster.network.reset(*env.rng.sample(cluster.names, 2))
         cluster.network.heal()
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-16", "TERM-3", "APPEND-3", "LEADER-6", "PEER-7", layer=Layer.LIVE, seconds=180)
@@ -88,9 +86,7 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
     expect: the clients make progress, and no data is lost
     why: a late frame belongs to an older term or an older round
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         doubled = Fault(Duplicate(), kinds=RAFT, probability=0.3)
         cluster.network.add(doubled)
         for _ in range(6):
@@ -104,7 +100,6 @@ async def doubled_and_late_frames(env: CaseEnv) -> None:
             await clients.progress(5)
         cluster.network.remove(doubled)
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-17", "COMMIT-1", "APPEND-4", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
@@ -116,9 +111,7 @@ async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
     expect: the clients make progress; when the link is fast again, the follower catches up
     why: a leader that waits for all followers is as slow as the slowest
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         cluster.network.add(Fault(Throttle(20), leader, follower))
@@ -127,7 +120,6 @@ async def slow_link_delays_only_its_follower(env: CaseEnv) -> None:
         await cluster.network.reset(leader, follower)  # frames that already wait would stay slow
         await cluster.observer.leader(followers=2)
         await clients.progress(5)
-    await cluster.expect_consistent(clients)
 
 
 @case("C-18", "COMMIT-2", "LEADER-1", layer=Layer.LIVE, harm=Harm.LIVENESS, tools=("strace",), seconds=120)
@@ -139,14 +131,11 @@ async def slow_disk_of_a_leader(env: CaseEnv) -> None:
     expect: the clients make progress, and no data is lost
     why: disks are sometimes slow, and the service must continue
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         async with slow(cluster.nodes[leader], 0.2):
             await clients.progress(10)
         await clients.progress(5)
-    await cluster.expect_consistent(clients)
 
 
 @case("C-26", "PERSIST-4", "COMMIT-1", layer=Layer.LIVE, harm=Harm.DURABILITY, tools=("tmpfs",), seconds=180)

@@ -13,7 +13,7 @@ from typing import Final
 
 from conformance._protocol import APPEND_ENTRIES_REQ, INSTALL_SNAPSHOT_RES, VOTE_REQUEST
 from conformance.case import Harm, Layer, case
-from conformance.cases.steps import INSPECTION
+from conformance.cases.steps import INSPECTION, under_load
 from conformance.harness.clients import EXACT, LOAD
 from conformance.harness.env import CLUSTER_MS, CaseEnv
 from conformance.history.client import Client as Hand
@@ -55,16 +55,13 @@ async def killed_leader_loses_nothing(env: CaseEnv) -> None:
     expect: a new leader; the clients make progress; no acknowledged data is lost
     why: this is the purpose of a replicated log
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         await cluster.kill(leader)
         await cluster.leader()
         await clients.progress()
         await cluster.start(leader)
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-03", "APPEND-2", "COMMIT-1", "COMMIT-3", "LEADER-7", layer=Layer.LIVE, seconds=120)
@@ -76,16 +73,13 @@ async def killed_follower_catches_up(env: CaseEnv) -> None:
     expect: all states are equal when the same entries are applied
     why: a follower with another state loses data when it becomes the leader
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         await cluster.kill(follower)
         await clients.progress(40)
         await cluster.start(follower)
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-04", "PERSIST-1", "COMMIT-3", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=120)
@@ -197,9 +191,7 @@ async def stopped_majority_recovers(env: CaseEnv) -> None:
     expect: the clients make progress; no data is lost
     why: machines are suspended and moved
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         alone, other = env.rng.sample(cluster.others(leader), 2)
         clock = await cluster.client(alone)
@@ -207,7 +199,6 @@ async def stopped_majority_recovers(env: CaseEnv) -> None:
         await clock.value("$sleep", 3 * CLUSTER_MS / 1000 * env.settings.scale)
         cluster.resume(leader, other)
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-23", "COMMIT-3", "COMMIT-4", "KV-2", layer=Layer.LIVE, seconds=120)
@@ -337,9 +328,7 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
     expect: the snapshot is installed; the clients make progress; the states agree
     why: a transfer must end even if each new leader starts it again, and a broken one must leave nothing behind
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         behind = env.rng.choice(cluster.others(leader))
         await cluster.kill(behind)
@@ -360,7 +349,6 @@ async def snapshot_arrives_while_leaders_change(env: CaseEnv) -> None:
             since=since,
         )
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("P-21", "LAUNCH-4", "PERSIST-1", "COMMIT-3", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=120)
@@ -372,9 +360,7 @@ async def sigterm_under_load(env: CaseEnv) -> None:
     expect: exit status 0 each time; the clients make progress; no data is lost
     why: every service is stopped like this
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         for name in (leader, *cluster.others(leader)):
             cluster.network.serve(name, None)
@@ -383,7 +369,6 @@ async def sigterm_under_load(env: CaseEnv) -> None:
             await clients.progress(10)
             await cluster.start(name)
         await clients.progress(10)
-    await cluster.expect_consistent(clients)
 
 
 @case("P-23", "PERSIST-1", "PERSIST-2", layer=Layer.LIVE, harm=Harm.DURABILITY, seconds=180)

@@ -8,7 +8,7 @@ from typing import Final
 from conformance.case import Harm, case
 from conformance.cases.formation import vote_in_formation
 from conformance.cases.snapshot import chunk, install
-from conformance.cases.steps import expect_refused, follow_n2
+from conformance.cases.steps import expect_refused, follow_n2, meet_n1, start_n1
 from conformance.harness.connection import Connection, Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -64,8 +64,7 @@ async def first_leader_announces_before_entry_1(env: CaseEnv) -> None:
     why: a server of another cluster could not tell that it must drop the request
     hint: announce the id when you draw it, on all connections, before you send anything else
     """
-    scripted = await env.scripted(eager=True)
-    await scripted.meet(back=True)
+    scripted, _, _ = await meet_n1(env, eager=True)
     first = (await scripted.elect())["n2"]
     while not first["entries"]:
         first = await scripted.peers[0].requests.receive("APPEND_ENTRIES_REQ")
@@ -83,8 +82,7 @@ async def follower_announces_before_it_campaigns(env: CaseEnv) -> None:
     why: an announcement on another connection may arrive after the request
     hint: requests may also go on a connection that the other node dialled (PEER-13)
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env, eager=True)
     await scripted.meet(n2, back=True)
     await n3.dial(scripted.node.address, "n1")
     await scripted.form(n2)
@@ -102,8 +100,7 @@ async def cluster_id_of_a_snapshot_is_announced(env: CaseEnv) -> None:
     expect: on each connection with such a request, a PEER_LIST with the cluster id comes first
     why: such a server never stores entry 1, but it is a member like any other
     """
-    scripted = await env.scripted(eager=True)
-    await scripted.meet(back=True)
+    scripted, _, _ = await meet_n1(env, eager=True)
     await vote_in_formation(scripted)
     scripted.term = 1
     await install(scripted, scripted.peers[0], (20, 1))
@@ -122,8 +119,7 @@ async def cluster_id_is_announced_after_a_late_hello(env: CaseEnv) -> None:
     why: the hello was too early for the id, and the connection opened too late for the announcement
     hint: put the cluster id into the first PEER_LIST of each connection
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env, eager=True)
     n3.answers_hello = False
     await scripted.meet()
     try:
@@ -202,8 +198,7 @@ async def listed_server_was_in_another_cluster_first(env: CaseEnv) -> None:
     why: when the announcements came, n1 had no id to compare them with
     hint: remember the announced id, and compare it for each request
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     n4 = env.peer("n4")
     n2.cluster_id, n3.cluster_id = scripted.cluster_id, OTHER_ID
     await scripted.meet(n2, n3, n4)
@@ -238,8 +233,7 @@ async def cluster_id_decides_between_unlisted_servers(env: CaseEnv) -> None:
     expect: each time, n1 accepts the new process and closes the connection of the earlier one
     why: the configuration of n1 may be old, and the server with the cluster id may be the leader
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
 
     async def displace(node_id: str) -> None:
         earlier = await connect(scripted, env.peer(node_id), None)

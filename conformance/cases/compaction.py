@@ -7,10 +7,12 @@ from dataclasses import replace
 from zlib import crc32
 
 from conformance.case import Harm, Level, case
+from conformance.cases.leadership import cut_requests
 from conformance.cases.snapshot import install
-from conformance.cases.steps import INSPECTION, append_with, follow_n2, lead, put
+from conformance.cases.steps import INSPECTION, append_with, follow_n2, put
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
+from conformance.harness.node.contract import Launch
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, ScriptedCluster, command
@@ -25,14 +27,15 @@ async def compact(client: Client) -> None:
         raise ExpectationFailed("$raft snapshot to answer ok", "ok false")
 
 
-async def compacted_leader(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
-    """n1 leads, has committed k2 … k5 at indexes 2 to 5 with n3, and has compacted its log."""
-    scripted = await env.scripted(eager=True)
-    n3 = scripted.peers[1]
+async def compacted_leader(
+    env: CaseEnv, last: int = 5, value: object = None, launch: Launch | None = None
+) -> tuple[ScriptedCluster, Client]:
+    """n1 leads, has committed k2, k3 … at the indexes 2 to `last` with n3, and has compacted its log."""
+    scripted = await env.scripted(eager=True, launch=launch)
     await scripted.lead()
     client = await scripted.client()
-    for index in range(2, 6):
-        await put(scripted, client, n3, index)
+    for index in range(2, last + 1):
+        await put(scripted, client, scripted.peers[1], index, value)
     await compact(client)
     return scripted, client
 
@@ -128,11 +131,8 @@ async def leader_asks_for_the_missing_part(env: CaseEnv) -> None:
         it, the same snapshot
     why: a large snapshot would never arrive over a slow link
     """
-    scripted, n2, n3 = await lead(env)
-    client = await scripted.client()
-    for index in (2, 3, 4):
-        await put(scripted, client, n3, index, b"x" * 600_000)
-    await compact(client)
+    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
     question = await next_chunk(n2)
@@ -141,9 +141,7 @@ async def leader_asks_for_the_missing_part(env: CaseEnv) -> None:
     received = await n2.requests.receive("INSTALL_SNAPSHOT_REQ")
     check_chunk(scripted, received, 4)
     received.expect(offset=1_000_000)
-    for connection in [connection for connection in n2.connections if connection is not n2.raft]:
-        connection.reset()
-    n2.requests.skip()
+    cut_requests(n2)
     again = await next_chunk(n2)
     again.expect(offset=0, data=b"", checksum=question["checksum"])
 
@@ -171,11 +169,8 @@ async def lost_chunks_are_sent_again(env: CaseEnv) -> None:
     expect: a second request at offset 0; one at offset 1,000,000; then one at offset 0
     why: n2 discards a damaged snapshot, and would never get another one
     """
-    scripted, n2, n3 = await lead(env)
-    client = await scripted.client()
-    for index in (2, 3, 4):
-        await put(scripted, client, n3, index, b"x" * 600_000)
-    await compact(client)
+    scripted, _ = await compacted_leader(env, last=4, value=b"x" * 600_000)
+    n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
     await next_chunk(n2)
@@ -197,13 +192,8 @@ async def kept_entries_are_sent_instead_of_a_snapshot(env: CaseEnv) -> None:
     """
     election = round(LEADER_MS * env.settings.scale)
     launch = replace(env.launch(election_ms=election), kept_entries=100)
-    scripted = await env.scripted(launch=launch)
-    n2, n3 = scripted.peers
-    await scripted.lead()
-    client = await scripted.client()
-    for index in range(2, 6):
-        await put(scripted, client, n3, index)
-    await compact(client)
+    scripted, _ = await compacted_leader(env, launch=launch)
+    n2, _ = scripted.peers
     n2.acks_heartbeats = False
     n2.requests.skip()
     while True:

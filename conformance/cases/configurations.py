@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from conformance.case import Harm, case
-from conformance.cases.steps import expect_quorum, follow_n2, follow_with
+from conformance.cases.steps import expect_quorum, follow_n2, follow_with, meet_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import LEADER_MS, entries
@@ -162,9 +162,7 @@ async def locked_server_follows_a_later_leader(env: CaseEnv) -> None:
     expect: success, and the hello of n1 has the cluster id
     why: otherwise a server that misses the formation can never follow
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.meet()
+    scripted, n2, _ = await meet_n1(env)
     for pre in (True, False):
         request = n2.request_vote(1 - pre, (0, 0), scripted.members, formation=True, pre=pre)
         (await n2.ask(request)).expect(vote_granted=True)

@@ -47,6 +47,18 @@ async def disconnect(peer: Peer) -> None:
     peer.answers_hello = False
 
 
+async def after_boot(
+    env: CaseEnv, boot: bytes, revision: int, *earlier: tuple[bytes, int]
+) -> tuple[ScriptedCluster, Peer]:
+    """Starts n1. n2 says hello as `reboot` describes, and ends. Returns the cluster and n2."""
+    scripted = await env.scripted()
+    n2, _ = scripted.peers
+    reboot(n2, boot, revision, *earlier)
+    await scripted.meet()
+    await disconnect(n2)
+    return scripted, n2
+
+
 @case("D-51", "HELLO-11", harm=Harm.DURABILITY)
 async def older_copy_is_refused(env: CaseEnv) -> None:
     """A member is refused if its list of boots shows an older copy, however high its revision is.
@@ -57,12 +69,8 @@ async def older_copy_is_refused(env: CaseEnv) -> None:
     expect: n1 closes the connection without a hello, twice; then it answers with a hello
     why: the older copies lack the votes and entries that n2 acknowledged after they were made
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     x, y, w, z = boots(env, 4)
-    reboot(n2, x, 100, (w, 7))
-    await scripted.meet()
-    await disconnect(n2)
+    scripted, n2 = await after_boot(env, x, 100, (w, 7))
     reboot(n2, y, 900, (x, 8))
     n2.boots = [Boot(y, 52), Boot(x, 8)]
     await expect_stale(scripted, n2)
@@ -109,11 +117,7 @@ async def many_boots_are_no_older_copy(env: CaseEnv) -> None:
     expect: n1 closes the connection without a hello; then it answers with a hello
     why: otherwise a member that restarts often while others are away can never come back
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    reboot(n2, env.rng.randbytes(16), 100)
-    await scripted.meet()
-    await disconnect(n2)
+    scripted, n2 = await after_boot(env, env.rng.randbytes(16), 100)
     for revision in (100, 900):
         n2.boots = [Boot(boot, revision - at) for at, boot in enumerate(boots(env, BOOTS_MAX))]
         n2.boot_id, n2.revision = n2.boots[0].boot_id, revision
@@ -151,12 +155,8 @@ async def boots_after_a_refused_one_are_refused(env: CaseEnv) -> None:
     expect: n1 closes the connection without a hello, accepts the right one, and refuses the copy again
     why: a supervisor restarts n2 every few seconds, and each start raises the revision
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     x, y, z = boots(env, 3)
-    reboot(n2, x, 100)
-    await scripted.meet()
-    await disconnect(n2)
+    scripted, n2 = await after_boot(env, x, 100)
     reboot(n2, y, 52)
     await expect_stale(scripted, n2)
     later = [Boot(boot, 800 - at) for at, boot in enumerate(boots(env, BOOTS_MAX - 2))]
@@ -179,12 +179,8 @@ async def late_hello_does_not_block_later_boots(env: CaseEnv) -> None:
     expect: n1 closes the connection without a hello; then it answers with a hello
     why: a hello can arrive late, even after its process has ended
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     w, x, y, z = boots(env, 4)
-    reboot(n2, x, 100, (w, 7))
-    await scripted.meet()
-    await disconnect(n2)
+    scripted, n2 = await after_boot(env, x, 100, (w, 7))
     reboot(n2, y, 110, (x, 100), (w, 7))
     await n2.dial(scripted.node.address, "n1")
     await disconnect(n2)

@@ -244,11 +244,9 @@ async def flipped_bit_is_found(env: CaseEnv) -> None:
     why: it would apply a command that no client sent, or skip a committed one
     hint: write a checksum for each record, and put it into the next record, too
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     mark = env.rng.randbytes(24).hex().encode()
     marked = Entry(1, "command", pack({"op": "put", "key": "k", "value": mark.decode()}))
-    await scripted.follow(n2, [*entries(1), marked, *entries(1, 1, 1, first=4)])
+    scripted, _, _ = await follow_n2(env, [*entries(1), marked, *entries(1, 1, 1, first=4)])
     await scripted.node.kill()
     path = flip_in(scripted.node.launch.data_dir, mark)
     if not await refuses_to_start(scripted, path.name):

@@ -7,7 +7,7 @@ import socket
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import follow_n2, lead, listed
+from conformance.cases.steps import follow_n2, lead, listed, start_n1, with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
 from conformance.harness.peer.scripted_cluster import ScriptedCluster
@@ -67,8 +67,7 @@ async def known_peers_are_announced_and_dialled(env: CaseEnv) -> None:
     expect: n1 sends n3 a PEER_LIST with n2 and its address, and dials n3 and n4
     why: a seed is one address; a node finds all others through it
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     n4 = env.peer("n4")
     await scripted.meet(n2, back=True)
     await n3.listen()
@@ -157,8 +156,7 @@ async def moved_peer_is_dialled_at_its_new_address(env: CaseEnv) -> None:
     expect: n1 dials the new address, and names it to n4
     why: the address changes with every new container
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     await scripted.meet(n2, n3, back=True)
     old = n2.address
     await n2.close()
@@ -188,8 +186,7 @@ async def absent_peer_is_dialled_at_its_own_address(env: CaseEnv) -> None:
     first, again = _twin_sockets()
     for sock in (again, wrong):
         env.closing.callback(sock.close)
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     await n2.listen(first)
     await scripted.meet(n2, n3, back=True)
     await n2.close()
@@ -215,8 +212,7 @@ async def absent_member_is_dialled_while_another_process_has_its_id(env: CaseEnv
     """
     first, again = _twin_sockets()
     env.closing.callback(again.close)
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     await n3.listen(first)
     await scripted.meet(back=True)
     await scripted.form(n2)
@@ -335,8 +331,7 @@ async def one_connection_per_lane(env: CaseEnv) -> None:
     expect: n1 dials n3, and has at most one connection of its own to n2 for each lane
     why: messages on two connections can arrive in another order
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     other_place = env.peer("other-place")
     await scripted.meet(n2, back=True)
     own = [n2.raft]
@@ -542,8 +537,7 @@ async def silent_connection_is_pinged(env: CaseEnv) -> None:
     expect: two pings; the connection stays open
     why: the operating system needs minutes to notice a dead peer
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2)
     n2.raft.answers_pings = False
     for _ in range(2):
@@ -561,8 +555,7 @@ async def dead_connection_is_closed(env: CaseEnv) -> None:
     expect: n1 closes the connection within ten seconds
     why: messages to a dead peer are lost without an error
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2)
     n2.raft.answers_pings = False
     await n2.raft.expect_closed(seconds=env.scaled(10.0))
@@ -577,8 +570,7 @@ async def new_leader_is_announced(env: CaseEnv) -> None:
     expect: the client gets a PEER_LIST with the leader n2, and then one with the leader n3
     why: a node that takes no part in Raft can then ask the leader directly
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    scripted, client = await with_client(env)
     n2, n3 = scripted.peers
     await scripted.follow(n2)
     await client.connection.receive("PEER_LIST.peers", leader="n2")

@@ -13,7 +13,15 @@ from pathlib import Path
 from conformance._protocol import STALLED_DISK_SECONDS
 from conformance.case import Harm, Layer, Level, case
 from conformance.cases.snapshot import install
-from conformance.cases.steps import append_with, expect_exit, follow_n2, follow_with, state_bytes, value_of
+from conformance.cases.steps import (
+    append_with,
+    expect_exit,
+    follow_n2,
+    follow_with,
+    lead,
+    state_bytes,
+    value_of,
+)
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.disk import SYNCS, failing, has_io_uring, slow
@@ -228,10 +236,7 @@ async def leader_counts_itself_after_its_sync(env: CaseEnv) -> None:
         whole sync of its own
     why: before that sync, the entry is on one disk of three
     """
-    launch = env.launch(election_ms=round(4000 * env.settings.scale), heartbeat_ms=100)
-    scripted = await env.scripted(launch=launch)
-    n2, _ = scripted.peers
-    await scripted.lead()
+    scripted, n2, _ = await lead(env, election_ms=4000, heartbeat_ms=100)
     client = await scripted.client()
     async with slow(scripted.node, DELAY):
         watch = Stopwatch()
@@ -270,15 +275,12 @@ async def leader_with_a_hanging_disk_steps_down(env: CaseEnv) -> None:
     expect: after stalled_disk_seconds, n1 stops leading and asks for pre-votes
     why: its heartbeats keep the others from leading, and its clients wait for nothing
     """
-    launch = env.launch(election_ms=round(1000 * env.settings.scale), heartbeat_ms=100)
-    scripted = await env.scripted(launch=launch)
-    await scripted.lead()
+    scripted, n2, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
     client = await scripted.client()
     async with slow(scripted.node, 600):
         began = env.trace.now()
         client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})
         bound = STALLED_DISK_SECONDS + env.scaled(4)
-        n2, _ = scripted.peers
         await _acknowledge_until_it_campaigns(n2, bound)
         if (seconds := env.trace.now() - began) < STALLED_DISK_SECONDS - 1:
             raise ExpectationFailed(
@@ -304,9 +306,7 @@ async def leader_with_the_slowest_disk_steps_down(env: CaseEnv) -> None:
     expect: after about two election timeouts, n1 stops leading and asks for pre-votes
     why: the others could commit without it, but every client waits for its disk
     """
-    launch = env.launch(election_ms=round(1000 * env.settings.scale), heartbeat_ms=100)
-    scripted = await env.scripted(launch=launch)
-    await scripted.lead()
+    scripted, _, _ = await lead(env, election_ms=1000, heartbeat_ms=100)
     client = await scripted.client()
     async with slow(scripted.node, 600):
         client.send_ask("$kv", {"op": "put", "key": "k", "value": 1})

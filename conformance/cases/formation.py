@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import expect_refused, follow_n2, lead
+from conformance.cases.steps import expect_refused, follow_n2, lead, meet_n1, start_n1
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -49,9 +49,7 @@ async def three_fresh_servers_form_a_cluster(env: CaseEnv) -> None:
         with that list and a cluster id. When it is committed, the hello of n1 has that cluster id
     why: without formation no cluster can begin
     """
-    scripted = await env.scripted(eager=True)
-    await scripted.meet(back=True)
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await meet_n1(env, eager=True)
     first, second = await asyncio.gather(grant_all(scripted, n2), grant_all(scripted, n3))
     cluster_id, members = decode_members(first["entries"][0])
     if tuple(members) != scripted.members or len(cluster_id) != 16:
@@ -81,8 +79,7 @@ async def cluster_id_comes_from_entry_1(env: CaseEnv) -> None:
     expect: a hello without a cluster id; then twice one with the cluster id of entry 1
     why: members with different cluster ids refuse each other's connections and snapshots
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     n4 = env.peer("n4", member=False)
     await expect_cluster_id(scripted, n4, None)
     await scripted.follow(n2)
@@ -112,9 +109,7 @@ async def formation_needs_every_pre_vote(env: CaseEnv) -> None:
     expect: no VOTE_REQUEST and no AppendEntries
     why: two lists without a common majority could each elect a leader
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
-    await scripted.meet(back=True)
+    _, n2, n3 = await meet_n1(env, eager=True)
     for _ in range(5):
         asked = await n2.requests.receive("PRE_VOTE_REQUEST", "VOTE_REQUEST", "APPEND_ENTRIES_REQ")
         if asked.kind != "PRE_VOTE_REQUEST":
@@ -134,9 +129,7 @@ async def formation_needs_every_vote(env: CaseEnv) -> None:
     expect: no AppendEntries; n1 asks again with formation true
     why: n3 may be bound to another list, whose majority does not know this one
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
-    await scripted.meet(back=True)
+    scripted, n2, n3 = await meet_n1(env, eager=True)
     for _ in range(2):
         asked = await scripted.campaign()
         n2.grant(asked["n2"])
@@ -157,9 +150,7 @@ async def fresh_server_accepts_only_its_own_list(env: CaseEnv) -> None:
     expect: none is granted; then the pre-vote for the right list is
     why: it would be bound to a list that some of its members do not know
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
-    await scripted.meet()
+    scripted, n2, n3 = await meet_n1(env)
     me, other = scripted.server, bytes(16)
     wrong = [
         (me, n2.server, Server("n4", n3.store_id)),
@@ -187,8 +178,7 @@ async def granted_pre_vote_keeps_the_store_id(env: CaseEnv) -> None:
     expect: its hello has the same store id as before
     why: n2 may have locked that list; it could never be unanimous if n1 came back as another server
     """
-    scripted = await env.scripted()
-    await scripted.meet()
+    scripted, _, _ = await meet_n1(env)
     if not await ask(scripted, scripted.peers[0], pre=True):
         raise ExpectationFailed("a pre-vote for the list that n1 found", "a denial")
     await scripted.restart()
@@ -214,9 +204,7 @@ async def fourth_server_blocks_formation(env: CaseEnv) -> None:
     expect: no vote while n4 is connected, and a vote when n4 is forgotten
     why: the four servers could form two clusters with one common member
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.meet()
+    scripted, n2, _ = await meet_n1(env)
     fourth = env.peer("n4")
     await scripted.meet(fourth)
     denied = {
@@ -248,9 +236,7 @@ async def locked_list_survives(env: CaseEnv) -> None:
     expect: no vote for the other lists, and a vote for the first one
     why: a server that forgets its list can become a member of two clusters
     """
-    scripted = await env.scripted()
-    _, n3 = scripted.peers
-    await scripted.meet()
+    scripted, _, n3 = await meet_n1(env)
     locked = scripted.members
     await vote_in_formation(scripted)
     await scripted.restart()
@@ -275,9 +261,7 @@ async def locked_server_campaigns_for_its_list(env: CaseEnv) -> None:
     expect: PRE_VOTE_REQUEST with the list for which n1 voted
     why: n2 may have formed the cluster of that list already
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
-    await scripted.meet()
+    scripted, n2, n3 = await meet_n1(env)
     await vote_in_formation(scripted)
     locked = scripted.members
     n3.store_id = env.rng.randbytes(16)
@@ -294,9 +278,7 @@ async def locked_server_votes_after_the_formation(env: CaseEnv) -> None:
     expect: both are granted
     why: n2 may have died after it sent entry 1 to n3 only. Without n1, n3 has no majority
     """
-    scripted = await env.scripted()
-    _, n3 = scripted.peers
-    await scripted.meet()
+    scripted, _, n3 = await meet_n1(env)
     await vote_in_formation(scripted)
     (await n3.ask(n3.request_vote(1, (1, 1), scripted.members, pre=True))).expect(vote_granted=True)
     (await n3.ask(n3.request_vote(2, (1, 1), scripted.members))).expect(vote_granted=True, term=2)
@@ -311,9 +293,7 @@ async def entry_with_another_list_is_refused(env: CaseEnv) -> None:
     expect: no success for the first, success for the second
     why: a leader for another list cannot have been elected, because it needs the vote of n1
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
-    await scripted.meet()
+    scripted, n2, n3 = await meet_n1(env)
     await vote_in_formation(scripted)
     scripted.term = 1
     other = sorted([scripted.server, n2.server, Server("n4", n3.store_id)])
@@ -364,8 +344,7 @@ async def fresh_server_refuses_impossible_logs(env: CaseEnv) -> None:
     why: a server on the origin has voted. If n1 has not, its directory is an old copy, and its promises are
         lost
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     n2.cluster_id = scripted.cluster_id
     await scripted.meet()
     own, others = scripted.members, (n2.server, n3.server, Server("n4", bytes(16)))
@@ -395,8 +374,7 @@ async def fresh_server_takes_the_log_of_a_formed_cluster(env: CaseEnv) -> None:
     why: a server that is to be added needs the log first. But an entry 1 that is not committed may belong to
         a cluster that will never exist
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env, eager=True)
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)
     members = (n2.server, n3.server, Server("n4", bytes(16)))
@@ -462,9 +440,7 @@ async def fresh_server_ignores_clients(env: CaseEnv) -> None:
     expect: no success for x1; the formation in term 1 succeeds
     why: any client could found its own cluster, or raise a server's term beyond that of all others
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.meet()
+    scripted, n2, _ = await meet_n1(env)
     outsider = env.peer("x1", member=False)
     await scripted.meet(outsider)
     listed = sorted([scripted.server, n2.server, outsider.server])
@@ -486,9 +462,7 @@ async def fresh_server_ignores_other_elections(env: CaseEnv) -> None:
     expect: no vote in term 90; the formation in term 1 succeeds
     why: n1 has no log yet. A term that it adopts from such a request may be one that no cluster reaches
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.meet()
+    scripted, n2, _ = await meet_n1(env)
     outsider = env.peer("x1", member=False)
     await scripted.meet(outsider)
     for peer in (n2, outsider):
@@ -509,8 +483,7 @@ async def non_member_is_told_once(env: CaseEnv) -> None:
     why: such a node asks for ever, and would fill its own log and those of all members
     hint: remember on the connection that the ERROR was sent
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     n9 = env.peer("n9", member=False)
     await scripted.meet(n9)
     n9.request(n9.append(50, (0, 0)))

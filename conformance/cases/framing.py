@@ -8,7 +8,7 @@ from typing import Any
 
 from conformance._protocol import FRAME_BYTES_MAX, REQUESTS, RESPONSES, TYPE_NAMES
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import FENCE, alone, expect_kv, follow_n2, lead
+from conformance.cases.steps import FENCE, alone, expect_kv, follow_n2, lead, with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import descriptors, memory
 from conformance.harness.peer.client import Client
@@ -52,8 +52,7 @@ async def frames_in_one_segment_are_read(env: CaseEnv) -> None:
     expect: fifty LOOKUP_RES, one for each id; then one for the last id
     why: a reader that takes one frame from each read delays the others
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     whole = b"".join(lookup(id) for id in range(50))
     half = lookup(50)
     client.connection.send_bytes(whole + half[:9], "fifty LOOKUP_REQs and a half")
@@ -198,8 +197,7 @@ async def names_of_any_length_are_read(env: CaseEnv) -> None:
     expect: found false or an ERROR each time; the connection stays open; $echo is found
     why: the length has two bytes, and a zero byte does not end a name
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for name in ("größe-☃-𝄞", "", "e" * 256, "☃" * 21845, "$echo\0", "$echo\n", "@", "@$echo"):
         id = client.next_id()
         client.connection.send(message("LOOKUP_REQ", name, id=id))
@@ -221,8 +219,7 @@ async def unknown_types_are_skipped(env: CaseEnv) -> None:
     expect: LOOKUP_RES each time
     why: later versions must be able to add types
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for id, type in enumerate((0, 10, 11, 100, 200, 255)):
         client.connection.send(Frame(type, b"later", b"\xc1" * (1000 * id)), detail="malformed")
         client.connection.send_bytes(lookup(id), "a LOOKUP_REQ")
@@ -372,8 +369,7 @@ async def short_answers_are_not_delayed(env: CaseEnv) -> None:
     expect: at least once, the second answer comes within 30 ms after the first
     why: with Nagle's algorithm it comes after 40 ms, and every commit is delayed as much
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     gaps: list[float] = []
     for _ in range(10):
         client.connection.put_off_acknowledgements()

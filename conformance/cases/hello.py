@@ -6,7 +6,7 @@ from typing import Any
 
 from conformance._protocol import HELLO_BYTES_MAX, PENDING_HELLOS_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import expect_follower, expect_refused, follow_n2
+from conformance.cases.steps import expect_follower, expect_refused, follow_n2, start_n1
 from conformance.harness.connection import Connection
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -103,8 +103,7 @@ async def restarted_node_is_accepted(env: CaseEnv) -> None:
     expect: n1 answers with a hello, closes the earlier connection and uses the new one
     why: after a crash the old connections may look alive for minutes
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2, back=True)
     older = n2.raft
     for connection in n2.connections:
@@ -124,9 +123,7 @@ async def listed_member_gets_its_id_back(env: CaseEnv) -> None:
     expect: n1 accepts the listed n3, closes the connection of the other process, and refuses the last two
     why: without n3, the cluster has no majority after one more failure
     """
-    scripted = await env.scripted()
-    _, n3 = scripted.peers
-    await scripted.follow(scripted.peers[0])
+    scripted, _, n3 = await follow_n2(env)
     await n3.restart()
     n3.answers_hello = False  # it has ended, although n1 dials it again
     other = env.peer("n3")
@@ -226,8 +223,7 @@ async def acceptor_waits_for_a_hello(env: CaseEnv) -> None:
     expect: n1 sends nothing on the first two, except perhaps an ERROR, and closes them
     why: an unknown peer must learn nothing
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     first = await n3.connect(scripted.node.address, "n1")
     second = await n3.connect(scripted.node.address, "n1")
     await n2.dial(scripted.node.address, "n1")
@@ -252,8 +248,7 @@ async def hello_must_come_within_five_seconds(env: CaseEnv) -> None:
     expect: n1 closes both connections of n3 within ten seconds, and still answers n2
     why: idle connections use up what peers need
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     silent = await n3.connect(scripted.node.address, "n1")
     halfway = await n3.connect(scripted.node.address, "n1")
     halfway.send_bytes(encode(n3.hello()).encode()[:40], "half a hello")
@@ -275,8 +270,7 @@ async def ended_connections_make_room(env: CaseEnv) -> None:
     expect: n1 answers n2 with a hello
     why: a port scan each night must not keep out the other nodes after a month
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     for _ in range(PENDING_HELLOS_MAX + 6):
         connection = await n3.connect(scripted.node.address, "n1")
         connection.finish()
@@ -295,8 +289,7 @@ async def hello_has_at_most_4096_bytes(env: CaseEnv) -> None:
     expect: n1 answers n2 with a hello and reads its frame; it closes the connection of n3 without a hello
     why: an unknown peer may cost a connection and 4 KiB, not more
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     size = encode(n2.hello(zone="")).size
     fitting = encode(n2.hello(zone="z" * (HELLO_BYTES_MAX - size - 2)))  # a long str has 2 more header bytes
     assert fitting.size == HELLO_BYTES_MAX, fitting.size

@@ -9,7 +9,7 @@ from typing import Any, Final
 from conformance.case import Harm, case
 from conformance.cases.compaction import take_snapshot
 from conformance.cases.services import FOREIGN_STATE, foreign_log
-from conformance.cases.steps import acknowledge_all, alone, expect_kv, lead, state_bytes
+from conformance.cases.steps import acknowledge_all, alone, expect_kv, follow_n2, lead, meet_n1, state_bytes
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
 from conformance.harness.peer.scripted_cluster import entries
@@ -51,9 +51,7 @@ async def status_is_correct(env: CaseEnv) -> None:
     expect: the fields of spec/launch.md with the right values
     why: many other cases rely on the status
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.meet()
+    scripted, n2, _ = await meet_n1(env)
     await scripted.expect_status(node_id="n1", store_id=scripted.server.store_id, term=0, last_log_index=0)
     await scripted.expect_status(leader=None, voted_for=None, commit_index=0, cluster_id=None)
     await scripted.form(n2)
@@ -81,10 +79,8 @@ async def log_lists_the_entries(env: CaseEnv) -> None:
     expect: their indexes, terms and the SHA-256 of kind, a zero byte and data; missing entries are left out
     why: the suite compares logs with it
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     log = entries(1, 2, 2)
-    await scripted.follow(n2, log)
+    scripted, _, _ = await follow_n2(env, log)
     first = scripted.first_entry.data
     rows = [_row(index, entry) for index, entry in enumerate(log, start=2)]
     client = await scripted.client()
@@ -161,10 +157,8 @@ async def other_implementations_commands_give_the_same_digest(env: CaseEnv) -> N
     expect: last_applied rises with each; at the end the digest is right
     why: a node that handles one entry differently has another state for ever
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     log = foreign_log()
-    await scripted.follow(n2, log)
+    scripted, n2, _ = await follow_n2(env, log)
     client = await scripted.client()
     for index in range(2, 2 + len(log)):
         (await n2.ask(n2.append(1, (1 + len(log), 1), commit=index))).expect(success=True)

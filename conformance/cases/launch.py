@@ -11,7 +11,7 @@ from typing import Any
 
 from conformance._protocol import PROTOCOL_VERSION
 from conformance.case import Harm, case
-from conformance.cases.steps import expect_exit, expect_refused, follow_n2, listed
+from conformance.cases.steps import expect_exit, expect_refused, follow_n2, listed, start_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.contract import Launch, read_description
 from conformance.harness.node.disk import files
@@ -59,8 +59,7 @@ async def only_ready_is_printed(env: CaseEnv) -> None:
     expect: READY with node_id n1, protocol 2, impl and caps; a hello; nothing more on standard output
     why: the program that starts the node waits for that line
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     said = scripted.node.description
     wrong = said.node_id != "n1" or said.protocol != PROTOCOL_VERSION or not said.impl
     if wrong or not env.settings.caps <= said.caps:

@@ -3,12 +3,7 @@
 from __future__ import annotations
 
 from conformance.case import Harm, Level, case
-from conformance.cases.changes import (
-    ALL,
-    expect_configuration,
-    next_configuration,
-    told_commit,
-)
+from conformance.cases.changes import ALL, expect_configuration, next_configuration, told_commit
 from conformance.cases.copies import disconnect
 from conformance.cases.steps import acknowledge_all, append_with, heartbeats, lead
 from conformance.harness.env import CaseEnv
@@ -20,12 +15,14 @@ from conformance.outcome import ExpectationFailed
 CAPS = ("members",)
 
 
-async def connect_fresh(env: CaseEnv, scripted: ScriptedCluster, name: str) -> Peer:
-    """Connects a fresh server that is to be added. It acknowledges nothing yet."""
-    peer = env.peer(name)
-    scripted.joined.append(peer)
-    await scripted.meet(peer, back=True)
-    return peer
+async def lead_beside_n4(env: CaseEnv, election_ms: int = LEADER_MS) -> tuple[ScriptedCluster, list[Peer]]:
+    """n1 leads n2 and n3, which acknowledge all entries. The fresh n4 is connected, and acknowledges none."""
+    scripted, n2, n3 = await lead(env, election_ms=election_ms)
+    acknowledge_all(scripted)
+    n4 = env.peer("n4")
+    scripted.joined.append(n4)
+    await scripted.meet(n4, back=True)
+    return scripted, [n2, n3, n4]
 
 
 async def expect_result(client: Client, id: int, result: str) -> None:
@@ -52,9 +49,7 @@ async def server_is_added(env: CaseEnv) -> None:
         n3; entry 4 with the voters n1 to n4; then the answer done
     why: without a way to add servers, a cluster does not survive the loss of its machines
     """
-    scripted, n2, _ = await lead(env)
-    acknowledge_all(scripted)
-    n4 = await connect_fresh(env, scripted, "n4")
+    scripted, (n2, _, n4) = await lead_beside_n4(env)
     n4.stored, n4.acks_heartbeats = ALL, True
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.timeout)
@@ -75,9 +70,7 @@ async def slow_newcomer_is_removed(env: CaseEnv) -> None:
         refused
     why: there is no way back from the next step, and it could wait for n4 for ever
     """
-    scripted, n2, _ = await lead(env)
-    acknowledge_all(scripted)
-    await connect_fresh(env, scripted, "n4")
+    scripted, (n2, _, _) = await lead_beside_n4(env)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(1))
     await expect_configuration(scripted, n2, 2, "n1 n2 n3", newcomers="n4")
@@ -94,9 +87,7 @@ async def newcomer_must_answer_once_more(env: CaseEnv) -> None:
     expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
     why: n4 may have lost its disk since it acknowledged the log. Then n1 waits for it for ever
     """
-    scripted, n2, _ = await lead(env)
-    acknowledge_all(scripted)
-    n4 = await connect_fresh(env, scripted, "n4")
+    scripted, (n2, _, n4) = await lead_beside_n4(env)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(2))
     while n4.stored < 2:
@@ -114,9 +105,7 @@ async def lost_newcomer_does_not_count(env: CaseEnv) -> None:
     expect: entry 3 with the voters n1, n2 and n3 and no other server; the answer refused
     why: there is no way back from the next step. If one more server failed after it, the cluster could stop
     """
-    scripted, n2, n3 = await lead(env, election_ms=1000)
-    acknowledge_all(scripted)
-    n4 = await connect_fresh(env, scripted, "n4")
+    scripted, (n2, n3, n4) = await lead_beside_n4(env, election_ms=1000)
     client = await scripted.client()
     id = client.send_change(add=["n4"], seconds=env.scaled(2))
     await told_commit(n2, 2)
@@ -141,9 +130,7 @@ async def server_learns_of_each_removal(env: CaseEnv) -> None:
     expect: both times, n4 gets a leader_commit that includes its removal
     why: n4 would still believe that it is a voter, and would campaign again and again
     """
-    scripted, n2, _ = await lead(env)
-    acknowledge_all(scripted)
-    n4 = await connect_fresh(env, scripted, "n4")
+    scripted, (n2, _, n4) = await lead_beside_n4(env)
     n4.stored, n4.acks_heartbeats = ALL, True
     client = await scripted.client()
     for _ in range(2):

@@ -7,7 +7,7 @@ import contextlib
 
 from conformance._protocol import FRAME_BYTES_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import alone, expect_kv, follow_n2, value_of
+from conformance.cases.steps import alone, expect_kv, follow_n2, start_n1, value_of, with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import memory
 from conformance.outcome import ExpectationFailed
@@ -47,8 +47,7 @@ async def missing_actor_is_reported_at_once(env: CaseEnv) -> None:
     expect: ACTOR_NOT_FOUND each time; $echo still answers
     why: otherwise the error looks like a timeout, and its cause is hard to find
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for name, timeout in (("nobody", 3_600_000), ("nobody", None), ("@123456789", None), ("$ECHO", None)):
         id = client.send_ask(name, 1, timeout_ms=timeout)
         (await client.connection.receive("ASK_RES", id=id)).expect(code="ACTOR_NOT_FOUND")
@@ -65,8 +64,7 @@ async def overlapping_asks_are_answered_once(env: CaseEnv) -> None:
     expect: a thousand answers with different ids, each with the right value or code
     why: a client must be able to match answers and asks
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     wanted: dict[int, object] = {}
     for number in range(1000):
         actor = ("$echo", "$sleep", "nobody")[number % 3]
@@ -91,8 +89,7 @@ async def failing_actor_reports_the_error(env: CaseEnv) -> None:
     expect: ACTOR_FAILED each time; then 0.01
     why: one bad message must not end the actor, and its sender must not wait for a timeout
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for nonsense in ("soon", {"seconds": 1}, None, -1):
         (await client.ask("$sleep", nonsense)).expect(code="ACTOR_FAILED")
     if await client.value("$sleep", 0.01) != 0.01:
@@ -181,8 +178,7 @@ async def undeliverable_messages_are_dropped(env: CaseEnv) -> None:
     expect: no answer and no ERROR; the connection stays open
     why: messages are delivered at most once; a sender that needs an answer uses an ask
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     client.connection.inbox.skip()
     for name, value in (
         ("nobody", 1),
@@ -205,8 +201,7 @@ async def unexpected_answers_are_ignored(env: CaseEnv) -> None:
     expect: no answer but the reply of $sleep; the connections stay open
     why: after each timeout, an answer may still come
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     await scripted.meet(n2, back=True)
     for connection in n2.connections:
         for _ in range(2):
@@ -270,8 +265,7 @@ async def reply_just_over_the_limit_is_not_sent(env: CaseEnv) -> None:
     expect: REPLY_TOO_LARGE, or a reply in a form that fits into a frame; then 1
     why: the asker would close the connection for such a frame, and lose all its other asks
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     rest = encode(message("ASK_RES", "", id=1, value=[bytes(MIB), *[1.5] * 10])).size - MIB
     value = [bytes(FRAME_BYTES_MAX + 1 - rest), *[Raw(b"\xca\x3f\xc0\x00\x00")] * 10]
     received = await client.ask("$echo", value, seconds=3 * env.timeout)  # 16 MiB take a while
@@ -289,8 +283,7 @@ async def too_deep_ask_is_answered(env: CaseEnv) -> None:
     expect: BAD_MESSAGE with the id of the ask
     why: otherwise the client waits for its timeout
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     id = client.send_ask("$echo", Raw(b"\x91" * 300 + b"\xc0"), detail="malformed")
     (await client.connection.receive("ASK_RES", id=id)).expect(code="BAD_MESSAGE")
 
@@ -304,8 +297,7 @@ async def lookup_finds_local_actors(env: CaseEnv) -> None:
     expect: true three times, then false, each with the name and id of the request
     why: each node answers only for its own actors
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for name, found in (
         ("$echo", True),
         ("$sleep", True),
@@ -431,8 +423,7 @@ async def unaccepted_type_is_refused(env: CaseEnv) -> None:
     expect: ACTOR_FAILED with error_type UnhandledMessage for each ask; then 0
     why: actors are written only for the types that they accept
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     for wrong in ("soon", None, [1]):
         client.connection.send(message("ACTOR_MSG", "$sleep", message=wrong))
         received = await client.ask("$sleep", wrong)

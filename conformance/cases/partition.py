@@ -7,6 +7,7 @@ import asyncio
 
 from conformance._protocol import APPEND_ENTRIES_REQ, APPEND_ENTRIES_RES
 from conformance.case import Harm, Layer, case
+from conformance.cases.steps import under_load
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.client import Client
@@ -133,9 +134,7 @@ async def deaf_leader_steps_down(env: CaseEnv) -> None:
     expect: the put does not succeed; another node leads, and the clients make progress
     why: its heartbeats would keep the others from electing a leader that can commit
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         client = await cluster.client(leader)
         cluster.drop_raft(cluster.others(leader), [leader])
@@ -146,7 +145,6 @@ async def deaf_leader_steps_down(env: CaseEnv) -> None:
         await expect_no_success(client, ask)
         cluster.network.heal()
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-10", "TERM-1", "ELECT-1", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
@@ -158,9 +156,7 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
     expect: the old leader answers AppendEntries in the new term, and sends none of its own
     why: an old leader that continues gives outdated answers to clients
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         cluster.drop_raft([leader], cluster.others(leader))
         term, _ = await cluster.leader(excluding=[leader])
@@ -173,7 +169,6 @@ async def mute_leader_follows_its_successor(env: CaseEnv) -> None:
                 raise seen.failure(f"no AppendEntries of {leader} in a term before {term}")
         cluster.network.heal()
         await clients.progress()
-    await cluster.expect_consistent(clients)
 
 
 @case("C-11", "PREVOTE-1", "PREVOTE-2", layer=Layer.LIVE, harm=Harm.LIVENESS, seconds=120)
@@ -185,13 +180,10 @@ async def deaf_follower_deposes_no_leader(env: CaseEnv) -> None:
     expect: it never asks for votes; the clients make progress all the time
     why: its higher terms would depose every leader
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         follower = env.rng.choice(cluster.others(leader))
         cluster.drop_raft(cluster.others(follower), [follower])
         await asyncio.gather(cluster.expect_only_prevotes(follower, rounds=4), clients.progress())
         cluster.network.heal()
         await clients.progress()
-    await cluster.expect_consistent(clients)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from conformance.case import Harm, case
 from conformance.cases.compaction import compact
-from conformance.cases.steps import INSPECTION, expect_exit, follow_n2
+from conformance.cases.steps import INSPECTION, expect_exit, follow_n2, meet_n1
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.scripted_cluster import command, entries
 from conformance.outcome import ExpectationFailed
@@ -57,9 +57,7 @@ async def fresh_server_with_a_term_is_another_one(env: CaseEnv) -> None:
     expect: a hello with another store id
     why: an old copy of its directory must count as another server, because n1 may have voted since
     """
-    scripted = await env.scripted(eager=True)
-    n2, _ = scripted.peers
-    await scripted.meet(back=True)
+    scripted, n2, _ = await meet_n1(env, eager=True)
     asked = await n2.requests.receive("PRE_VOTE_REQUEST", term=0)
     n2.answer(asked, term=5, vote_granted=False)
     await n2.requests.receive("PRE_VOTE_REQUEST", term=5)

@@ -65,9 +65,7 @@ async def new_leader_commits_before_it_reads(env: CaseEnv) -> None:
     expect: no answer before they do; then the value of the put
     why: n2 may have committed the put and answered its client
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
-    await scripted.follow(n2, [Entry(1, "command", command("put", "k2", value=2))])
+    scripted, _, _ = await follow_n2(env, [Entry(1, "command", command("put", "k2", value=2))])
     firsts = await scripted.make_leader()
     client = await scripted.client()
     read = client.send_ask("$kv", GET)

@@ -12,6 +12,7 @@ from typing import Final
 
 from conformance._protocol import VOTE_REQUEST
 from conformance.case import Harm, Layer, case
+from conformance.cases.steps import under_load
 from conformance.harness.clients import EXACT
 from conformance.harness.cluster import Cluster
 from conformance.harness.env import PASSIVE_MS, CaseEnv
@@ -37,9 +38,7 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
     expect: the clients make progress with the leader and the new disk; no data is lost
     why: a node that is never replaced leaves a cluster that the next failure ends
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, leader = await cluster.leader()
         lost, other = env.rng.sample(cluster.others(leader), 2)
         await lose_disk(cluster, lost)
@@ -47,7 +46,6 @@ async def cluster_survives_a_lost_disk(env: CaseEnv) -> None:
         await cluster.kill(other)
         await clients.progress()
         await cluster.start(other)
-    await cluster.expect_consistent(clients)
 
 
 @case("C-29", "MEMBERS-8", "MEMBERS-9", "MEMBERS-10", layer=Layer.LIVE, capabilities=CAPS, seconds=300)
@@ -106,9 +104,7 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
         it; no data is lost
     why: a removed server that campaigns deposes every leader after it
     """
-    cluster = await env.cluster()
-    async with cluster.run_clients() as clients:
-        await clients.progress()
+    async with under_load(env) as (cluster, clients):
         _, removed = await cluster.leader()
         await cluster.change(remove=[removed])
         _, leader = await cluster.leader(excluding=[removed])
@@ -122,7 +118,6 @@ async def removed_leader_comes_back(env: CaseEnv) -> None:
         await cluster.kill(other)
         await clients.progress()
         await cluster.start(other)
-    await cluster.expect_consistent(clients)
 
 
 @case("C-31", "TRANSFER-1", "TRANSFER-2", layer=Layer.LIVE, capabilities=CAPS, seconds=300)

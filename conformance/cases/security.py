@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import expect_refused, follow_n2
+from conformance.cases.steps import expect_refused, follow_n2, with_client
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.process import last_words
 from conformance.harness.peer.client import Client
@@ -35,8 +35,7 @@ async def message_runs_no_code(env: CaseEnv) -> None:
     expect: UNKNOWN_TYPE for each ask; the file does not exist
     why: a decoder that imports types by name runs any code that a peer names
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     made = env.folder / "made-by-a-message"
     touch, path = ["touch", str(made)], str(made)
     await expect_unknown(
@@ -94,8 +93,7 @@ async def unknown_extension_codes_are_refused(env: CaseEnv) -> None:
     expect: BAD_MESSAGE each time
     why: msgpack libraries use such codes for their own types, for example pickled objects
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    _, client = await with_client(env)
     body = b"\x01\0\0\0"  # a library may be unable to read a timestamp (code -1) of another length
     wrong = [Ext(code, body) for code in (*range(-128, 1), *range(15, 128))]
     zones = ("/etc/passwd", "../../etc/passwd", "", ".", "Europe/../../x", "a" * 300)
@@ -201,8 +199,7 @@ async def texts_of_peers_are_escaped_in_the_log(env: CaseEnv) -> None:
     expect: standard error has no such line and no such escape, and less than 100,000 bytes
     why: otherwise a peer could forge log lines
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    scripted, client = await with_client(env)
     forged = "oops\n2024-01-01 00:00:00 INFO forged line\r\x1b[2J\x1b]0;title\x07\u202e\x00"
     client.connection.send(message("ERROR", "", code=forged, rule=forged, text=forged + "z" * (1 << 20)))
     client.connection.send(message("ERROR", forged, code="BAD_PAYLOAD", rule="PAYLOAD-2", text=forged))
@@ -224,8 +221,7 @@ async def messages_are_not_logged(env: CaseEnv) -> None:
     expect: answers, the last one UNKNOWN_TYPE; the secret is not on standard error
     why: more people can read logs than data
     """
-    scripted = await env.scripted()
-    client = await scripted.client()
+    scripted, client = await with_client(env)
     secret = "swordfish-4711"
     for actor in ("$echo", "nobody"):
         client.connection.send(message("ACTOR_MSG", actor, message=secret))

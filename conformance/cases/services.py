@@ -15,7 +15,10 @@ from conformance.cases.steps import (
     append_with,
     expect_kv,
     expect_refusal,
+    follow_n2,
     lead,
+    meet_n1,
+    start_n1,
     tell_machines,
     value_of,
 )
@@ -141,8 +144,7 @@ async def followers_name_the_leader(env: CaseEnv) -> None:
         log of n1
     why: clients find the leader this way, and know that they may repeat the request
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
+    scripted, n2, _ = await start_n1(env)
     client = await scripted.client()
     fields = {"key": "k", "value": "1", "expect": None}
     for leader in (None, "n2"):
@@ -223,10 +225,8 @@ async def other_implementations_commands_are_applied(env: CaseEnv) -> None:
     expect: the `$kv` of n1 has the right state
     why: nodes of different implementations share one log
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     log = foreign_log()
-    await scripted.follow(n2, log, commit=1 + len(log))
+    scripted, _, _ = await follow_n2(env, log, commit=1 + len(log))
     await scripted.commit(await scripted.make_leader())
     acknowledge_all(scripted)
     client = await scripted.client()
@@ -276,8 +276,7 @@ async def member_tells_which_commands_it_can_read(env: CaseEnv) -> None:
         nil or a map of types
     why: a leader must know it before it appends a command
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     for peer in (n2, n3, n2):
         await scripted.meet(peer)
         received = await peer.raft.receive("PEER_LIST.peers")
@@ -344,8 +343,7 @@ async def member_with_another_form_of_log_is_refused(env: CaseEnv) -> None:
     expect: VERSION_MISMATCH for both
     why: as a leader, such a member would append commands that n1 cannot read
     """
-    scripted = await env.scripted()
-    await scripted.meet()
+    scripted, _, _ = await meet_n1(env)
     for peer, name in zip(scripted.peers, ("$replicas", "$leases"), strict=True):
         peer.raft.send(message("PEER_LIST.peers", peer.node_id, peers=[], commands=pack([["", name], {}])))
         (await peer.raft.receive("ERROR")).expect(code="VERSION_MISMATCH")

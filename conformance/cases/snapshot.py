@@ -8,7 +8,7 @@ from zlib import crc32
 
 from conformance._protocol import CHUNK_BYTES_MAX
 from conformance.case import Harm, Level, case
-from conformance.cases.steps import INSPECTION, follow_n2, state_bytes
+from conformance.cases.steps import INSPECTION, follow_n2, start_n1, state_bytes
 from conformance.harness.connection import Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.peer.peer import Peer
@@ -117,10 +117,8 @@ async def older_snapshot_changes_nothing(env: CaseEnv) -> None:
     expect: installed true; entry 4 and the state of n1 do not change
     why: applied entries would be undone (openraft issue 543, NuRaft issue 407)
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     log = [Entry(1, "command", command(key="k", value=number)) for number in range(3)]
-    await scripted.follow(n2, log, commit=4)
+    scripted, n2, _ = await follow_n2(env, log, commit=4)
     await scripted.applied(4)
     for _ in range(2):
         for last in ((3, 1), (4, 1)):
@@ -211,10 +209,8 @@ async def damaged_snapshot_is_discarded(env: CaseEnv) -> None:
     expect: three times installed false with offset 0, and unchanged entries and state; then installed true
     why: otherwise damaged bytes become the state, or the snapshot uses up the memory
     """
-    scripted = await env.scripted()
-    n2, _ = scripted.peers
     log = [Entry(1, "command", command(key="k", value=number)) for number in range(2)]
-    await scripted.follow(n2, log, commit=3)
+    scripted, n2, _ = await follow_n2(env, log, commit=3)
     await scripted.applied(3)
     right = chunk(scripted, n2, (9, 1))
     short, endless = {"size": len(STATE) + 1}, {"size": 2**62, "done": False}
@@ -273,8 +269,7 @@ async def fresh_server_joins_with_a_snapshot(env: CaseEnv) -> None:
     why: the leader of an old cluster no longer has entry 1. But a server on the origin has voted, and a fresh
         one with the same pair is an old copy
     """
-    scripted = await env.scripted(eager=True)
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env, eager=True)
     n2.cluster_id = scripted.cluster_id
     await scripted.meet(back=True)
     scripted.term = 1

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Any, Final
 
+from conformance.harness.clients import Clients
+from conformance.harness.cluster import Cluster
 from conformance.harness.connection import Connection, Received
 from conformance.harness.env import CaseEnv
 from conformance.harness.node.contract import Launch
@@ -24,12 +27,44 @@ FENCE: Final = 2**64 - 1
 """The id of the pings that follow golden vectors and malformed frames. No vector has a ping with this id."""
 
 
+async def start_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
+    """Starts a fresh n1; returns the cluster, n2 and n3, which are not connected. An `eager` n1 campaigns."""
+    scripted = await env.scripted(eager=eager)
+    n2, n3 = scripted.peers
+    return scripted, n2, n3
+
+
+async def meet_n1(env: CaseEnv, *, eager: bool = False) -> tuple[ScriptedCluster, Peer, Peer]:
+    """As `start_n1`, but n2 and n3 have said hello. An `eager` n1 has also dialled them."""
+    scripted, n2, n3 = await start_n1(env, eager=eager)
+    await scripted.meet(back=eager)
+    return scripted, n2, n3
+
+
+async def with_client(env: CaseEnv) -> tuple[ScriptedCluster, Client]:
+    """A fresh n1 without peers, and a client."""
+    scripted = await env.scripted()
+    return scripted, await scripted.client()
+
+
+@asynccontextmanager
+async def under_load(env: CaseEnv) -> AsyncGenerator[tuple[Cluster, Clients]]:
+    """Three live nodes, whose clients have made progress and work until the block ends.
+
+    The checks of `Cluster.expect_consistent` follow the block.
+    """
+    cluster = await env.cluster()
+    async with cluster.run_clients() as clients:
+        await clients.progress()
+        yield cluster, clients
+    await cluster.expect_consistent(clients)
+
+
 async def follow_n2(
     env: CaseEnv, log: Sequence[Entry] = (), *, term: int | None = None, commit: int = 0
 ) -> tuple[ScriptedCluster, Peer, Peer]:
     """Starts n1 as a follower of n2, with entry 1 and then this log; returns the cluster, n2 and n3."""
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     await scripted.follow(n2, log, term=term, commit=commit)
     return scripted, n2, n3
 
@@ -83,9 +118,12 @@ async def successor(*peers: Peer) -> tuple[Peer, Received]:
     return waiting[asked], asked.result()
 
 
-async def lead(env: CaseEnv, *, election_ms: int = LEADER_MS) -> tuple[ScriptedCluster, Peer, Peer]:
+async def lead(
+    env: CaseEnv, *, election_ms: int = LEADER_MS, heartbeat_ms: int | None = None
+) -> tuple[ScriptedCluster, Peer, Peer]:
     """Starts n1 as the leader of n2 and n3, with its first entry committed; returns the cluster, n2 and n3."""
-    scripted = await env.scripted(launch=env.launch(election_ms=round(election_ms * env.settings.scale)))
+    launch = env.launch(election_ms=round(election_ms * env.settings.scale), heartbeat_ms=heartbeat_ms)
+    scripted = await env.scripted(launch=launch)
     n2, n3 = scripted.peers
     await scripted.lead()
     return scripted, n2, n3

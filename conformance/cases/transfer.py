@@ -14,6 +14,7 @@ from conformance.cases.steps import (
     follow_with,
     lead,
     put,
+    start_n1,
     successor,
 )
 from conformance.harness.connection import Received
@@ -60,8 +61,7 @@ async def server_without_a_log_does_not_take_over(env: CaseEnv) -> None:
     expect: no VOTE_REQUEST, and n1 accepts entry 1 in the same term
     why: it could only begin the formation again, which the others have completed
     """
-    scripted = await env.scripted()
-    n2, n3 = scripted.peers
+    scripted, n2, n3 = await start_n1(env)
     await scripted.meet(back=True)
     scripted.term = 1
     vote = n2.request_vote(1, (0, 0), scripted.members, formation=True)
